@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from bench import (
+    backlog,
     changes,
     dispatch,
     failover,
@@ -35,9 +36,10 @@ DISK_TYPES_REFUSED = ("tmpfs", "ramfs")
 
 
 def throughputs(directory: Path, quick: bool) -> list[dict[str, Any]]:
-    """Runs workload a: throughput."""
-    return [throughput.measure(directory / f"a-{nodes}-{queues}", nodes, queues, 4.0 if quick else 10.0)
-            for nodes in (1, 3) for queues in (1, 1_000, 100_000)]
+    """Runs workload a: throughput, with a consumer that keeps up and with a backlog."""
+    flowing = [throughput.measure(directory / f"a-{nodes}-{queues}", nodes, queues, 4.0 if quick else 10.0)
+               for nodes in (1, 3) for queues in (1, 1_000, 100_000)]
+    return flowing + [backlog.measure(directory / f"a-{nodes}-backlog", nodes, 20_000 if quick else 100_000) for nodes in (1, 3)]
 
 
 def round_trips(directory: Path, quick: bool) -> list[dict[str, Any]]:

@@ -55,16 +55,24 @@ def _machine(results: dict[str, Any]) -> str:
 def _throughput(results: dict[str, Any]) -> str:
     limits = results["limits"]
     rows = []
-    for r in results["a"]:
+    for r in (r for r in results["a"] if not r.get("backlog")):
         rate, cores = r["messages_per_second"], r["cores"]
         brokers = sum(v for k, v in cores.items() if k not in ("producer", "consumer"))
-        rows.append((f"{r['nodes']} node{'s' if r['nodes'] > 1 else ''}, {r['queues']:,} queues", rate,
+        rows.append((f"{r['nodes']} node{'s' if r['nodes'] > 1 else ''}, {r['queues']:,} queues", rate, r["brokers_cpu_us_per_message"],
                      rate / limits["grpc"]["messages_per_second"], rate / limits["rocksdb"]["messages_per_second"],
                      brokers, cores["producer"], cores["consumer"],
-                     r["machine_cores"]["others"] + r["machine_cores"]["stolen"], r["produced"] - r["settled"]))
+                     r["machine_cores"]["others"] + r["machine_cores"]["stolen"], r["missing"]))
     return "a  Throughput, 1 KiB, produced to acknowledged\n" + table(
-        ("", "messages/s", "of gRPC's limit", "of RocksDB's limit", "brokers' cores", "producer's", "consumer's", "other programs'",
-         "missing"), rows)
+        ("", "messages/s", "brokers' us/message", "of gRPC's limit", "of RocksDB's limit", "brokers' cores", "producer's", "consumer's",
+         "other programs'", "missing"), rows) + "\n\n" + _backlog(results)
+
+
+def _backlog(results: dict[str, Any]) -> str:
+    rows = [(f"{r['nodes']} node{'s' if r['nodes'] > 1 else ''}, {r['queues']:,} queues",
+             *(phase[key] for phase in (r, r["store"], r["drain"]) for key in ("messages_per_second", "brokers_cpu_us_per_message")),
+             r["missing"]) for r in results["a"] if r.get("backlog")]
+    return "a  A backlog of one message in each queue, stored first and then drained\n" + table(
+        ("", "messages/s", "brokers' us/message", "stored/s", "us to store", "drained/s", "us to drain", "missing"), rows)
 
 
 def _round_trip(results: dict[str, Any]) -> str:

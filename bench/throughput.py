@@ -71,6 +71,8 @@ def measure(directory: Path, node_count: int, queues: int, seconds: float) -> di
         "machine_cores": {"others": round(max(whole["busy"] - sum(used.values()) / elapsed, 0.0), 2),
                           "idle": round(whole["idle"], 2), "stolen": round(whole["stolen"], 2)},
         "cpu_us_per_message": {name: round(value / max(count, 1) * 1e6, 1) for name, value in used.items()},
+        "brokers_cpu_us_per_message": round(sum(used[name] for name in nodes.pids) / max(count, 1) * 1e6, 1),
+        "missing": sent["produced"] - received["settled"],
         "produced": sent["produced"], "failed": sent["failed"], "settled": received["settled"],
         "refused_settlements": counters[REFUSED], "delivered": received["delivered"],
     }
