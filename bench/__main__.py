@@ -30,6 +30,7 @@ from bench import (
     tracing,
     transfer,
 )
+from bench.medians import medians
 from bench.report import render
 
 DISK_TYPES_REFUSED = ("tmpfs", "ramfs")
@@ -109,6 +110,7 @@ WORKLOADS: dict[str, Callable[[Path, bool], Any]] = {
     "a": throughputs, "b": round_trips, "c": noisy_neighbour, "d": memories, "e": fail_over,
     "f": picks, "g": isolations, "h": all_changes, "i": transfers, "j": tracings,
     "k": slow_neighbour, "l": dispatches, "m": filtered}
+REPEATED = ("a", "b", "c")  # the workloads that --rounds applies to
 
 
 def main(argv: list[str]) -> int:
@@ -118,6 +120,7 @@ def main(argv: list[str]) -> int:
                         help="a throughput, b round trip, c noisy neighbour, d memory, e failover, f pick, g isolation, "
                              "h changes, i transfer, j tracing, k slow receiver, l dispatcher, m filters; default: all")
     parser.add_argument("--quick", action="store_true", help="run shorter and smaller workloads, for a quick look and not for figures")
+    parser.add_argument("--rounds", type=int, default=1, metavar="N", help=f"run {', '.join(REPEATED)} N times, and report the medians")
     parser.add_argument("--out", type=Path, default=Path("build/bench/results.json"), help="file for the results as JSON")
     parser.add_argument("--dir", type=Path, default=Path("build/bench"), help="directory on a disk, for the nodes' data")
     parser.add_argument("--json", action="store_true", help="print the JSON instead of the table")
@@ -126,13 +129,15 @@ def main(argv: list[str]) -> int:
     chosen = sorted(set(arguments.workloads)) or list(WORKLOADS)
     if unknown := set(chosen) - set(WORKLOADS):
         parser.error(f"no workload {', '.join(sorted(unknown))}; there are {', '.join(WORKLOADS)}")
+    if arguments.rounds < 1:
+        parser.error(f"--rounds is {arguments.rounds}; it must be at least 1")
     arguments.dir.mkdir(parents=True, exist_ok=True)
     if (kind := machine.filesystem(arguments.dir)) in DISK_TYPES_REFUSED:
         parser.error(f"--dir {arguments.dir} is on {kind}, where a sync costs nothing; choose a disk")
 
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # an exception ends everything that was started
     directory = Path(tempfile.mkdtemp(prefix="run-", dir=arguments.dir)).resolve()
-    results: dict[str, Any] = {"machine": machine.describe(directory), "quick": arguments.quick, "failed": {}}
+    results: dict[str, Any] = {"machine": machine.describe(directory), "quick": arguments.quick, "failed": {}, "rounds": {}}
     seconds = 2.0 if arguments.quick else 5.0
     try:
         say("raw limits")
@@ -143,7 +148,10 @@ def main(argv: list[str]) -> int:
             say(f"workload {letter}")
             start = time.monotonic()
             try:
-                results[letter] = WORKLOADS[letter](directory, arguments.quick)
+                rounds = repeat(WORKLOADS[letter], directory, arguments.quick, arguments.rounds if letter in REPEATED else 1)
+                results[letter] = rounds[0]
+                if len(rounds) > 1:
+                    results[letter], results["rounds"][letter] = medians(rounds), rounds
             except (RuntimeError, TimeoutError) as error:
                 results["failed"][letter] = str(error)
                 say(f"workload {letter} failed: {error}")
@@ -156,6 +164,17 @@ def main(argv: list[str]) -> int:
     arguments.out.write_text(text + "\n")
     print(text if arguments.json else render(results))
     return 1 if results["failed"] else 0
+
+
+def repeat(workload: Callable[[Path, bool], Any], directory: Path, quick: bool, count: int) -> list[Any]:
+    """Runs a workload `count` times, each time without the data of the round before, and returns all results."""
+    rounds = []
+    for number in range(1, count + 1):
+        if count > 1:
+            say(f"round {number} of {count}")
+        with tempfile.TemporaryDirectory(prefix="round-", dir=directory, ignore_cleanup_errors=True) as own:
+            rounds.append(workload(Path(own), quick))
+    return rounds
 
 
 def say(text: str) -> None:

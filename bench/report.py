@@ -32,7 +32,8 @@ def render(results: dict[str, Any]) -> str:
                             ("f", _pick), ("g", _isolation), ("h", _changes), ("i", _transfer), ("j", _tracing),
                             ("k", _slow_receiver), ("l", _dispatch), ("m", _filters)):
         if letter in results:
-            parts.append(section(results))
+            rounds = results.get("rounds", {}).get(letter)
+            parts.append(section(results) + (f"\nThe figures of {letter} are medians of {len(rounds)} rounds." if rounds else ""))
     parts += [f"Workload {letter} FAILED: {why}" for letter, why in results["failed"].items()]
     return "\n\n".join(parts)
 
