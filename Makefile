@@ -78,7 +78,10 @@ policies: dev  ## write docs/policies.md and the client's policy classes from th
 screenshots: dev  ## run commands on a new cluster, and write what they print into docs/cli.md
 	@$(PY) scripts/screenshots.py
 
-bench: venv  ## run all benchmarks (ARGS="a b --quick" to choose)
+bench: venv  ## run all benchmarks (ARGS="a b --quick" to choose, ARGS=peers to compare with other systems)
+ifneq ($(filter peers,$(ARGS)),)
+	@$(PY) -m pip --disable-pip-version-check install --quiet --no-deps --require-hashes --only-binary :all: -r requirements/peers.txt
+endif
 	@$(PY) -m bench $(ARGS)
 
 plots: venv  ## measure again and draw the plots of docs/performance.md, on a quiet machine (ARGS="--dir DIR" for the nodes' data)

@@ -18,9 +18,10 @@ compile() {
 }
 compile pyproject.toml --extra dev --output-file requirements/dev.txt
 compile pyproject.toml --extra broker --extra jwt --extra dispatch --extra cli --constraint requirements/dev.txt --output-file requirements/run.txt
+compile pyproject.toml --extra peers --constraint requirements/dev.txt --output-file requirements/peers.txt
 printf 'hatchling\npip\nsetuptools\nwheel\n' | compile - --constraint requirements/dev.txt --output-file requirements/build.txt
 
-for lock in build run dev; do
+for lock in build run dev peers; do
   for python in "${pythons[@]}"; do
     for processor in "${processors[@]}"; do
       "$tools/bin/uv" pip install --quiet --dry-run --target "$tools/none" --no-deps --require-hashes --only-binary :all: \
