@@ -3,6 +3,8 @@ from __future__ import annotations
 
 import os
 import time
+from collections import defaultdict
+from collections.abc import Iterable
 from pathlib import Path
 
 TICKS = os.sysconf("SC_CLK_TCK")
@@ -12,6 +14,27 @@ def cpu_seconds(pid: int) -> float:
     """Returns the processor time that a process has used so far, in user and system mode."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / TICKS
+
+
+def tree_cpu_seconds(pids: Iterable[int], proc: Path = Path("/proc")) -> float:
+    """Returns the processor time of these processes and all their descendants so far, with all threads.
+
+    Descendants that have ended count, too: the kernel adds their time to the parent that waited for them.
+    """
+    ticks: dict[int, int] = {}
+    children: defaultdict[int, list[int]] = defaultdict(list)
+    for pid in (int(path.name) for path in proc.iterdir() if path.name.isdigit()):
+        try:
+            fields = (proc / str(pid) / "stat").read_bytes().rpartition(b")")[2].split()
+        except OSError:  # the process has just ended
+            continue
+        ticks[pid] = sum(map(int, fields[11:15]))
+        children[int(fields[1])].append(pid)
+
+    def total(pid: int) -> int:
+        return ticks.get(pid, 0) + sum(map(total, children[pid]))
+
+    return sum(map(total, pids)) / TICKS
 
 
 def machine_seconds() -> dict[str, float]:
