@@ -9,6 +9,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +32,8 @@ from bench import (
     transfer,
 )
 from bench.medians import medians
+from bench.peers import comparison
+from bench.peers.results import errors, with_ratios
 from bench.report import render
 
 DISK_TYPES_REFUSED = ("tmpfs", "ramfs")
@@ -110,7 +113,7 @@ WORKLOADS: dict[str, Callable[[Path, bool], Any]] = {
     "a": throughputs, "b": round_trips, "c": noisy_neighbour, "d": memories, "e": fail_over,
     "f": picks, "g": isolations, "h": all_changes, "i": transfers, "j": tracings,
     "k": slow_neighbour, "l": dispatches, "m": filtered}
-REPEATED = ("a", "b", "c")  # the workloads that --rounds applies to
+REPEATED = ("a", "b", "c", "peers")  # the workloads that --rounds applies to
 
 
 def main(argv: list[str]) -> int:
@@ -118,7 +121,9 @@ def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench", description="Run benchmarks on this machine. bench/README.md describes them.")
     parser.add_argument("workloads", nargs="*", metavar="WORKLOAD",
                         help="a throughput, b round trip, c noisy neighbour, d memory, e failover, f pick, g isolation, "
-                             "h changes, i transfer, j tracing, k slow receiver, l dispatcher, m filters; default: all")
+                             "h changes, i transfer, j tracing, k slow receiver, l dispatcher, m filters; default: all of these. "
+                             "peers compares Spillway with other systems")
+    parser.add_argument("--peers", metavar="NAMES", help=f"the systems for the workload peers; default: {','.join(comparison.PEERS)}")
     parser.add_argument("--quick", action="store_true", help="run shorter and smaller workloads, for a quick look and not for figures")
     parser.add_argument("--rounds", type=int, default=1, metavar="N", help=f"run {', '.join(REPEATED)} N times, and report the medians")
     parser.add_argument("--out", type=Path, default=Path("build/bench/results.json"), help="file for the results as JSON")
@@ -127,8 +132,14 @@ def main(argv: list[str]) -> int:
     arguments = parser.parse_args(argv)
 
     chosen = sorted(set(arguments.workloads)) or list(WORKLOADS)
-    if unknown := set(chosen) - set(WORKLOADS):
-        parser.error(f"no workload {', '.join(sorted(unknown))}; there are {', '.join(WORKLOADS)}")
+    peers = arguments.peers.split(",") if arguments.peers else list(comparison.PEERS)
+    workloads: dict[str, Callable[[Path, bool], Any]] = {**WORKLOADS, "peers": partial(comparison.measure, names=peers, say=say)}
+    if unknown := set(chosen) - set(workloads):
+        parser.error(f"no workload {', '.join(sorted(unknown))}; there are {', '.join(workloads)}")
+    if unknown := set(peers) - set(comparison.PEERS):
+        parser.error(f"no peer {', '.join(sorted(unknown))}; there are {', '.join(comparison.PEERS)}")
+    if arguments.peers and "peers" not in chosen:
+        parser.error(f"--peers needs the workload peers: python -m bench peers --peers {arguments.peers}")
     if arguments.rounds < 1:
         parser.error(f"--rounds is {arguments.rounds}; it must be at least 1")
     arguments.dir.mkdir(parents=True, exist_ok=True)
@@ -148,7 +159,7 @@ def main(argv: list[str]) -> int:
             say(f"workload {letter}")
             start = time.monotonic()
             try:
-                rounds = repeat(WORKLOADS[letter], directory, arguments.quick, arguments.rounds if letter in REPEATED else 1)
+                rounds = repeat(workloads[letter], directory, arguments.quick, arguments.rounds if letter in REPEATED else 1)
                 results[letter] = rounds[0]
                 if len(rounds) > 1:
                     results[letter], results["rounds"][letter] = medians(rounds), rounds
@@ -158,6 +169,11 @@ def main(argv: list[str]) -> int:
             say(f"workload {letter} took {time.monotonic() - start:.0f} s")
     finally:
         shutil.rmtree(directory, ignore_errors=True)
+
+    if "peers" in results:
+        results["peers"] = with_ratios(results["peers"])
+        if failures := errors(results["peers"]):
+            results["failed"]["peers"] = "\n".join(failures)
 
     text = json.dumps(results, indent=1)
     arguments.out.parent.mkdir(parents=True, exist_ok=True)

@@ -1,28 +1,11 @@
 """Formats the results as tables for people."""
 from __future__ import annotations
 
-from collections.abc import Sequence
 from statistics import median
 from typing import Any
 
-
-def table(head: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
-    """Returns a table in aligned columns: the first to the left, the others to the right."""
-    cells = [[_text(cell) for cell in row] for row in (head, *rows)]
-    widths = [max(len(row[i]) for row in cells) for i in range(len(head))]
-    lines = ["  ".join([row[0].ljust(widths[0]), *(cell.rjust(w) for cell, w in zip(row[1:], widths[1:], strict=True))])
-             for row in cells]
-    return "\n".join([lines[0], "  ".join("-" * w for w in widths), *lines[1:]])
-
-
-def _text(cell: object) -> str:
-    if cell is None:
-        return "-"
-    if isinstance(cell, int) and not isinstance(cell, bool):
-        return f"{cell:,}"
-    if isinstance(cell, float):
-        return f"{cell:,.2f}"
-    return str(cell)
+from bench.peers.report import render_peers
+from bench.table import table
 
 
 def render(results: dict[str, Any]) -> str:
@@ -30,7 +13,7 @@ def render(results: dict[str, Any]) -> str:
     parts = [_machine(results)]
     for letter, section in (("a", _throughput), ("b", _round_trip), ("c", _neighbour), ("d", _memory), ("e", _failover),
                             ("f", _pick), ("g", _isolation), ("h", _changes), ("i", _transfer), ("j", _tracing),
-                            ("k", _slow_receiver), ("l", _dispatch), ("m", _filters)):
+                            ("k", _slow_receiver), ("l", _dispatch), ("m", _filters), ("peers", render_peers)):
         if letter in results:
             rounds = results.get("rounds", {}).get(letter)
             parts.append(section(results) + (f"\nThe figures of {letter} are medians of {len(rounds)} rounds." if rounds else ""))
