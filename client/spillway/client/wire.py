@@ -60,6 +60,12 @@ def queue_name(destination: str, tenant: str, key: str, shard_count: int) -> Que
         raise InvalidArgument("destination", "it is empty; name the destination")
     if "*" in destination:
         raise InvalidArgument("destination", f"{destination!r} has a '*', which only patterns have")
+    if type(tenant) is type(key) is str and tenant and key:  # a producer for many users meets a new name with nearly every record
+        joined = destination + tenant + key
+        if len(joined) < 0x80 and joined.isascii() and joined.isprintable():
+            encoded = f"\x0a{chr(len(destination))}{destination}\x12{chr(len(tenant))}{tenant}\x1a{chr(len(key))}{key}".encode()
+            return QueueName(shard_of(queue_key(destination, tenant, key), shard_count), encoded)
+
     fields = []
     for tag, field, text in ((b"\x0a", "destination", destination), (b"\x12", "tenant", tenant), (b"\x1a", "key", key)):
         name = name_bytes(field, text)
