@@ -13,7 +13,7 @@ from unittest import mock
 import msgspec
 from google.protobuf.message import DecodeError
 from spillway.cluster import state_store
-from spillway.cluster.errors import ChangeInvalid, PeerRefused, SnapshotInvalid, StoreRefused, WireInvalid
+from spillway.cluster.errors import ChangeInvalid, LogViolation, PeerRefused, SnapshotInvalid, StoreRefused, WireInvalid
 from spillway.cluster.machine import Role
 from spillway.cluster.raft import wire
 from spillway.cluster.raft.claims import Claims
@@ -21,7 +21,7 @@ from spillway.cluster.raft.configuration import Change, ChangeKind, Configuratio
 from spillway.cluster.raft.disk import _MARK, SyncMark
 from spillway.cluster.raft.formation import decide
 from spillway.cluster.raft.group import RaftGroup, adopt_snapshot
-from spillway.cluster.raft.journal import FORMAT, NODE_KEY, JournalStore, LogViolation, NodeRow
+from spillway.cluster.raft.journal import FORMAT, NODE_KEY, JournalStore, NodeRow
 from spillway.cluster.raft.progress import Limits
 from spillway.cluster.raft.seam import Timing, drive
 from spillway.cluster.snapshots import Exporter, Installer
@@ -33,6 +33,7 @@ from spillway.peer.v1.peer_service_pb2 import Hello
 from spillway.peer.v1.raft_pb2 import RaftFrame
 
 from tests.fuzz.decoder import Decode, Decoder, Rewritten, expect, join, pairs, plain, split
+from tests.raft_messages import encoded
 from tests.simulation.raft.disk import SimDisk
 
 TERM, LAST = 3, 6  # of the replicas that get the messages
@@ -58,7 +59,7 @@ MESSAGES: list[dict[str, Any]] = [
 
 
 def _frame(*messages: dict[str, Any], term: int = TERM) -> bytes:
-    frame = RaftFrame(messages=[wire.encode(0, max(term, m.get("term", 0)), m) for m in messages], claims_complete=True)
+    frame = RaftFrame(messages=[encoded(0, max(term, m.get("term", 0)), m) for m in messages], claims_complete=True)
     frame.claims.add(group=1, term=5)
     return frame.SerializeToString()
 
@@ -66,7 +67,7 @@ def _frame(*messages: dict[str, Any], term: int = TERM) -> bytes:
 def _decode_frame(data: bytes) -> None:
     messages, claims, complete, _ = wire.decode_frame(data)
     for group, message in messages:
-        again = wire.encode(group, message["sender_term"], message)
+        again = encoded(group, message["sender_term"], message)
         expect(wire.decode(again) == message, message)
     known = Claims()
     for group in known.take("n2", claims, complete):
@@ -107,7 +108,7 @@ class _Clock:
 
 
 def _encoded(peer: str, group: int, term: int, message: dict[str, Any]) -> None:
-    wire.encode(group, term, message).SerializeToString()
+    encoded(group, term, message).SerializeToString()
 
 
 @cache

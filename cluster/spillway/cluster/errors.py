@@ -14,6 +14,7 @@ ClusterError
     ├── NotLeading        ask the leader
     ├── ChangeInFlight    try again when the present change or handover has ended
     └── NotCaughtUp       try again when enough voters are in touch and up to date
+LogViolation          ours: a bug; it stands apart, so that nobody catches it
 """
 from __future__ import annotations
 
@@ -75,3 +76,7 @@ class ChangeInFlight(ChangeRefused):
 
 class NotCaughtUp(ChangeRefused):
     """Too few voters would be in touch and up to date."""
+
+
+class LogViolation(AssertionError):
+    """Something would break the log. That is a bug, here or in a peer, and ends the process."""

@@ -24,6 +24,7 @@ import struct
 import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from functools import partial
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 from weakref import WeakSet
@@ -398,9 +399,9 @@ class GroupRows:
         for start, end in delete_ranges:
             if start < end:  # otherwise RocksDB would fail, and every later write with it
                 batch.delete_range(prefix + start, prefix + end)
-        for key in deletes:
+        for key in sorted(deletes):  # RocksDB finds the place of a key much faster right after its neighbour
             delete(prefix + key)
-        for key, value in puts:
+        for key, value in sorted(puts, key=itemgetter(0)):
             put(prefix + key, value)
         if self._configuration is not None:
             put(prefix + CONFIGURATION_KEY, self._configuration)
@@ -437,6 +438,8 @@ def _options(write_buffer_bytes: int) -> Options:
 
     options.set_write_buffer_size(write_buffer_bytes * _BUFFER_BYTES_FACTOR)
     options.set_max_write_buffer_number(_BUFFERS_MAX)
+    options.set_memtable_whole_key_filtering(True)  # most rows that are read are not in a write buffer
+    options.set_memtable_prefix_bloom_ratio(0.004)
     options.set_wal_bytes_per_sync(1 << 20)  # starts writing early, so that a sync has less to wait for
     options.set_bytes_per_sync(1 << 20)
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from spillway.cluster.machine import Role
 from spillway.cluster.raft.configuration import Configuration
+from spillway.cluster.raft.seam import CONFIGURATION
 from spillway.cluster.raft.seam import LEADER as RAFT_LEADER
 from spillway.cluster.transport.base import Handlers, PeerHello
 from spillway.peer.v1.raft_pb2 import RaftFrame
@@ -155,7 +156,8 @@ class CommittedStays:
 
 
 class NothingUnsynced:
-    """Checks R2, sync before send: all that leaves a node is on its disk."""
+    """Checks R2, sync before send: all that leaves a node is on its disk, except for commands of its own term that a leader does not call
+    committed."""
 
     def frame(self, node: SimNode, peer: str, data: bytes) -> None:
         """Checks a frame that leaves."""
@@ -175,8 +177,12 @@ class NothingUnsynced:
             if kind == "append":
                 for i, entry in enumerate(m.append.entries, m.append.prev_index + 1):
                     row = durable.get(struct.pack(">IcQ", m.group, b"E", i))
-                    if row != struct.pack("<Q", entry.term) + entry.command and i >= first:
+                    proposal = entry.term == term and i > m.append.commit_index and entry.command[:1] != CONFIGURATION
+                    if row != struct.pack("<Q", entry.term) + entry.command and i >= first and not proposal:
                         raise Violation(f"{node.name} sends entry {i} of group {m.group}, which is not on its disk")
+                commit = m.append.commit_index
+                if commit >= first and struct.pack(">IcQ", m.group, b"E", commit) not in durable:
+                    raise Violation(f"{node.name} calls entry {commit} of group {m.group} committed, which is not on its disk")
             if kind == "append_answer" and m.append_answer.success:
                 last = m.append_answer.next_index - 1
                 if last >= first and struct.pack(">IcQ", m.group, b"E", last) not in durable:

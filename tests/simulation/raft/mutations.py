@@ -25,6 +25,7 @@ from spillway.cluster.raft.recovery import Recovery
 from spillway.cluster.raft.seam import LEADER
 from spillway.peer.v1.raft_pb2 import RaftFrame
 
+from tests.raft_messages import encoded
 from tests.simulation.raft.world import World
 
 Mutation = Callable[[], Any]
@@ -33,7 +34,7 @@ Mutation = Callable[[], Any]
 def _send_at_once(self: RaftHost, peer: str, group: int, term: int, message: dict[str, Any]) -> None:
     epoch = self._epochs.get(peer)
     if epoch is not None:
-        self.transport.send(peer, epoch, RaftFrame(messages=[wire.encode(group, term, message)]).SerializeToString())
+        self.transport.send(peer, epoch, RaftFrame(messages=[encoded(group, term, message)]).SerializeToString())
 
 
 def _release_before_sync() -> Any:
@@ -235,6 +236,7 @@ SEEN: dict[str, Mutation] = {
 
 def first_failure(name: str, seeds: int, likely: int = 0) -> tuple[int, BaseException] | None:
     """Returns the first seed that fails without the rule, and its error; None if all pass. Tries the seed `likely` before all others."""
+    assert wire.__file__.endswith(".py"), "rules of compiled modules cannot be broken: set SPILLWAY_NATIVE=0"
     with SEEN[name]():
         for seed in (likely, *range(seeds)):
             try:

@@ -2,8 +2,7 @@
 from __future__ import annotations
 
 import pytest
-from spillway.cluster.errors import StoreRefused
-from spillway.cluster.raft.journal import LogViolation
+from spillway.cluster.errors import LogViolation, StoreRefused
 
 from tests.simulation.likely import likely
 from tests.simulation.raft.checkers import Violation
@@ -30,6 +29,7 @@ def test_nothing_is_lost_whatever_fails(first: int) -> None:
 
 
 @pytest.mark.parametrize(("name", "seed"), likely("raft").items())
+@pytest.mark.interpreted
 def test_a_missing_rule_is_seen(name: str, seed: int) -> None:
     """Without a rule, the simulation fails within two hundred seeds. The seed that shows it at present is tried first. It may no longer do
     so after a change of the product, as that makes every seed another run. Faults that chance hardly finds have tests in

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Protocol
 
-from rocksdict import DBRecoveryMode, Options, Rdict, ReadOptions, WriteBatch
+from rocksdict import DBCompressionType, DBRecoveryMode, Options, Rdict, ReadOptions, WriteBatch
 from spillway.cluster.errors import REPLACE_HINT, StorageDamaged, StorageFailed, StoreRefused
 from spillway.cluster.rocks import close_database, is_damage, open_files_max, why_not_opened
 
@@ -90,6 +90,7 @@ class RocksDisk:
         options.set_write_buffer_size(WRITE_BUFFER_BYTES)
         options.set_max_write_buffer_number(3)
         options.set_max_total_wal_size(WAL_BYTES_MAX)
+        options.set_compression_type(DBCompressionType.lz4())  # the cheapest; entries are hardly ever read again
         options.set_max_background_jobs(2)
         options.set_max_open_files(open_files_max())
         options.set_keep_log_file_num(2)

@@ -14,8 +14,9 @@ from __future__ import annotations
 
 from typing import Any, Protocol
 
+from spillway.cluster.errors import LogViolation
 from spillway.cluster.raft.guard import Message
-from spillway.cluster.raft.journal import GroupJournal, LogViolation
+from spillway.cluster.raft.journal import GroupJournal
 from spillway.cluster.raft.seam import LEADER, NoPoller, PeerNode, Timing, Transport, configuration, library, source
 
 

@@ -17,12 +17,12 @@ from __future__ import annotations
 from collections.abc import Callable, Container
 
 from spillway.cluster.clock import Clock
-from spillway.cluster.errors import REPLACE_HINT, StorageDamaged, StoreRefused
+from spillway.cluster.errors import REPLACE_HINT, LogViolation, StorageDamaged, StoreRefused
 from spillway.cluster.machine import ENTRY_BYTES_MAX, GroupMachine, Role
 from spillway.cluster.raft.configuration import Change, Configuration, decode_configuration
 from spillway.cluster.raft.engine import Engine
 from spillway.cluster.raft.guard import Guard, LogEntry, Message
-from spillway.cluster.raft.journal import ENTRY_OVERHEAD_BYTES, GroupJournal, LoggedConfiguration, LogViolation
+from spillway.cluster.raft.journal import ENTRY_OVERHEAD_BYTES, GroupJournal, LoggedConfiguration
 from spillway.cluster.raft.membership import CAUGHT_UP_ENTRIES, Membership
 from spillway.cluster.raft.progress import Limits, Progress
 from spillway.cluster.raft.recovery import Barriers, Recovery
@@ -31,6 +31,8 @@ from spillway.cluster.snapshots import RESUME_SECONDS
 
 APPLY_BYTES_PER_TURN = 8 << 20  # keeps a long replay from holding up other groups
 APPLY_SECONDS_PER_TURN = 0.02
+LAZY_ENTRIES_MAX = 8  # committed entries that a follower leaves for its next regular tick
+LAZY_BYTES_MAX = 16 << 10  # it leaves none while entries are larger, as that tick would take long
 TRANSFER_SECONDS = 1.0  # a transfer that does not succeed pauses proposals for no longer
 TRANSFER_REPEAT_SECONDS = 0.1
 QUIET_BEATS = 2.5  # times longer between heartbeats, once every follower knows that all entries are committed
@@ -49,7 +51,7 @@ class RaftGroup:
                  timing: Timing, limits: Limits, send: Send, clock: Clock,
                  changed: Callable[[int], None] = lambda group: None) -> None:
         """`members` are the voters that the group was founded with. They are empty on a node that joined later, which learns them from the
-        log. `send` takes (peer, group, term, message) and must keep the message until the turn is synced. `changed(group)` is called when
+        log. `send` takes (peer, group, term, message) and must keep the message until it may leave. `changed(group)` is called when
         the role, term or leader changes.
 
         Raises StoreRefused if the log does not fit the state: then something acknowledged is missing."""
@@ -145,6 +147,13 @@ class RaftGroup:
     def transferring(self) -> bool:
         """Whether proposals pause because the leadership is being handed over."""
         return self._transfer is not None
+
+    @property
+    def may_send_unsynced(self) -> bool:
+        """Whether this leader's appends may leave before the turn is synced (Ongaro's thesis, 10.2.1). Its term, its members and all
+        that it calls committed must be on its disk. It counts its own copy of an entry only in the next turn, after the sync."""
+        journal = self.journal
+        return max(journal.commit, journal.configuration_index) <= journal.synced and self.serving
 
     def __repr__(self) -> str:
         e, j = self.engine, self.journal
@@ -409,14 +418,23 @@ class RaftGroup:
 
     # Receiving
 
-    def deliver(self, peer: str, message: Message) -> None:
-        """Takes a message from a peer.
+    def deliver(self, peer: str, message: Message) -> bool:
+        """Takes a message from a peer. Returns whether the replica needs a tick now, and not only the next regular one.
 
         The peer may be a leader or candidate by a configuration that this replica does not know yet. So those messages are taken from any
         node, and all others only from members."""
         if peer in self._progress or message["type"] in _OF_ANYBODY:
             _RECEIVERS[message["type"]](self, peer, message)
             self._note()
+
+        journal = self.journal
+        if message["type"] == "append_entries" and message["entries"] and self.recovery is None:
+            # Nobody waits for a follower's state. It answers first, and applies several entries at a time.
+            waiting = journal.commit - journal.applied
+            return waiting >= LAZY_ENTRIES_MAX or (waiting > 0 and len(message["entries"][0].command) > LAZY_BYTES_MAX)
+        if message["type"] == "next_node_idx" and self._transfer is None:
+            return journal.applied < journal.last  # else a majority has answered before
+        return True
 
     def _receive_append(self, peer: str, m: Message) -> None:
         if self._from_leader(peer, m):

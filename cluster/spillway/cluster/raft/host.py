@@ -3,9 +3,9 @@
 One turn serves all groups, in three phases (R2, sync before send):
 
     begin    delivers what peers have sent; ticks the groups concerned, which commit and apply; calls `before_collect`, where the
-             broker's scheduler runs; takes new commands into the logs; writes one batch
+             broker's scheduler runs; takes new commands into the logs, and sends them to followers; writes one batch
     sync     makes the batch durable; meanwhile the host only collects input
-    finish   sends the turn's messages
+    finish   sends the turn's other messages
 
 So no vote, no answer and no entry of a leader counts before it is on disk. What a turn has synced is applied and counted in the next one.
 
@@ -20,7 +20,7 @@ import logging
 import os
 import random
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Set
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Set
 from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Protocol
@@ -35,11 +35,12 @@ from spillway.cluster.raft.formation import Hello, Standing, decide
 from spillway.cluster.raft.group import RaftGroup, adopt_snapshot, check_fit
 from spillway.cluster.raft.guard import Message
 from spillway.cluster.raft.journal import FORMAT, JournalStore
+from spillway.cluster.raft.outgoing import Outgoing
 from spillway.cluster.raft.progress import Limits
 from spillway.cluster.raft.seam import Timing, drive
 from spillway.cluster.snapshots import Position, moment_of
 from spillway.cluster.transport.base import Handlers, PeerHello, PeerTransport
-from spillway.peer.v1.raft_pb2 import RaftFrame, RaftGroupMessage
+from spillway.peer.v1.raft_pb2 import RaftFrame
 
 log = logging.getLogger(__name__)
 
@@ -126,8 +127,8 @@ class RaftHost:
         self.chance = chance
         self._joins = joins
 
-        self.before_collect: Callable[[], None] = lambda: None
-        """Is called in each turn, after entries were applied and before new commands are taken."""
+        self.before_collect: Callable[[], Iterable[int] | None] = lambda: None
+        """Is called in each turn, after entries were applied and before new commands are taken. May return groups that have some now."""
         self.removed: Callable[[int], None] = lambda group: None
         """Is called when a replica has ended and its log is durably gone. It must drop the group's state, durably. After a crash the owner
         does that itself for all groups that `ended`, before it adds groups."""
@@ -147,8 +148,9 @@ class RaftHost:
         self._epochs: dict[str, int] = {}  # peer -> epoch of the present connection
         self._input: deque[tuple[str, int, Callable[[], None]]] = deque()  # (peer or "", epoch, what to do in the next turn)
         self._woken: dict[int, None] = {}  # groups that need a turn soon; a set in order
-        self._out: dict[str, list[RaftGroupMessage]] = {}
-        self._out_epochs: dict[str, int] = {}
+        self._early = Outgoing()  # leaves before the turn's sync
+        self._out = Outgoing()  # leaves after it
+        self._sent_early = False
 
         self._claims = Claims()
         self._hands_over = False
@@ -366,8 +368,7 @@ class RaftHost:
         groups, woken = self.groups, self._woken
         for number, message in received.messages:
             group = groups.get(number)
-            if group is not None:
-                group.deliver(peer, message)
+            if group is not None and group.deliver(peer, message):
                 woken[number] = None
         if received.complete:
             (self._leaving.add if received.leaving else self._leaving.discard)(peer)
@@ -474,7 +475,8 @@ class RaftHost:
                 if number in groups:
                     groups[number].tick()
 
-        self.before_collect()
+        for number in self.before_collect() or ():
+            dirty[number] = None
         if self._woken:
             dirty.update(self._woken)
             self._woken = {}
@@ -494,6 +496,8 @@ class RaftHost:
 
         if self._claims_due or now - self._claims_at >= CLAIMS_SECONDS:
             self._announce(now)
+        self._sent_early = bool(self._early)
+        self._early.release(self.transport, epochs)
         self._written = self.store.write()
         return self._written
 
@@ -518,12 +522,7 @@ class RaftHost:
                 self.transport.send(peer, present, self._claims_frame)
             self._claims_frame = b""
 
-        if self._out:
-            out, self._out = self._out, {}
-            for peer, messages in out.items():
-                epoch = self._epochs.get(peer)
-                if epoch is not None and epoch == self._out_epochs[peer]:
-                    self._release(peer, epoch, messages)
+        self._out.release(self.transport, self._epochs)
         self.turned = self._last_turn
 
     def turn(self, now: float) -> None:
@@ -533,26 +532,11 @@ class RaftHost:
         self.finish()
 
     def _send(self, peer: str, group: int, term: int, message: Message) -> None:
-        """Keeps a replica's message until the turn is durable. It is for the present connection only."""
+        """Keeps a replica's message until it may leave. It is for the present connection only."""
         epoch = self._epochs.get(peer)
-        if epoch is None:
-            return
-        if self._out_epochs.get(peer) != epoch:
-            self._out_epochs[peer] = epoch
-            self._out.pop(peer, None)
-        self._out.setdefault(peer, []).append(wire.encode(group, term, message))
-
-    def _release(self, peer: str, epoch: int, messages: list[RaftGroupMessage]) -> None:
-        """Sends messages to a peer, in as many frames as their size takes."""
-        size, part = 0, []
-        for message in messages:
-            part.append(message)
-            size += message.ByteSize()
-            if size >= wire.FRAME_BYTES_SOFT_MAX:
-                self.transport.send(peer, epoch, RaftFrame(messages=part).SerializeToString())
-                size, part = 0, []
-        if part:
-            self.transport.send(peer, epoch, RaftFrame(messages=part).SerializeToString())
+        if epoch is not None:
+            early = message["type"] == "append_entries" and self.groups[group].may_send_unsynced
+            (self._early if early else self._out).add(peer, epoch, wire.frame_parts(group, term, message))
 
     # Leadership
 
@@ -679,6 +663,8 @@ class RaftHost:
                 if size > INLINE_SYNC_BYTES:
                     await loop.run_in_executor(None, self.sync)
                 elif size:
+                    if self._sent_early:
+                        await asyncio.sleep(0)  # the transport writes them, so followers sync while this node does
                     self.sync()
                 self.finish()
 

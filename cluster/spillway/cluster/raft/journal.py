@@ -26,11 +26,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
-from spillway.cluster.errors import REPLACE_HINT, StorageDamaged, StorageFailed, StoreRefused
+from spillway.cluster.errors import REPLACE_HINT, LogViolation, StorageDamaged, StorageFailed, StoreRefused
 from spillway.cluster.raft.configuration import Configuration, decode_configuration
 from spillway.cluster.raft.disk import Disk, RocksDisk
 from spillway.cluster.raft.guard import LogEntry
-from spillway.cluster.raft.seam import CONFIGURATION, NO_OP, REGULAR, Journal
+from spillway.cluster.raft.node_row import NodeRow
+from spillway.cluster.raft.seam import CONFIGURATION, NO_OP, REGULAR
 from spillway.cluster.raft.wire import NUMBER_MAX
 from spillway.contract.telemetry.metrics import Histogram
 
@@ -55,30 +56,6 @@ class LoggedConfiguration(NamedTuple):
 
     entry: int  # 0 for the configuration that the group was founded with
     configuration: Configuration
-
-
-class LogViolation(AssertionError):
-    """Something would break the log. That is a bug, here or in a peer, and ends the process."""
-
-
-class NodeRow(msgspec.Struct, frozen=True):
-    """Says which node this store belongs to, and how far the node has come."""
-
-    format: int
-    cluster: str
-    node_id: str
-    incarnation: str
-    """Identity of this store. A node that lost its disk gets a new one."""
-    formed: bool = False
-    """Whether the node has taken part in the cluster with this store."""
-    recovering: bool = False
-    """Whether the node's earlier store was lost, or the node joins, and some of its replicas are not admitted yet."""
-    dropped: list[int] = []
-    """Groups whose replica has ended, but may have left something on the disk."""
-    founders: dict[str, str] = {}
-    """Incarnations of all members when the cluster formed; empty on a node that has recovered."""
-    cluster_id: str = ""
-    """Identity of the cluster, as names are not unique; empty while it is not known."""
 
 
 class JournalStore:
@@ -197,7 +174,7 @@ class JournalStore:
         self.disk.close()
 
 
-class GroupJournal(Journal):  # type: ignore[misc]
+class GroupJournal:
     """Holds one group's log, as a sequence that the library can use: entries without gaps, from index `first` to `last`.
 
     Memory has the newest `tail_bytes_max` bytes, and every entry that is not applied and synced yet. Older entries are read from the disk
@@ -250,7 +227,7 @@ class GroupJournal(Journal):  # type: ignore[misc]
 
         if self.last > 1 and not hard:
             raise StoreRefused(f"term and vote of group {self.group} are lost; replace this node by an empty one")
-        if max(self._term, self.last, self._runs[-1].term if self._runs else 0, *(at for at, _ in self._configurations)) > NUMBER_MAX:
+        if max(self._term, self.last, self._runs[-1].term if self._runs else 0, *[at for at, _ in self._configurations]) > NUMBER_MAX:
             raise self._damaged("a term or an index is higher than any can be")
         self.synced = self.last
 
@@ -352,6 +329,9 @@ class GroupJournal(Journal):  # type: ignore[misc]
 
     def __len__(self) -> int:
         return self.last - self.first + 1 if self.first else 0
+
+    def onOneSecondTimer(self) -> None:
+        """Does nothing: the library's own journal saves its commit index then."""
 
     def _destroy(self) -> None:
         """Does nothing: the owner of the store closes it."""

@@ -9,7 +9,8 @@ R1, one driver (`host`, `seam`)
 
 R2, sync before send (`host`)
     A turn's messages leave, and its entries count, only once the turn is on disk. Otherwise a crash would take back votes and
-    acknowledgements that other nodes have counted.
+    acknowledgements that other nodes have counted. Only a leader's new entries leave earlier, so that all disks sync at the same time:
+    they promise nothing, and a leader that loses them in a crash never leads that term again.
 
 R3, stop on a bug (`group`, `host`)
     An exception in a state machine ends the process, and the entry does not count as applied. A replica that went on would differ from

@@ -18,7 +18,6 @@ from typing import Any
 
 import pysyncobj.syncobj as library
 from pysyncobj.config import SyncObjConf
-from pysyncobj.journal import Journal
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 from spillway.cluster.errors import UntestedLibrary
@@ -77,8 +76,8 @@ def check(path: str | None = None) -> None:
                               f"{REVIEWED_SHA256[:12]}...; install pysyncobj==0.3.17")
 
 
-def _given_journal(journal: Any = None) -> Journal:
-    assert isinstance(journal, Journal), "a replica brings its own journal"
+def _given_journal(journal: Any = None) -> Any:
+    assert journal is not None and not isinstance(journal, str), "a replica brings its own journal"
     return journal
 
 
@@ -104,7 +103,7 @@ class NoPoller:
         """Does nothing: there are no sockets."""
 
 
-def configuration(journal: Journal, timing: Timing) -> SyncObjConf:
+def configuration(journal: object, timing: Timing) -> SyncObjConf:
     """Returns the library's settings, with everything automatic switched off (R1, one driver)."""
     never = 1 << 60
     return SyncObjConf(
@@ -115,5 +114,5 @@ def configuration(journal: Journal, timing: Timing) -> SyncObjConf:
         useFork=False, pollerType="select")
 
 
-__all__ = ["CANDIDATE", "CONFIGURATION", "FOLLOWER", "LEADER", "NO_OP", "REGULAR", "Journal", "NoPoller", "PeerNode", "Timing", "Transport",
+__all__ = ["CANDIDATE", "CONFIGURATION", "FOLLOWER", "LEADER", "NO_OP", "REGULAR", "NoPoller", "PeerNode", "Timing", "Transport",
            "check", "configuration", "drive", "library", "source"]

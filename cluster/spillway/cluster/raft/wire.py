@@ -15,6 +15,7 @@ from spillway.cluster.machine import ENTRY_BYTES_MAX
 from spillway.cluster.raft.configuration import decode_configuration
 from spillway.cluster.raft.guard import LogEntry, Message
 from spillway.cluster.raft.seam import CONFIGURATION
+from spillway.contract.varint import varint
 from spillway.peer.v1.raft_pb2 import RaftFrame, RaftGroupMessage
 
 FRAME_BYTES_SOFT_MAX = 4 << 20  # a turn with more for one peer sends several frames
@@ -25,23 +26,40 @@ _CONFIGURATION_TYPE = CONFIGURATION[0]
 INCARNATION_LENGTH_MAX = 64
 
 
-def encode(group: int, term: int, m: Message) -> RaftGroupMessage:
-    """Encodes a message of a replica whose current term is `term`."""
+def frame_parts(group: int, term: int, m: Message) -> list[bytes]:
+    """Returns a message of a replica whose current term is `term` as `messages = 1` of a RaftFrame, in pieces to join.
+
+    Appends and their answers are nearly all messages. They are written by hand: protobuf would copy each command three times."""
+    kind = m["type"]
+    parts = [b""]
+    size = 0
+    if kind == "append_entries":
+        for command, _, entry_term in m["entries"]:
+            head = b"\x08" + varint(entry_term) + b"\x12" + varint(len(command))
+            head = b"\x2a" + varint(len(head) + len(command)) + head
+            parts += [head, command]
+            size += len(head) + len(command)
+        tag, body = b"\x1a", _numbers([m["round"], m["commit_index"], m["prevLogIdx"], m["prevLogTerm"]])
+    elif kind == "next_node_idx":
+        tag, body = b"\x22", _numbers([m["round"], m["next_node_idx"], m["reset"], m["success"], m["recovering"]])
+    else:
+        return [RaftFrame(messages=[_encode_rare(group, term, m)]).SerializeToString()]
+
+    head = _numbers([group, term]) + tag + varint(len(body) + size) + body
+    parts[0] = b"\x0a" + varint(len(head) + size) + head
+    return parts
+
+
+def _numbers(values: list[int]) -> bytes:
+    """Encodes the fields 1, 2, ... of a message, which are all varints."""
+    return b"".join([varint(8 * i + 8) + varint(value) for i, value in enumerate(values) if value])
+
+
+def _encode_rare(group: int, term: int, m: Message) -> RaftGroupMessage:
+    """Encodes a message of elections, snapshots or recoveries."""
     out = RaftGroupMessage(group=group, term=term)
     kind = m["type"]
-    if kind == "append_entries":
-        append = out.append
-        append.round, append.commit_index = m["round"], m["commit_index"]
-        append.prev_index, append.prev_term = m["prevLogIdx"], m["prevLogTerm"]
-        for command, _, entry_term in m["entries"]:
-            append.entries.add(term=entry_term, command=command)
-
-    elif kind == "next_node_idx":
-        answer = out.append_answer
-        answer.round, answer.next_index = m["round"], m["next_node_idx"]
-        answer.reset, answer.success, answer.recovering = m["reset"], m["success"], m["recovering"]
-
-    elif kind in ("request_vote", "prevote_request"):
+    if kind in ("request_vote", "prevote_request"):
         vote = out.vote_request if kind == "request_vote" else out.prevote_request
         vote.candidate_term, vote.last_index, vote.last_term = m["term"], m["last_log_index"], m["last_log_term"]
         vote.transfer = m["transfer"]

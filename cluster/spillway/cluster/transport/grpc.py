@@ -276,17 +276,17 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
     async def _read(self, connection: _Connection, read: Any) -> None:
         """Delivers frames until the stream ends, falls silent, or brings one of unknown shape."""
         assert self._handlers is not None
-        frame = self._handlers.frame
+        frame, clock = self._handlers.frame, asyncio.get_running_loop().time
         try:
-            while not connection.closed:
-                async with asyncio.timeout(SILENCE_SECONDS):
-                    message = await read()
-                if message is grpc.aio.EOF:
-                    break
-
-                for data in message.frames:
-                    if not connection.closed:
-                        frame(connection.peer, connection.epoch, data)
+            async with asyncio.timeout(SILENCE_SECONDS) as silence:
+                renew_at = 0.0  # a new timer for each message would cost as much as reading it
+                while not connection.closed and (message := await read()) is not grpc.aio.EOF:
+                    if (now := clock()) >= renew_at:
+                        renew_at = now + SILENCE_SECONDS / 30
+                        silence.reschedule(renew_at + SILENCE_SECONDS)
+                    for data in message.frames:
+                        if not connection.closed:
+                            frame(connection.peer, connection.epoch, data)
         except TimeoutError:
             log.warning("node %s has been silent for %.1f s", connection.peer, SILENCE_SECONDS)
         except ClusterError as error:

@@ -15,6 +15,7 @@ from spillway.cluster.raft.progress import Limits
 from spillway.cluster.raft.seam import LEADER, Timing, drive
 from spillway.peer.v1.raft_pb2 import RaftGroupMessage
 
+from tests.raft_messages import encoded
 from tests.simulation.raft.disk import SimDisk
 
 FAR = 1e18
@@ -79,7 +80,7 @@ class Replica:
         self.engine.deadline = FAR
 
     def _send(self, peer: str, group: int, term: int, message: dict[str, Any]) -> None:
-        self.out.append((peer, wire.encode(group, term, message).SerializeToString()))
+        self.out.append((peer, encoded(group, term, message).SerializeToString()))
 
     def sync(self) -> None:
         """Ends a turn: writes, syncs, sends."""

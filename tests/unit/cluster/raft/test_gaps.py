@@ -7,9 +7,9 @@ from __future__ import annotations
 import random
 
 import pytest
+from spillway.cluster.errors import LogViolation
 from spillway.cluster.machine import Role
 from spillway.cluster.raft import wire
-from spillway.cluster.raft.journal import LogViolation
 from spillway.cluster.raft.progress import Limits
 from spillway.peer.v1.raft_pb2 import RaftGroupMessage
 
@@ -59,6 +59,7 @@ def test_a_repeated_reset_cuts_nothing() -> None:
     assert not _resent_twice(Bench(limits=SMALL))
 
 
+@pytest.mark.interpreted
 def test_a_repeated_reset_cuts_without_both_rules() -> None:
     """Either of the two rules is enough here. Without both, acknowledged commands are lost, or the log's own check stops the replica."""
     with SEEN["every reset"]():
@@ -205,6 +206,7 @@ def test_an_answer_of_another_term_does_not_count() -> None:
     assert not _stale_answer(Bench("ABCDE"))
 
 
+@pytest.mark.interpreted
 def test_an_answer_of_another_term_loses_data_without_the_rule() -> None:
     """R10b, answers count in their own term: without this rule, acknowledged commands are lost."""
     with SEEN["any term"]():
@@ -229,6 +231,7 @@ def _double_vote(bench: Bench) -> int:
     return sum(n.engine.state == 2 for n in bench.nodes.values())
 
 
+@pytest.mark.interpreted
 def test_a_vote_counts_once() -> None:
     """R11, one vote per voter: a repeated vote makes no leader."""
     assert _double_vote(Bench("ABCDE")) == 0
@@ -261,6 +264,7 @@ def _restarted_voter(bench: Bench) -> bool:
     return bool(bench.links["B", "C"])
 
 
+@pytest.mark.interpreted
 def test_a_restarted_voter_remembers_its_vote() -> None:
     """Term and vote survive a crash."""
     assert not _restarted_voter(Bench())
@@ -268,6 +272,7 @@ def test_a_restarted_voter_remembers_its_vote() -> None:
         assert _restarted_voter(Bench())
 
 
+@pytest.mark.interpreted
 def test_a_follower_applies_only_what_is_on_its_disk() -> None:
     """R6, apply once: if an append brings entries that are already committed, they are applied only after the sync."""
     def applied_before_sync() -> list[bytes]:
@@ -325,6 +330,7 @@ def _sent_after_two_resets(bench: Bench) -> int:
     return sum(len(RaftGroupMessage.FromString(data).append.entries) for data in bench.links["A", "B"])
 
 
+@pytest.mark.interpreted
 def test_a_repeated_reset_is_acted_upon_once() -> None:
     """R10a, act once on a reset: entries that were asked for twice are sent once."""
     assert _sent_after_two_resets(Bench()) == 5

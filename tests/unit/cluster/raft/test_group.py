@@ -8,11 +8,10 @@ import random
 from pathlib import Path
 
 import pytest
-from spillway.cluster.errors import StoreRefused, UntestedLibrary
+from spillway.cluster.errors import LogViolation, StoreRefused, UntestedLibrary
 from spillway.cluster.machine import ENTRY_BYTES_MAX, Role
 from spillway.cluster.raft import seam
 from spillway.cluster.raft.group import FOLLOWER_ALIVE_SECONDS
-from spillway.cluster.raft.journal import LogViolation
 from spillway.cluster.raft.progress import Limits
 from spillway.cluster.raft.seam import CANDIDATE, FOLLOWER, LEADER, Timing
 from spillway.cluster.snapshots import RESUME_SECONDS

@@ -20,6 +20,7 @@ from spillway.cluster.raft.progress import Limits
 from spillway.cluster.raft.seam import Timing
 from spillway.cluster.snapshots import Position
 from spillway.cluster.transport.memory import MemoryNetwork, MemoryTransport
+from spillway.peer.v1.raft_pb2 import RaftFrame
 
 from tests.simulation.raft.checkers import Violation
 from tests.simulation.raft.disk import SimDisk
@@ -47,21 +48,46 @@ def _leader(world: World, group: int = 0) -> Any:
 # The turn
 
 
-def test_nothing_leaves_before_the_sync(monkeypatch: pytest.MonkeyPatch) -> None:
-    """R2, sync before send: the messages of a turn leave in `finish`, which follows `sync`."""
+def _append_arrives(world: World) -> tuple[Any, Any]:
+    """Returns the leader and a follower, whose next turn will take a new entry. The leader has not synced that entry."""
+    leader = _leader(world)
+    follower = next(n for n in world.nodes.values() if n is not leader)
+    assert world.run_until(world.now + 0.5, lambda: not leader.busy and not follower.busy)
+    frames: dict[str, bytes] = {}
+    leader.transport.send = lambda peer, epoch, frame: frames.update({peer: frame})
+    world.propose(leader, 0)
+    assert leader.host.begin(world.now) > 0
+    assert len(frames) == 2
+    follower.host.handlers().frame(leader.name, follower.host._epochs[leader.name], frames[follower.name])
+    return leader, follower
+
+
+def test_only_a_leaders_entries_leave_before_the_sync() -> None:
+    """R2, sync before send: followers get an entry while their leader syncs it. Their answers leave in `finish`, which follows `sync`."""
     world = _calm()
-    node = _leader(world)
+    leader, node = _append_arrives(world)
     sent: list[str] = []
-    monkeypatch.setattr(node.transport, "send", lambda peer, epoch, frame: sent.append(peer))
-    world.run_until(world.now + 0.5, lambda: not node.busy)
-    world.propose(node, 0)
+    node.transport.send = lambda peer, epoch, frame: sent.extend([peer] * len(RaftFrame.FromString(frame).messages))
     assert node.host.begin(world.now) > 0
-    assert node.host._out
-    assert sent == []
+    assert node.host.groups[0].journal.last == leader.host.groups[0].journal.synced + 1
     node.host.sync()
     assert sent == []
     node.host.finish()
-    assert len(sent) == 2
+    assert set(sent) == {leader.name}
+
+
+def test_a_leader_may_lose_an_entry_that_it_has_sent() -> None:
+    """A leader crashes between sending an entry and syncing it. All replicas agree afterwards, and the group goes on."""
+    world = _calm()
+    leader, follower = _append_arrives(world)
+    follower.host.turn(world.now)
+    leader.stop()
+    leader.start()
+    world.run_until(world.now + 10)
+    command = world.propose(_leader(world), 0)
+    world.run_until(world.now + 1)
+    first, *others = (node.machines[0].contents for node in world.nodes.values())
+    assert command in first.values() and others == [first, first]
 
 
 def test_one_write_and_one_sync_for_all_groups(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -98,6 +124,7 @@ def test_the_scheduler_runs_between_applies_and_proposals() -> None:
     assert node.host.groups[0].journal[-1][0] == b"\0granted"
 
 
+@pytest.mark.interpreted
 def test_frames_of_an_older_connection_are_dropped() -> None:
     """R8, no frame outlives its connection: even if it arrived before the connection broke."""
     def delivered() -> list[str]:
@@ -122,13 +149,11 @@ def test_frames_of_an_older_connection_are_dropped() -> None:
 def test_messages_of_a_turn_do_not_go_into_a_new_connection() -> None:
     """R8, no frame outlives its connection: if the connection changes during the sync, the turn's messages are dropped."""
     world = _calm()
-    node = _leader(world)
-    peer = next(n for n in world.names if n != node.name)
-    world.run_until(world.now + 0.5, lambda: not node.busy)
-    world.propose(node, 0)
+    leader, node = _append_arrives(world)
+    peer = leader.name
     node.host.begin(world.now)
     node.busy = True
-    assert peer in node.host._out
+    assert node.host._out
     world.network.disconnect(node.name, peer)
     world.network.connect(node.name, peer)
     sent: list[str] = []
@@ -188,6 +213,7 @@ def test_much_for_one_peer_takes_several_frames(monkeypatch: pytest.MonkeyPatch)
     assert [c for c in other.machines[0].contents.values() if c in commands] == commands
 
 
+@pytest.mark.interpreted
 def test_idle_groups_are_ticked_seldom(monkeypatch: pytest.MonkeyPatch) -> None:
     """R1, one driver: turns of one group cost the others nothing."""
     world = _calm(nodes=1, groups=2)
@@ -431,6 +457,7 @@ def _return() -> None:
     assert first.host.groups[0].configuration == Configuration(("n1",), ("n0",))
 
 
+@pytest.mark.interpreted
 def test_a_returned_member_does_not_go_by_its_past() -> None:
     """R17, one change of members at a time: a node that returns is silent until it is admitted. Otherwise it would lead beside the
     others."""

@@ -9,12 +9,12 @@ import shutil
 from pathlib import Path
 
 import pytest
-from spillway.cluster.errors import StorageFailed, StoreRefused
+from spillway.cluster.errors import LogViolation, StorageFailed, StoreRefused
 from spillway.cluster.raft import journal as journal_module
 from spillway.cluster.raft.configuration import Configuration
 from spillway.cluster.raft.disk import RocksDisk
 from spillway.cluster.raft.guard import LogEntry
-from spillway.cluster.raft.journal import GroupJournal, JournalStore, LoggedConfiguration, LogViolation
+from spillway.cluster.raft.journal import GroupJournal, JournalStore, LoggedConfiguration
 
 from tests.simulation.raft.disk import SimDisk
 
@@ -139,6 +139,7 @@ def test_old_entries_leave_memory_and_are_read_back(store: JournalStore) -> None
     assert journal[0][1] == 30
 
 
+@pytest.mark.interpreted
 def test_a_long_log_is_not_read_into_memory(store: JournalStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """A start frees the memory of saved entries while it still reads the log. Entries that are not saved stay in memory, as they may be cut
     off."""

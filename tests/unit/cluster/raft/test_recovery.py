@@ -59,6 +59,7 @@ def _acknowledged_by_the_wiped(bench: Bench) -> bool:
     return c.engine.state == LEADER
 
 
+@pytest.mark.interpreted
 def test_a_lost_acknowledgement_elects_nobody() -> None:
     """R18, stay out after losing data: a wiped replica votes for nobody until it has passed the barrier. Without the barrier, acknowledged
     entries are lost."""

@@ -13,6 +13,8 @@ from spillway.cluster.machine import ENTRY_BYTES_MAX
 from spillway.cluster.raft import wire
 from spillway.peer.v1.raft_pb2 import RaftFrame, RaftGroupMessage
 
+from tests.raft_messages import encoded
+
 MESSAGES: list[dict[str, Any]] = [
     {"type": "append_entries", "term": 7, "round": 3, "prevLogIdx": 4, "prevLogTerm": 2, "commit_index": 4,
      "entries": [(b"\0abc", 5, 2), (b"\1", 6, 7)]},
@@ -32,7 +34,7 @@ MESSAGES: list[dict[str, Any]] = [
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda m: m["type"])
 def test_every_message_comes_back(message: dict[str, Any]) -> None:
     """R7, our own encoding: a message comes back with the sender's term."""
-    again = wire.decode(RaftGroupMessage.FromString(wire.encode(3, 7, message).SerializeToString()))
+    again = wire.decode(RaftGroupMessage.FromString(encoded(3, 7, message).SerializeToString()))
     assert again == {**message, "sender_term": 7}
 
 
@@ -40,7 +42,7 @@ def test_every_message_comes_back(message: dict[str, Any]) -> None:
 def test_the_librarys_other_messages_cannot_leave(kind: str) -> None:
     """R9, only leaders propose: there is no encoding for commands that the library would forward."""
     with pytest.raises(AssertionError):
-        wire.encode(1, 1, {"type": kind})
+        encoded(1, 1, {"type": kind})
 
 
 def _append(**changes: Any) -> RaftGroupMessage:
@@ -93,7 +95,7 @@ def test_votes_are_checked() -> None:
 
 def test_a_frame_is_taken_whole_or_not_at_all() -> None:
     """One bad message spoils its frame. A frame that is too large is refused as well."""
-    frame = RaftFrame(messages=[wire.encode(3, 7, MESSAGES[0]), RaftGroupMessage(group=1)])
+    frame = RaftFrame(messages=[encoded(3, 7, MESSAGES[0]), RaftGroupMessage(group=1)])
     with pytest.raises(WireInvalid):
         wire.decode_frame(frame.SerializeToString())
     with pytest.raises(WireInvalid, match="at most"):
@@ -103,7 +105,7 @@ def test_a_frame_is_taken_whole_or_not_at_all() -> None:
 def test_any_bytes_are_a_frame_or_a_typed_error() -> None:
     """Changed, cut and random frames are decoded or raise WireInvalid, and never another error."""
     rnd = random.Random(1)
-    good = RaftFrame(messages=[wire.encode(3, 7, m) for m in MESSAGES], claims_complete=True).SerializeToString()
+    good = RaftFrame(messages=[encoded(3, 7, m) for m in MESSAGES], claims_complete=True).SerializeToString()
     taken = 0
     for _ in range(5000):
         raw = bytearray(good)

@@ -1,0 +1,37 @@
+"""Keeps what the replicas of a node say in a turn, until it may leave."""
+from __future__ import annotations
+
+from spillway.cluster.raft import wire
+from spillway.cluster.transport.base import PeerTransport
+
+
+class Outgoing:
+    """Holds encoded messages by connection, in order."""
+
+    def __init__(self) -> None:
+        self._messages: dict[tuple[str, int], list[list[bytes]]] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._messages)
+
+    def add(self, peer: str, epoch: int, parts: list[bytes]) -> None:
+        """Keeps a message for one connection to a peer, as `wire.frame_parts` made it."""
+        self._messages.setdefault((peer, epoch), []).append(parts)
+
+    def release(self, transport: PeerTransport, epochs: dict[str, int]) -> None:
+        """Sends all messages whose connection is among the present ones, in as many frames as their size takes. Drops the others."""
+        kept, self._messages = self._messages, {}
+        for (peer, epoch), messages in kept.items():
+            if epochs.get(peer) != epoch:
+                continue
+            size = 0
+            frame: list[bytes] = []
+            for parts in messages:
+                frame += parts
+                for part in parts:
+                    size += len(part)
+                if size >= wire.FRAME_BYTES_SOFT_MAX:
+                    transport.send(peer, epoch, b"".join(frame))
+                    size, frame = 0, []
+            if frame:
+                transport.send(peer, epoch, b"".join(frame))
