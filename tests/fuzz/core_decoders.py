@@ -32,6 +32,7 @@ from spillway.broker.core.entry import (
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.features import LEVEL_MIN
 from spillway.broker.core.filters import Filter, FilterError
+from spillway.broker.core.message import Message as Stored
 from spillway.broker.core.outbox import OUTBOX, Promise, decode_promise, encode_promise
 from spillway.broker.core.policy import (
     Adaptive,
@@ -44,7 +45,6 @@ from spillway.broker.core.policy import (
     dead_reason,
     park_ms,
 )
-from spillway.broker.core.queue import Message as Stored
 from spillway.broker.core.shard import Shard
 from spillway.broker.core.view import Checkpoint, MemoryView
 from spillway.broker.runtime.wire import run_parts

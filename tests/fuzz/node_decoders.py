@@ -24,6 +24,7 @@ from spillway.broker.errors import ConfigError, DataDirError, RequestError, Unav
 from spillway.broker.runtime.calls import Batch, Call
 from spillway.broker.runtime.consumers import Sink
 from spillway.broker.runtime.lease_proxy import LeaseProxy
+from spillway.broker.runtime.pacing import TURN_BYTES
 from spillway.broker.runtime.reroute import _Acks, _Records
 from spillway.broker.services import gates, names, pages
 from spillway.broker.services.dead_letters import _position
@@ -96,9 +97,10 @@ class Node:
     def entries(self) -> None:
         """Makes entries of everything that waits. Every follower must be able to read them."""
         for runtime in self.world.node.shards.values():
+            runtime.staged = runtime.inbox.take(TURN_BYTES)
             command = runtime.collect()
             if command is not None:
-                made = runtime._in_flight.pop()[0]
+                made = runtime._in_flight.pop().entry
                 expect(decode_entry(command) == made, made)
             runtime._clear_pending()
             runtime.chores.clear()

@@ -29,7 +29,7 @@ from spillway.broker.core.entry import (
     Settle,
     Trim,
 )
-from spillway.broker.core.queue import BY_SEQUENCE, Message
+from spillway.broker.core.message import BY_SEQUENCE, Message
 
 OK, ALREADY, STALE, NOT_FIRST = 1, 2, 3, 4
 NO_OPTION = Option(0, 0, b"", 0)

@@ -503,7 +503,7 @@ class World:
         for name, queue in naive.queues.items():
             state = shard.queues.get(name)
             if state is None:
-                stored = shard.view.get(rows.queue_key(name)) is not None and name not in shard.queues.vanished
+                stored = shard.view.get(rows.queue_key(name)) is not None and name not in shard._queues.vanished
                 assert stored == bool(queue.left), f"{name!r} is lost"
                 assert queue.lease is None, f"{name!r} is leased and not in memory"
                 continue
@@ -519,7 +519,7 @@ class World:
                 else (0, *(getattr(state, f) for f in ("lease_size", "lease_acked", "deadline", "consumer"))))
             if lease:
                 assert shard.leases[lease.token] is state
-            revived = shard.queues._revived.get(name, ())
+            revived = shard._queues._revived.get(name, ())
             unsaved += sum(len(m.body) for m in messages
                            if m.sequence in revived or shard.view.get(rows.message_key(name, m.sequence)) is None)
             assert state.size == sum(len(m.body) for m in messages)

@@ -12,6 +12,8 @@ from spillway.broker.core.scheduler.flows import Destination, FlowAccount, Subsc
 
 from tests.properties import fairness
 
+pytestmark = pytest.mark.interpreted
+
 NEVER_MS = 1 << 50
 
 

@@ -14,6 +14,8 @@ from spillway.broker.core.scheduler.limits import Bucket, Congestion
 from tests.properties import limits
 from tests.properties.scheduler_model import at_random
 
+pytestmark = pytest.mark.interpreted
+
 Patch = Callable[[pytest.MonkeyPatch], None]
 
 

@@ -299,6 +299,7 @@ def test_histories_have_everything() -> None:
     mutants.ReusesTokens, mutants.TailOvertakes, mutants.RedrivesToTheTail, mutants.RedrivesBeforeOlder,
     mutants.RedrivesAmongWhatIsInMemory, mutants.LeavesGapsAsTheyWere, mutants.ClosesGapsAtOnce,
     mutants.TakesStaleTokens, mutants.ForgetsToDeleteRows], ids=lambda mutant: mutant.__name__)
+@pytest.mark.interpreted
 def test_a_shard_out_of_order_is_seen(mutant: type[Shard]) -> None:
     """A shard that breaks the order is noticed, by the history of its consumers alone or because it cannot go on."""
     with cache_bytes(0):

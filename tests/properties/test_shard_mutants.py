@@ -9,7 +9,8 @@ from msgspec.structs import replace
 from spillway.broker.core import rows
 from spillway.broker.core.entry import ACK, DEAD, DONE, GONE, RETRY, Enqueue, Expire, Grant, Option, Settle, Trim
 from spillway.broker.core.errors import CorruptEntry
-from spillway.broker.core.queue import Message, Queue
+from spillway.broker.core.message import Message
+from spillway.broker.core.queue import Queue
 from spillway.broker.core.shard import Effects, Shard
 from spillway.broker.core.shard import shard as shard_module
 from spillway.broker.core.shard.chores import Chores
@@ -24,6 +25,8 @@ from spillway.broker.core.view import Checkpoint, View
 from spillway.contract.hashing import PART
 
 from tests.properties.shard_world import QUEUES, World, cache_bytes, random_program
+
+pytestmark = pytest.mark.interpreted
 
 PROGRAMS = 60
 STEPS = 150
@@ -231,7 +234,7 @@ class TakesStaleTokens(Leases):
     """Settles the live lease with any token."""
 
     def settle(self, settle: Settle, effects: Effects) -> int:
-        token = settle.token if settle.token in self else next(iter(self), settle.token)
+        token = settle.token if settle.token in self.live else next(iter(self.live), settle.token)
         return super().settle(replace(settle, token=token), effects)
 
 
@@ -240,7 +243,7 @@ class RetriesBehindOthers(Leases):
     """Puts a retried message behind its successors, as most brokers do."""
 
     def settle(self, settle: Settle, effects: Effects) -> int:
-        queue = self.get(settle.token)
+        queue = self.live.get(settle.token)
         status = super().settle(settle, effects)
         if queue is not None and settle.outcome == RETRY and len(queue.front) > 1:
             queue.front.append(queue.front.pop(0))
@@ -261,7 +264,7 @@ class KeepsLeaseAfterExpiry(Leases):
     """Counts an expiry, but keeps the lease."""
 
     def expire(self, expire: Expire, effects: Effects) -> None:
-        queue = self.get(expire.token)
+        queue = self.live.get(expire.token)
         if queue is not None and queue.deadline <= effects.now_ms:
             queue.counters.expired += 1
             queue.counters.retried += 1
@@ -272,8 +275,8 @@ class ExpiresEarly(Leases):
     """Ends a lease before its time is over."""
 
     def expire(self, expire: Expire, effects: Effects) -> None:
-        if expire.token in self:
-            self[expire.token].deadline = 0
+        if expire.token in self.live:
+            self.live[expire.token].deadline = 0
         super().expire(expire, effects)
 
 
@@ -342,7 +345,7 @@ class KeepsEmptyQueues(Queues):
 
     def _vanish(self, queue: Queue) -> None:
         super()._vanish(queue)
-        self[queue.key] = queue
+        self.memory[queue.key] = queue
 
 
 @in_a_shard
@@ -435,9 +438,9 @@ class PurgesAndKeepsTheLease(Chores):
     """Keeps the lease of a queue that was purged."""
 
     def purge(self, name: bytes, effects: Effects) -> int:
-        leases = dict(self._leases)
+        leases = dict(self._leases.live)
         count = super().purge(name, effects)
-        self._leases.update(leases)
+        self._leases.live.update(leases)
         return count
 
 
@@ -520,7 +523,7 @@ class RedrivesIntoLeases(DeadLetters):
     """Puts dead letters back before a leased run."""
 
     def redrive(self, keys: list[bytes], effects: Effects) -> None:
-        leased = [(queue, queue.token) for queue in self._queues.values()]
+        leased = [(queue, queue.token) for queue in self._queues.memory.values()]
         for queue, _ in leased:
             queue.token = 0
         super().redrive(keys, effects)
@@ -543,10 +546,10 @@ class LeavesGapsAsTheyWere(DeadLetters):
     """Still reports a message as missing after it was put back."""
 
     def _put_back(self, name: bytes, *rest: Any) -> None:
-        queue = self._queues.get(name)
+        queue = self._queues.memory.get(name)
         gap = queue.gap if queue is not None else None
         super()._put_back(name, *rest)
-        self._queues[name].gap = gap
+        self._queues.memory[name].gap = gap
 
 
 @in_a_shard
@@ -554,7 +557,7 @@ class RedrivesToTheTail(Queues):
     """Puts dead letters back behind the messages that wait."""
 
     def put_back(self, name: bytes, messages: list[Message], effects: Effects) -> Queue:
-        waiting = name in self
+        waiting = name in self.memory
         queue = super().put_back(name, messages, effects)
         if waiting and not queue.cold:
             queue.front.sort(key=lambda message: message in messages)

@@ -170,7 +170,7 @@ class Transcript:
         for name in sorted(self.shard.queues.keys() | stored):
             queue = self.shard.queues.get(name)
             if queue is None:
-                if name not in self.shard.queues.vanished:
+                if name not in self.shard._queues.vanished:
                     self.out.append(f"  {path_of(name)}: in the store only")
                     shown = True
                 continue

@@ -7,8 +7,7 @@ import json
 import logging
 import os
 import sys
-import time
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, as_completed
 from pathlib import Path
 
 from tests.simulation.cluster import mutations as cluster
@@ -18,9 +17,7 @@ from tests.simulation.raft import mutations as raft
 from tests.simulation.raft.world import World as RaftWorld
 
 FILE = Path(__file__).with_name("likely.json")
-SEEDS = {"raft": 200, "cluster": 40}  # as many as the tests look through
-FOUND_MAX = 3  # the search ends after this many; the quickest is kept
-QUICK_SECONDS = 0.5  # of processor time; the search ends at a seed that takes less
+SEEDS = {"raft": 1000, "cluster": 300}  # that are tried at most
 
 
 def likely(part: str) -> dict[str, int]:
@@ -40,32 +37,25 @@ def _shows(part: str, name: str, seed: int) -> bool:
     return False
 
 
-def _find(part: str, name: str) -> tuple[str, str, int | None]:
+def _find(part: str, name: str, known: int) -> tuple[str, str, int | None]:
+    """Keeps the known seed if it still shows the broken rule, and looks for another one if not."""
     logging.getLogger("spillway").setLevel(logging.CRITICAL)
-    found: list[tuple[float, int]] = []
     broken = raft.SEEN[name] if part == "raft" else cluster.SEEN[name.partition(": ")[2]]
     with broken():
-        for seed in range(SEEDS[part]):
-            began = time.process_time()
-            if _shows(part, name, seed):
-                found.append((time.process_time() - began, seed))
-                if len(found) == FOUND_MAX or found[-1][0] < QUICK_SECONDS:
-                    break
-    return part, name, min(found)[1] if found else None
+        return part, name, next((seed for seed in (known, *range(SEEDS[part])) if _shows(part, name, seed)), None)
 
 
 def main() -> int:
     """Writes the file anew; returns 1 if no seed shows one of the broken rules."""
     known = {part: likely(part) for part in SEEDS}
     with ProcessPoolExecutor(len(os.sched_getaffinity(0))) as processes:
-        work = [processes.submit(_find, part, name) for part, names in known.items() for name in names]
-        for part, name, seed in (one.result() for one in work):
+        work = [processes.submit(_find, part, name, seed) for part, names in known.items() for name, seed in names.items()]
+        for part, name, seed in (one.result() for one in as_completed(work)):
             print(f"{part:8} {name:50} {'no seed shows it' if seed is None else seed}", flush=True)
-            if seed is None:
-                return 1
-            known[part][name] = seed
-    FILE.write_text(json.dumps(known, indent=1) + "\n")
-    return 0
+            if seed is not None:
+                known[part][name] = seed
+                FILE.write_text(json.dumps(known, indent=1) + "\n")
+    return int(any(one.result()[2] is None for one in work))
 
 
 if __name__ == "__main__":

@@ -1,10 +1,12 @@
 """Decides which shard a queue belongs to. Clients and brokers must agree on that."""
 from __future__ import annotations
 
+from typing import Final
+
 from xxhash import xxh3_64_intdigest
 
 SEPARATOR = b"\0"
-PART = b"\1"  # an unordered destination has a queue for each message, named by the queue's name, this byte and the message's number
+PART: Final = b"\1"  # an unordered destination has a queue for each message, named by the queue's name, this byte and the message's number
 
 
 def queue_key(destination: str, tenant: str, key: str) -> bytes:
@@ -16,3 +18,8 @@ def queue_key(destination: str, tenant: str, key: str) -> bytes:
 def shard_of(queue: bytes, shard_count: int) -> int:
     """Returns the shard (1 to `shard_count`) of a queue that `queue_key` has named, or of a part of it."""
     return 1 + xxh3_64_intdigest(queue.partition(PART)[0]) % shard_count
+
+
+def shards_of(queues: list[bytes], shard_count: int) -> list[int]:
+    """Returns the shards of many queues, none of which is a part."""
+    return [1 + digest % shard_count for digest in map(xxh3_64_intdigest, queues)]

@@ -29,6 +29,7 @@ from spillway.client.producer import Producer as ClientProducer
 from spillway.client.retry import Verdict
 from spillway.client.sequencing import Lane
 from spillway.client.settlements import Settlement
+from spillway.cluster.raft import wire
 
 from tests.properties import test_shard_mutants as shards
 from tests.simulation.cluster.violation import Violation
@@ -119,8 +120,8 @@ def _miscount() -> Any:
     """I7: the last message of a run is not counted when it is acknowledged."""
     acknowledge = Leases._acknowledge
 
-    def short(self: Any, queue: Queue, count: int, effects: Any) -> None:
-        acknowledge(self, queue, count, effects)
+    def short(self: Any, queue: Queue, count: int, *rest: Any) -> None:
+        acknowledge(self, queue, count, *rest)
         if count > 1:
             queue.counters.acked -= 1
     return patch.object(Leases, "_acknowledge", short)
@@ -252,6 +253,7 @@ def first_failure(name: str, seeds: int, by: str = "", likely: int = 0) -> tuple
     """Returns the first seed from 0 on that fails without the rule, and the checker that noticed it, or None if all pass. With `by`, only
     failures that this checker notices count: a broken rule often breaks other promises, too, and chance decides which is checked first.
     `likely` is tried before all other seeds."""
+    assert wire.__file__.endswith(".py"), "rules of compiled modules cannot be broken: set SPILLWAY_NATIVE=0"
     with SEEN[name]():
         for seed in (likely, *range(seeds)):
             try:

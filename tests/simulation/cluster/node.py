@@ -15,7 +15,7 @@ from unittest.mock import patch
 from spillway.broker.config import NodeConfig
 from spillway.broker.core.features import LEVEL_MIN
 from spillway.broker.core.shard import queues as queues_module
-from spillway.broker.runtime import disk, granting, lease_proxy, links, upkeep
+from spillway.broker.runtime import disk, lease_proxy, links, pacing, upkeep
 from spillway.broker.runtime import shard as shard_module
 from spillway.broker.runtime.members import Members
 from spillway.broker.runtime.node import Node
@@ -139,6 +139,16 @@ class SpyTransport(MemoryTransport):
         super().start(Handlers(later(handlers.connected), later(handlers.frame), later(handlers.disconnected)))
 
 
+class Machine:
+    """Stands between the host and a state machine, so that its calls can be watched: methods of a compiled class cannot be replaced."""
+
+    def __init__(self, real: Any) -> None:
+        self._real = real
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._real, name)
+
+
 class SimNode:
     """See the module."""
 
@@ -234,6 +244,13 @@ class SimNode:
         clock = SimClock(self)
         self.host = RaftHost(self.name, sorted(world.names), store, self.transport, self.store, limits=options.limits,
                              fatal=self._fatal, clock=clock, chance=self.rnd.random)
+        self._machines: dict[int, Machine] = {}
+        add_group = self.host.add_group
+
+        def add(group: int, members: list[str], machine: Any) -> None:
+            self._machines[group] = Machine(machine)
+            add_group(group, members, self._machines[group])
+        self.host.add_group = add  # type: ignore[method-assign]
         node = self.node = Node(config, self.store, self.host, world.placement, clock, self.rnd.random)
         node.meta.level_min = self.level
         node.levels.keep = self._keep_level
@@ -294,8 +311,8 @@ class SimNode:
         self.host.removed = forget
 
     def _watch_shard(self, number: int, runtime: ShardRuntime) -> None:
-        runtime.apply = self._watched_apply(number, runtime, runtime.apply)  # type: ignore[method-assign]
-        runtime.role_changed = self._watched_role(number, runtime.role_changed)  # type: ignore[method-assign]
+        self._machines[number].apply = self._watched_apply(number, runtime, runtime.apply)
+        self._machines[number].role_changed = self._watched_role(number, runtime.role_changed)
 
     def _watched_role(self, group: int, told: Any) -> Any:
         def role_changed(role: Role, term: int, leader: str | None) -> None:
@@ -452,7 +469,7 @@ def underneath(world: World) -> Iterator[None]:
         stack.enter_context(patch.object(host_module, "INLINE_SYNC_BYTES", 0))
         stack.enter_context(patch.object(upkeep, "TICK_SECONDS", 0.04))
         stack.enter_context(patch.object(upkeep, "CHECKPOINT_SECONDS", options.checkpoint_seconds))
-        stack.enter_context(patch.object(granting, "TURN_BYTES", options.turn_bytes))
+        stack.enter_context(patch.object(pacing, "TURN_BYTES", options.turn_bytes))
         stack.enter_context(patch.object(produce, "BATCH_BYTES_MAX", options.piece_bytes))
         stack.enter_context(patch.object(queues_module, "CACHE_BYTES_MAX", options.cache_bytes))
         stack.enter_context(patch.object(shard_module, "UNSAVED_BYTES_MAX", options.unsaved_bytes))

@@ -27,6 +27,7 @@ def test_a_cluster_keeps_its_promises_whatever_fails(first: int) -> None:
     _run(range(first, first + 10))
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize(("name", "seed"), likely("cluster").items())
 def test_a_broken_invariant_is_seen(name: str, seed: int) -> None:
     """When a rule is broken on purpose, its own checker notices within forty seeds. The most likely seed is tried first."""
@@ -38,10 +39,10 @@ def test_a_broken_invariant_is_seen(name: str, seed: int) -> None:
 @pytest.mark.parametrize(("number", "applications"), [(5, False), (7, True)])
 def test_a_seed_is_a_run(number: int, applications: bool) -> None:
     """A seed gives exactly the same trace in every process, even if sets are ordered differently there, and whatever seeds ran before. So a
-    failure can be replayed."""
+    failure can be replayed. Compiled modules give the same trace as interpreted ones."""
     command = [sys.executable, "-m", "tests.simulation", "--seed", str(number), "--trace"]
-    traces = [subprocess.run(command, cwd=ROOT, capture_output=True, check=True, env={**os.environ, "PYTHONHASHSEED": seed}).stdout
-              for seed in ("1", "2")]
+    traces = [subprocess.run(command, cwd=ROOT, capture_output=True, check=True, env={**os.environ, **own}).stdout
+              for own in ({"PYTHONHASHSEED": "1"}, {"PYTHONHASHSEED": "2", "SPILLWAY_NATIVE": "0"})]
     assert traces[0] == traces[1] and traces[0].count(b"\n") > 100
     for seed in (number + 1, number):
         world = World(seed)

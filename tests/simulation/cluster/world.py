@@ -15,7 +15,7 @@ from typing import Any
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.scopes import destination_of
-from spillway.broker.runtime import granting
+from spillway.broker.runtime import pacing
 from spillway.broker.services import produce
 from spillway.cluster.placement import place
 from spillway.cluster.raft.configuration import Configuration
@@ -107,7 +107,7 @@ class Options:
     applications: bool = False
     """Whether most producers, half of the consumers and the operators use Spillway's own client."""
     piece_bytes: int = produce.BATCH_BYTES_MAX
-    turn_bytes: int = granting.TURN_BYTES
+    turn_bytes: int = pacing.TURN_BYTES
     """How many bytes of messages a piece of a request has, and the entries of a node's turn."""
     dedup: float = 0.0
     """Share of the records with a dedup id. Their producers send them again until they know that they are stored, and some are sent

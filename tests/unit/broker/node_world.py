@@ -250,8 +250,8 @@ class World:
         total = Counters(name.encode())
         for runtime in self.node.shards.values():
             if (c := runtime.state.counters.get(name.encode())) is not None:
-                for field in Counters.__slots__:
-                    if field not in ("name", "dirty", "meter"):
+                for field in dir(total):
+                    if type(getattr(total, field)) is int and not field.startswith("_"):
                         setattr(total, field, getattr(total, field) + getattr(c, field))
         return total
 

@@ -232,7 +232,7 @@ async def test_a_search_that_takes_too_long(world: World, monkeypatch: pytest.Mo
     runtime = world.node.shards[home()]
     for name, value, ahead, incomplete in (("AHEAD_MAX", 30, 30, True), ("AHEAD_MAX", 39, 39, False), ("COUNT_SECONDS", -1.0, 16, True)):
         runtime.checkpoint()
-        runtime.state.queues.clear()  # after much traffic, waiting messages are only in the store
+        runtime.state.reload()  # after much traffic, waiting messages are only in the store
         monkeypatch.setattr(find_module, name, value)
         found = await world.admin("FindMessage", receipt(sequence, tenant="t", key="k"))
         assert (found.ahead, found.ahead_incomplete) == (ahead, incomplete)

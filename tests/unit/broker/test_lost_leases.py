@@ -183,6 +183,7 @@ async def test_nothing_is_granted_over_a_stream_that_another_one_took_the_place_
     assert not world.node.granting.lease_streams._sinks
 
 
+@pytest.mark.interpreted
 async def test_a_stream_whose_client_takes_nothing_more_is_granted_nothing(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """A stream that was replaced cannot end while its client reads nothing. It gets no more leases, because each would be lost."""
     first = Stream(world, messages=200, stream=1)

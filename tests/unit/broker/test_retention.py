@@ -12,6 +12,7 @@ import pytest
 from node_world import payloads
 from raft_world import KEEP_BYTES, SHARD, SYNC_TURNS, Cluster, Replica
 from spillway.broker.runtime.shard import LOG_BYTES_MAX
+from spillway.cluster.raft.group import FOLLOWER_ALIVE_SECONDS
 
 PAYLOAD = Random(1).randbytes(64 << 10)
 ROUNDS, MESSAGES = 40, 16  # 40 MiB in all
@@ -73,6 +74,9 @@ async def test_a_dead_node_holds_no_log(start: Callable[[int], Cluster], dies: s
     cluster = start(3)
     leader = cluster.leader().node.context.config.node_id
     await cluster.kill(leader if dies == "the leader" else next(n for n in cluster.names if n != leader))
+    since = cluster.now
+    while cluster.now - since < FOLLOWER_ALIVE_SECONDS:  # until then, it may only be slow
+        cluster.turn()
     world = cluster.leader()
     world.know("d")
     consumer = world.consumer(1_000, 1 << 30)

@@ -236,6 +236,7 @@ async def test_no_subscription_waits_for_another_ones_backlog(world: World) -> N
     assert [leased(world, name) for name in names] == [1000] * 8
 
 
+@pytest.mark.interpreted
 async def test_a_turn_looks_at_so_many_queues_and_no_more(world: World) -> None:
     """A turn looks at a limited number of queues, including those that turn out not to be due. Otherwise the first consumer after a burst
     of delayed messages would block the event loop until all of them were looked at."""

@@ -9,9 +9,9 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 from node_world import Problem, World, payloads
 from spillway.broker.core.directory import Target
+from spillway.broker.core.message import Message as QueuedMessage
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.policy import Policy, Retention
-from spillway.broker.core.queue import Message as QueuedMessage
 from spillway.broker.core.shard import queues
 from spillway.broker.runtime import copier
 from spillway.broker.runtime.calls import Batch
@@ -154,6 +154,7 @@ async def test_a_change_of_leader_makes_no_second_copy_and_loses_none(world: Wor
 
 
 @pytest.mark.parametrize("lost", [{0}, {1}, {0, 2, 3}, {1, 2, 5, 8}])
+@pytest.mark.interpreted
 async def test_pieces_that_are_lost_on_the_way_are_sent_again(world: World, monkeypatch: pytest.MonkeyPatch, lost: set[int]) -> None:
     """When a piece of the copies is lost on the way, later pieces may still arrive. They are not accepted before the lost one was sent
     again, and none is stored twice."""

@@ -136,7 +136,7 @@ async def test_spans_are_limited_by_the_second(world: Traced, monkeypatch: pytes
     world.tracing._room = 10.0
     world.send(8)
     assert len(world.told()) == 8
-    runs = await world.take(world.consumer(100))
+    runs = await world.take(world.consumer(8))
     assert (world.told(), world.tracing.dropped) == ([], 3 * 8)
     for run in runs:
         world.settle(run)

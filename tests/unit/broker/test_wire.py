@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from spillway.broker.core.queue import Counters, Gap, Message, Queue, Tenant
+from spillway.broker.core.message import Gap, Message
+from spillway.broker.core.queue import Counters, Queue, Tenant
 from spillway.broker.runtime.wire import gap_field, name_fields, run_parts
 from spillway.contract.hashing import PART
 from spillway.contract.limits import NAME_BYTES_MAX

@@ -23,7 +23,7 @@ from spillway.broker.core.entry import (
     encode_entry,
 )
 from spillway.broker.core.errors import CorruptEntry
-from spillway.broker.core.queue import Message
+from spillway.broker.core.message import Message
 
 UNSIGNED = st.integers(0, (1 << 64) - 1)
 NUMBER = st.integers(0, NUMBER_MAX)

@@ -9,15 +9,15 @@ anything outside them, and what another node sends is checked when it arrives.
 """
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 from spillway.broker.core.errors import CorruptEntry
 
-TIME_MS_MAX = 253_402_300_799_999  # the end of the year 9999, the last one that a google.protobuf.Timestamp has
-NUMBER_MAX = (1 << 63) - 1  # so that what counts on from it has 64 bits, too
+TIME_MS_MAX: Final = 253_402_300_799_999  # the end of the year 9999, the last one that a google.protobuf.Timestamp has
+NUMBER_MAX: Final = (1 << 63) - 1  # so that what counts on from it has 64 bits, too
 COUNT_MAX = (1 << 31) - 1
-QUEUE_BYTES_MAX = 0x3FFF  # far more than three names have; frames write lengths in two bytes
+QUEUE_BYTES_MAX: Final = 0x3FFF  # far more than three names have; frames write lengths in two bytes
 
 Time = Annotated[int, msgspec.Meta(ge=0, le=TIME_MS_MAX)]  # ms since 1970, or a duration in ms
 Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]  # a sequence, a token, a total, bytes

@@ -10,7 +10,7 @@ If you change a shape here, raise VERSION in the same commit, and keep decoding 
 """
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 from spillway.broker.core.bounds import Count, Time, Unsigned, version_of
@@ -22,9 +22,15 @@ VERSIONS_READ = (1, 2, 3)  # version 1 had no trims, purges, redrives, options a
 _Version = Annotated[int, msgspec.Meta(ge=VERSIONS_READ[0], le=VERSIONS_READ[-1])]
 
 # Outcomes of settlements, with the numbers of the public protocol; `outcomes` says what each means.
-ACK, RETRY, THROTTLED, DOWN, REJECT, RELEASE, EXTEND = range(1, 8)
-DISCARD = 8  # a REJECT in a destination that keeps no dead letters
-EXPIRED = 9  # the outcome of an expired lease; no entry contains it
+ACK: Final = 1
+RETRY: Final = 2
+THROTTLED: Final = 3
+DOWN: Final = 4
+REJECT: Final = 5
+RELEASE: Final = 6
+EXTEND: Final = 7
+DISCARD: Final = 8  # a REJECT in a destination that keeps no dead letters
+EXPIRED: Final = 9  # the outcome of an expired lease; no entry contains it
 # What becomes of a message: it stays, goes to the dead letters, is discarded, or counts as acknowledged.
 KEEP, DEAD, GONE, DONE = range(4)
 

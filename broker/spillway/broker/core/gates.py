@@ -7,9 +7,13 @@ has happened.
 from __future__ import annotations
 
 from enum import Enum, auto
+from typing import Final
 
-OPEN, CLOSED, HALF_OPEN, PROBING = range(4)
-PASSABLE = (OPEN, HALF_OPEN)
+OPEN: Final = 0
+CLOSED: Final = 1
+HALF_OPEN: Final = 2
+PROBING: Final = 3
+PASSABLE: Final = (OPEN, HALF_OPEN)
 """States in which the scheduler may lease something."""
 FOR_EVER = -1  # in place of a time: closed until an operator opens it
 

@@ -4,41 +4,8 @@ A queue is in memory only while it has messages and something happens to it. A q
 """
 from __future__ import annotations
 
-from bisect import bisect_left
-from operator import attrgetter
-from typing import NamedTuple
-
-import msgspec
-from spillway.broker.core.bounds import Number
+from spillway.broker.core.message import Gap, Message
 from spillway.broker.core.meter import Meter
-
-
-class Message(msgspec.Struct, frozen=True, gc=False):
-    """A message of a queue. All times are milliseconds since 1970.
-
-    Messages are structs because there are many: a tuple would take half as much memory again, and work for the garbage collector."""
-
-    sequence: int  # its place in the shard
-    enqueue_ms: int
-    deliver_ms: int  # not before; 0: at once
-    body: bytes  # serialized spillway.v1.Message
-    expire_ms: int = 0  # not after; 0: no limit
-
-
-class Gap(NamedTuple):
-    """Messages that were dropped, and are missing before the head."""
-
-    messages: Number  # how many
-    first: Number  # sequence of the first of them
-    last: Number
-
-
-BY_SEQUENCE = attrgetter("sequence")
-
-
-def count_before(messages: list[Message], sequence: int) -> int:
-    """Counts the messages of a sorted list that come before a sequence."""
-    return bisect_left(messages, sequence, key=BY_SEQUENCE)
 
 
 class Tenant:
@@ -57,12 +24,13 @@ class Tenant:
 class Counters:
     """Counts what one destination has and had in a shard; see rows.StatsRow."""
 
-    __slots__ = ("acked", "dead", "dead_lettered", "deduplicated", "dirty", "discarded", "enqueued", "expired", "leased",
+    __slots__ = ("acked", "cold", "dead", "dead_lettered", "deduplicated", "dirty", "discarded", "enqueued", "expired", "leased",
                  "leases", "messages", "meter", "name", "overflowed", "purged", "queues", "redriven", "retried", "size", "ttl_expired")
 
     def __init__(self, name: bytes) -> None:
         self.name = name
         self.queues = self.messages = self.leased = self.dead = 0
+        self.cold = 0  # queues that are only in the store
         self.leases = 0  # live ones. Neither this nor `leased` (messages) is stored: both are counted when leases are loaded
         self.enqueued = self.acked = self.dead_lettered = self.retried = self.expired = 0
         self.size = self.ttl_expired = self.purged = self.redriven = self.discarded = self.deduplicated = self.overflowed = 0

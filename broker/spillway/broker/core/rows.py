@@ -19,131 +19,54 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from typing import Annotated, Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
-from spillway.broker.core.bounds import NUMBER_MAX, TIME_MS_MAX, Count, Number, Time, Unsigned, check_queue, version_of
+from spillway.broker.core.bounds import NUMBER_MAX, TIME_MS_MAX, check_queue, version_of
 from spillway.broker.core.errors import CorruptEntry, newer
-from spillway.broker.core.queue import Gap, Message
+from spillway.broker.core.message import Message
+from spillway.broker.core.row_values import VERSION as VERSION
+from spillway.broker.core.row_values import ClockRow as ClockRow
+from spillway.broker.core.row_values import CopierRow as CopierRow
+from spillway.broker.core.row_values import DeadRow as DeadRow
+from spillway.broker.core.row_values import GateRow as GateRow
+from spillway.broker.core.row_values import ProducerRow as ProducerRow
+from spillway.broker.core.row_values import QueueRow as QueueRow
+from spillway.broker.core.row_values import StatsRow as StatsRow
+from spillway.broker.core.row_values import TenantRow as TenantRow
 
-QUEUE, MESSAGE, LEASE, DEAD, PRODUCER, STATS, GATE, CLOCK = b"q", b"m", b"l", b"d", b"p", b"s", b"g", b"x"
-TENANT, DEDUP, DEDUP_DUE, COPIER = b"t", b"u", b"v", b"c"
+QUEUE: Final = b"q"
+MESSAGE: Final = b"m"
+LEASE: Final = b"l"
+DEAD: Final = b"d"
+PRODUCER: Final = b"p"
+STATS: Final = b"s"
+GATE: Final = b"g"
+CLOCK: Final = b"x"
+TENANT: Final = b"t"
+DEDUP: Final = b"u"
+DEDUP_DUE: Final = b"v"
+COPIER: Final = b"c"
 
 _SEQUENCE = struct.Struct(">Q")
 _MESSAGE = struct.Struct("<BQQ")  # version, enqueue ms, deliver not before ms; then the body
-_MESSAGE_VERSION = 1
+_MESSAGE_VERSION: Final = 1
 _MESSAGE_2 = struct.Struct("<BQQQ")  # as _MESSAGE, and deliver not after ms
 _PAIR = struct.Struct(">QQ")
 _MINUTE = struct.Struct(">I")
-_pack_sequence = _SEQUENCE.pack
-_pack_message = _MESSAGE.pack
-_unpack_message = _MESSAGE.unpack_from
+_pack_sequence: Final = _SEQUENCE.pack
+_pack_message: Final = _MESSAGE.pack
+_unpack_message: Final = _MESSAGE.unpack_from
 _unpack_message_2 = _MESSAGE_2.unpack_from
-_MESSAGE_BYTES = _MESSAGE.size
-_encode = msgspec.msgpack.Encoder().encode
-VERSION = 1
-_Version = Annotated[int, msgspec.Meta(ge=VERSION, le=VERSION)]
+_MESSAGE_BYTES: Final = _MESSAGE.size
+_encode: Final = msgspec.msgpack.Encoder().encode
 
-
-class QueueRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """A queue. An empty one has no row."""
-
-    version: _Version
-    count: Annotated[int, msgspec.Meta(ge=1, le=NUMBER_MAX)]  # messages; each has a row
-    floor: Number  # rows below this sequence are of messages that are gone
-    attempts: Count  # how often the head has failed
-    not_before: Time  # before which the head may not be leased
-    head_ms: Time  # enqueue time of the head; 0: see its row
-    token: int = 0  # fencing token of the live lease; 0: none
-    lease_size: int = 0
-    lease_acked: int = 0
-    deadline: Time = 0
-    consumer: str = ""
-    gap: Gap | None = None
-    size: Number | None = None  # bytes of the messages; None: an early version did not write it
-    gap_since: int = 0
-
-
-class StatsRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """Counters of a destination in a shard. `queues`, `messages`, `dead` and `size` say what is there, the others what ever was."""
-
-    version: _Version
-    queues: Number
-    messages: Number
-    dead: Number
-    enqueued: Number
-    acked: Number
-    dead_lettered: Number
-    retried: Number
-    expired: Number
-    size: Number | None = None  # bytes of the messages; None: an early version did not write it
-    ttl_expired: Number = 0
-    purged: Number = 0
-    redriven: Number = 0
-    discarded: Number = 0
-    deduplicated: Number = 0
-    overflowed: Number = 0
-
-
-class TenantRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """What one tenant of a destination has waiting in a shard."""
-
-    version: _Version
-    messages: Number
-    size: Number  # bytes of the messages
-
-
-class ProducerRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """An idempotent producer."""
-
-    version: _Version
-    last: Number  # its last number that is stored
-    used: Number  # the shard's sequence at its last use, as producers are forgotten in this order
-
-
-class CopierRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """The copier of another shard's outbox."""
-
-    version: _Version
-    epoch: Unsigned  # its present life
-    chain: Unsigned  # number of the last copy that came in this life
-    last: Unsigned  # highest number of all copies that came
-
-
-class GateRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """A closed gate."""
-
-    version: _Version
-    until: Time  # ms since 1970
-    step: Count  # how many times in a row it closed
-
-
-class ClockRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """The shard's clock: the latest time of all its entries. So it never goes back."""
-
-    version: _Version
-    now_ms: Time
-
-
-class DeadRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """A dead letter."""
-
-    version: _Version
-    queue: bytes
-    attempts: Count
-    reason: str
-    enqueue_ms: Time
-    dead_ms: Time
-    body: bytes
-    dead_at: Unsigned = 0  # index of the entry that made it one
-
-
-Row = TypeVar("Row", QueueRow, StatsRow, TenantRow, ProducerRow, CopierRow, GateRow, ClockRow, DeadRow)
+Row = TypeVar("Row", bound=msgspec.Struct)
 _decoders: dict[type, Callable[[bytes], Any]] = {
     kind: msgspec.msgpack.Decoder(kind).decode for kind in (
         QueueRow, StatsRow, TenantRow, ProducerRow, CopierRow, GateRow, ClockRow, DeadRow)}
 
-_decode_queue = msgspec.msgpack.Decoder(QueueRow).decode
+_decode_queue: Final = msgspec.msgpack.Decoder(QueueRow).decode
 
 
 def prefix_end(prefix: bytes) -> bytes:
@@ -200,7 +123,7 @@ def queue_key(queue: bytes) -> bytes:
 
 def message_key(queue: bytes, sequence: int) -> bytes:
     """Returns the key of a message's row."""
-    return MESSAGE + queue + b"\0" + _pack_sequence(sequence)
+    return b"%b%b\0%b" % (MESSAGE, queue, _pack_sequence(sequence))
 
 
 def message_end(queue: bytes) -> bytes:
@@ -232,8 +155,8 @@ def encode_message(message: Message) -> bytes:
 
 def decode_message(key: bytes, value: bytes) -> Message:
     """Returns the message of a row. Raises CorruptEntry."""
-    sequence = int.from_bytes(key[-8:], "big")
-    expire_ms = 0
+    sequence = sequence_of(key)
+    version = enqueue_ms = deliver_ms = expire_ms = 0
     try:
         version, enqueue_ms, deliver_ms = _unpack_message(value)
         if version == _MESSAGE_VERSION:

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Generator
 
 from spillway.broker.core import rows
-from spillway.broker.core.queue import Counters, Message, Queue, count_before
+from spillway.broker.core.message import Message, count_before
+from spillway.broker.core.queue import Counters, Queue
 from spillway.broker.core.shard import Shard
 from spillway.contract.hashing import PART
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 
 from asyncio import AbstractEventLoop, Future
 from collections.abc import Callable
-from typing import ClassVar, Protocol
+from typing import Final, Protocol
 
 from spillway.broker.core.access import Grants
 from spillway.broker.core.entry import Option
@@ -11,6 +11,7 @@ from spillway.broker.core.outbox import Choice
 from spillway.contract.text import brief
 from spillway.v1.queue_service_pb2 import Settlement
 
+RECORD_BYTES: Final = 48  # roughly what a message takes in memory and log besides its body and name
 # (index in the request, spillway.v1.ErrorCode, field, description)
 Error = tuple[int, int, str, str]
 
@@ -18,12 +19,11 @@ Error = tuple[int, int, str, str]
 class Call:
     """Tracks one ProduceRequest or AckRequest. Its pieces are done one by one, and then it is answered as a whole."""
 
-    asked: ClassVar[bool] = True  # a client asked for it, and waits for the answer
-
-    __slots__ = ("done", "duplicates", "errors", "grants", "on_done", "peer", "results", "size", "traced", "traced_ns", "waiting")
+    __slots__ = ("asked", "done", "duplicates", "errors", "grants", "on_done", "peer", "results", "size", "traced", "traced_ns", "waiting")
 
     def __init__(self, count: int, size: int, loop: AbstractEventLoop, on_done: Callable[[Call], None],
                  peer: bool = False, grants: Grants | None = None) -> None:
+        self.asked = True  # a client asked for it, and waits for the answer
         self.results: list[int] = [0] * count
         self.errors: list[Error] = []
         self.duplicates: list[int] = []  # indexes of records whose dedup id was known
@@ -54,10 +54,10 @@ class Release(Call):
     meanwhile is no error."""
 
     __slots__ = ()
-    asked = False
 
     def __init__(self, count: int, loop: AbstractEventLoop) -> None:
         super().__init__(count, 0, loop, lambda call: None)
+        self.asked = False
 
 
 class Batch:
@@ -82,6 +82,13 @@ class Batch:
         self.epoch = 0  # of copies, see core.entry.Enqueue
         self.give_up = 0.0  # loop time after which it is no longer passed on to another node; 0: not passed on yet
         self.size = 0
+
+    def add(self, position: int, name: bytes, body: bytes) -> None:
+        """Adds the message at a position of the call, for the queue of that name."""
+        self.names.append(name)
+        self.bodies.append(body)
+        self.positions.append(position)
+        self.size += len(body) + len(name) + RECORD_BYTES
 
 
 class Reroutes(Protocol):

@@ -51,9 +51,10 @@ class Sink:
             self._frames.append(b"".join(self._parts))
             self._parts = []
             self._size = 0
+        if not self._parts:
+            self._event.set()
         self._parts += parts
         self._size += size
-        self._event.set()
 
     def push_frame(self, frame: bytes) -> None:
         """Adds a whole frame, for example one from another node."""
@@ -74,11 +75,11 @@ class Sink:
     async def frames(self, timeout: float) -> list[bytes]:
         """Returns frames to send, of about 1 MiB at most. Returns none after `timeout` seconds (time for a heartbeat) or when closed."""
         if not self._event.is_set() and not self.closed:
+            timer = asyncio.get_running_loop().call_later(timeout, self._event.set)
             try:
-                async with asyncio.timeout(timeout):
-                    await self._event.wait()
-            except TimeoutError:
-                return []
+                await self._event.wait()
+            finally:
+                timer.cancel()
         return self.rest()
 
     def rest(self) -> list[bytes]:

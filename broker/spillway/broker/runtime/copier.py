@@ -12,8 +12,8 @@ from collections import deque
 
 from spillway.broker.core.covered import told
 from spillway.broker.core.entry import Option
+from spillway.broker.core.message import Message, count_before
 from spillway.broker.core.outbox import OUTBOX, copy_number, decode_promise
-from spillway.broker.core.queue import Message, count_before
 from spillway.broker.core.shard import Shard
 from spillway.broker.runtime.calls import Batch, Call, Reroutes
 from spillway.broker.runtime.chores import Chores

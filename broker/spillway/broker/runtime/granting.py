@@ -1,25 +1,28 @@
 """Grants leases: decides in each turn of the node which queue goes to which consumer.
 
-A turn applies entries first, then grants, and then collects new entries. So what became ready in a turn is granted in the same turn.
+A turn applies entries first, then chooses the messages of the next entries (`pacing`), then grants, and then collects the entries. So what
+became ready in a turn is granted in the same turn, and a new queue in the entry that creates it (`arrivals`).
 """
 from __future__ import annotations
 
+from spillway.broker.core.message import count_before
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.policy import Policy
-from spillway.broker.core.queue import Queue, count_before
+from spillway.broker.core.queue import Queue
 from spillway.broker.core.scheduler import Pick, Scheduler
 from spillway.broker.runtime.consumers import LeaseStreams, is_over, stream_of
 from spillway.broker.runtime.context import Context
 from spillway.broker.runtime.gates import GATE, Gates
 from spillway.broker.runtime.on_demand import OnDemand
-from spillway.broker.runtime.shard import ShardRuntime, Turn
+from spillway.broker.runtime.pacing import Pacing
+from spillway.broker.runtime.shard import ShardRuntime
 from spillway.broker.runtime.shards import Shards
 from spillway.broker.runtime.timers import Timers
+from spillway.contract.hashing import shard_of
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
 
 PICKS_PER_TURN_MAX = 512  # leases granted in one turn: a turn stays a few milliseconds
 PICKS_IN_A_ROW = 16  # of them for one subscription before the next one gets some
-TURN_BYTES = 128 << 10  # of messages that a turn takes in, over all shards: bounds what a flood adds to others' latency
 REBUILD_PER_TURN = 2048  # queues that a new leader schedules per turn
 FOLLOW_SECONDS, FOLLOW_REST = 0.002, 20  # an update of the scheduler that takes longer is followed by a rest of this many times its length
 TIMERS_PER_TICK_MAX = 2048  # many may be due at one moment, midnight for one; the rest follows a tick later
@@ -30,8 +33,8 @@ class Granting:
     """Works for all shards that this node leads."""
 
     def __init__(self, context: Context, scheduler: Scheduler, shards: Shards, unscheduled: list[ShardRuntime], timers: Timers,
-                 gates: Gates, on_demand: OnDemand, turn: Turn) -> None:
-        """`unscheduled`, `turn`: see shard.Surroundings."""
+                 gates: Gates, on_demand: OnDemand) -> None:
+        """`unscheduled`: see shard.Surroundings."""
         self._context = context
         self._scheduler = scheduler
         self._shards = shards
@@ -39,32 +42,50 @@ class Granting:
         self._timers = timers
         self._gates = gates
         self._on_demand = on_demand
-        self._turn = turn
+        self._shard_count = context.config.shards
+        self._policy_of = context.policy
+        self._pacing = Pacing()
+        self._behind = False  # the last turn made as many picks as it may
+        self._proposing: dict[int, ShardRuntime] = {}  # shards that got something for their next entry in this turn
         self.lease_streams = LeaseStreams()
         self._policies: dict[bytes, Policy] = {}  # those that the scheduler uses
         self.meta_changed = True
         """Whether destinations or operators' gates have changed since the scheduler was last told."""
         self._follow_after = 0.0  # monotonic time before which the scheduler is not told again
 
-    def take_turn(self) -> None:
-        """Tells the scheduler what is new, then grants as long as there are credit and work."""
+    def take_turn(self) -> list[int]:
+        """Tells the scheduler what is new, then grants as long as there are credit and work. Returns the shards that may have
+        something new to propose."""
         if self.meta_changed and self._context.clock.monotonic() > self._follow_after:
             self.follow_meta()
         if self._unscheduled:
             self._schedule_some()
-        filling = sum(shard.leading and shard.filling for shard in self._shards.values())
-        self._turn.entry_bytes = TURN_BYTES // max(1, filling)
-        if not self._shards.stopping:
-            self._pick_some()
-            self._on_demand.follow(self._context.now_ms())
 
-    def _pick_some(self) -> None:
+        now = self._context.now_ms()
+        filling = [shard for shard in self._shards.values() if shard.filling]
+        if self._pacing.stage(filling, now, self._behind):
+            self._shards.take_turn()
+        self._proposing = {shard.number: shard for shard in filling}
+        if not self._shards.stopping:
+            if filling and self._somebody_waits():
+                for shard in filling:
+                    shard.foresee()
+            self._pick_some(now)
+            self._on_demand.follow(now)
+        return list(self._proposing)
+
+    def _somebody_waits(self) -> bool:
+        """Returns whether any consumer has credit left, or may ask for leases."""
+        scheduler = self._scheduler
+        return bool(scheduler.demands) or any(one.free > 0 and not one.internal for one in scheduler.subscriptions.values())
+
+    def _pick_some(self, now: int) -> None:
         """Makes some picks for each subscription in turn, up to what a turn may take. Picks that come to nothing count, too: after a burst
         of delayed messages there may be a million of them."""
         scheduler = self._scheduler
         subscriptions = scheduler.subscriptions
-        now = self._context.now_ms()
         left = PICKS_PER_TURN_MAX
+        self._behind = False
         scheduler.wake_due(now)
         waiting = [s for s in (*subscriptions.values(), *scheduler.stirred) if s.round and s.heap]
 
@@ -72,6 +93,7 @@ class Granting:
             hungry = []
             for subscription in waiting:
                 if left <= 0:  # the next turn goes on from here
+                    self._behind = True
                     self._shards.take_turn()
                     return
                 for _ in range(PICKS_IN_A_ROW):
@@ -88,38 +110,52 @@ class Granting:
     def _grant(self, pick: Pick, now: int) -> None:
         """Proposes a lease of the picked queue, if that can be leased."""
         name = pick.queue
-        number = self._context.shard_of(name)
-        shard = self._shards.get(number)
-        if shard is None or not shard.leading:
-            return
-        queue = shard.state.open(name)
-        if queue is None or queue.token or queue.granting:
-            return
+        number = shard_of(name, self._shard_count)
+        shard = self._proposing.get(number)
+        if shard is None:
+            shard = self._shards.get(number)
+            if shard is None or not shard.leading:
+                return
+            self._proposing[number] = shard
 
         consumer = pick.consumer
-        policy = self._context.policy(pick.tenant.destination.name)
-        want = 1 if pick.probe else min(consumer.run_messages_max or policy.run_messages_max,
-                                        policy.run_messages_max, pick.messages_max)
+        policy = self._policy_of(pick.tenant.destination.name)
+        want = 1 if pick.probe else min(policy.run_messages_max, pick.messages_max)
+        if consumer.run_messages_max:
+            want = min(want, consumer.run_messages_max)
         if not pick.subscription.on_demand:
             want = min(want, consumer.messages)
+        bytes_max = min(consumer.bytes, FRAME_BYTES_SOFT_MAX)
+
+        arrival = shard.arrivals.get(name)
+        if arrival is not None:
+            if arrival.granting:
+                return
+            arrival.granting = True
+            messages, size = arrival.run(want, bytes_max)
+        else:
+            queue = shard.state.open(name)
+            if queue is None or queue.token or queue.granting or not self._is_due(shard, queue, policy, want, now):
+                return
+            queue.granting = True
+            messages, size = _run(queue, want, bytes_max, now)
+
+        self._scheduler.charge(pick, messages, size, now)
+        shard.grant(pick, messages, now + min(consumer.lease_ms or policy.lease_ms, policy.lease_ms_max))
+
+    def _is_due(self, shard: ShardRuntime, queue: Queue, policy: Policy, want: int, now: int) -> bool:
+        """Loads the first messages of a queue, and returns whether they may go out now. If not, sees to it that the queue comes back."""
         front = queue.front
         if len(front) < want and (queue.cold or not front):
             shard.state.ensure(queue, want, FRAME_BYTES_SOFT_MAX)  # no run is longer
             front = queue.front
 
         if (policy.ttl_ms or front[0].expire_ms) and shard.chores.trim(queue, policy, now):
-            self._context.wake(number)  # the queue is ready again once these messages are gone
-            return
+            return False  # the queue is ready again once these messages are gone
         due = max(queue.not_before, front[0].deliver_ms)
         if due > now:
-            self._timers.add(due, number, name)
-            return
-
-        messages, size = _run(queue, want, min(consumer.bytes, FRAME_BYTES_SOFT_MAX), now)
-        queue.granting = True
-        self._scheduler.charge(pick, messages, size, now)
-        shard.grant(pick, messages, now + min(consumer.lease_ms or policy.lease_ms, policy.lease_ms_max))
-        self._context.wake(number)
+            self._timers.add(due, shard.number, queue.key)
+        return due <= now
 
     def _schedule_some(self) -> None:
         """Tells the scheduler some of the queues of shards that this node has come to lead."""

@@ -20,7 +20,7 @@ from spillway.broker.runtime.context import Context
 from spillway.broker.runtime.crowding import Crowding
 from spillway.broker.runtime.disk import Disk
 from spillway.broker.runtime.gates import Gates
-from spillway.broker.runtime.granting import TURN_BYTES, Granting
+from spillway.broker.runtime.granting import Granting
 from spillway.broker.runtime.holdings import Holdings
 from spillway.broker.runtime.joining import Joining
 from spillway.broker.runtime.leaders import Leaders
@@ -36,7 +36,7 @@ from spillway.broker.runtime.peer_reports import PeerReports
 from spillway.broker.runtime.placement import Placement
 from spillway.broker.runtime.presence import Presence
 from spillway.broker.runtime.reroute import Reroute
-from spillway.broker.runtime.shard import ShardRuntime, Surroundings, Turn
+from spillway.broker.runtime.shard import ShardRuntime, Surroundings
 from spillway.broker.runtime.shards import Shards
 from spillway.broker.runtime.spare_time import SpareTime
 from spillway.broker.runtime.timers import Timers
@@ -88,14 +88,13 @@ class Node:
         self.leaders = leaders = Leaders(config.node_id, host, shards, meta)
         self.links = links = Links(members, host.in_touch, leaders.of, tls)
         self.reroute = Reroute(context, shards, leaders, links, members)
-        turn = Turn(TURN_BYTES)
         unscheduled: list[ShardRuntime] = []
-        self._around = Surroundings(context, scheduler, self.timers, gates, self.checkpoints, self.topology, self.reroute, turn,
+        self._around = Surroundings(context, scheduler, self.timers, gates, self.checkpoints, self.topology, self.reroute,
                                     meta.ttl_destinations, unscheduled)
 
         # Leases, budgets, and what nodes tell each other of them
         self.on_demand = OnDemand(scheduler, meta.get, shards.take_turn)
-        self.granting = Granting(context, scheduler, shards, unscheduled, self.timers, gates, self.on_demand, turn)
+        self.granting = Granting(context, scheduler, shards, unscheduled, self.timers, gates, self.on_demand)
         self.network = Network(members, links, self.reroute, scheduler)
         self.holdings = Holdings(shards, meta)
         self.reports = PeerReports(context, self.holdings, scheduler, gates, members, links, news)

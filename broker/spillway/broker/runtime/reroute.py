@@ -161,7 +161,7 @@ class Reroute:
                 here = self._shards[shard]
                 for index, s in settlements.items():
                     delay = s.delay.ToMilliseconds() if s.HasField("delay") else -1
-                    here.settle(call, index, s.fencing_token, s.sequence, s.outcome, delay, s.reason)
+                    here.settling.add(call, index, s.fencing_token, s.sequence, s.outcome, delay, s.reason)
                 self._context.wake(shard)
                 call.release()
             elif leader not in self._members:
@@ -184,7 +184,7 @@ class Reroute:
             here = self._shards.get(shard)
             if here is not None and here.leading:
                 for i, run in enumerate(lost):
-                    here.settle(call, i, run.fencing_token, run.messages[0].sequence, OUTCOME_RELEASE, -1, "")
+                    here.settling.add(call, i, run.fencing_token, run.messages[0].sequence, OUTCOME_RELEASE, -1, "")
                 self._context.wake(shard)
             else:
                 self.ack(shard, call, {i: Settlement(shard=shard, fencing_token=run.fencing_token, sequence=run.messages[0].sequence,

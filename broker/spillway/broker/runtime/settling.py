@@ -8,9 +8,10 @@ from collections.abc import Callable
 from spillway.broker.core import entry as e
 from spillway.broker.core.entry import Settle
 from spillway.broker.core.failures import REASON_CHARACTERS_MAX
+from spillway.broker.core.message import count_before
 from spillway.broker.core.outcomes import OUTCOMES
 from spillway.broker.core.policy import backoff_ms, dead_reason
-from spillway.broker.core.queue import Queue, count_before
+from spillway.broker.core.queue import Queue
 from spillway.broker.core.scopes import destination_of
 from spillway.broker.core.shard import Shard
 from spillway.broker.runtime.calls import Call, Release, Reroutes

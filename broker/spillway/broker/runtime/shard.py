@@ -6,10 +6,10 @@ While one entry is in flight the next one fills (group commit): latency when idl
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final
 
 from spillway.broker.core import entry as e
 from spillway.broker.core.entry import Enqueue, Entry, HeadsEntry, decode_entry, encode_entry
@@ -22,6 +22,7 @@ from spillway.broker.core.shard import Effects, SettleStatus, Shard
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime import settling
 from spillway.broker.runtime.ages import Ages
+from spillway.broker.runtime.arrivals import Arrival, foresee
 from spillway.broker.runtime.calls import Batch, Call, Reroutes
 from spillway.broker.runtime.checkpoints import Checkpoints
 from spillway.broker.runtime.chores import Chores, Flight
@@ -29,6 +30,7 @@ from spillway.broker.runtime.consumers import Sink
 from spillway.broker.runtime.context import Context
 from spillway.broker.runtime.copier import Copier
 from spillway.broker.runtime.gates import Gates
+from spillway.broker.runtime.inbox import Inbox
 from spillway.broker.runtime.leases import Leases
 from spillway.broker.runtime.settling import STALE, Asked, Settling
 from spillway.broker.runtime.stuck import Stuck
@@ -51,21 +53,14 @@ from spillway.v1.queue_service_pb2 import (
     SETTLEMENT_RESULT_REFUSED,
 )
 
-GRANTS_PER_ENTRY_MAX = 256  # with names at their limit, about 200 KiB
+GRANTS_BYTES_MAX = 224 << 10  # of the grants of one entry
+GRANT_BYTES: Final = 128  # of one without the name of its queue, at most
+SMALL_REQUEST_BYTES: Final = 16 << 10  # the sender of such a request probably waits for it
 EXPIRES_PER_ENTRY_MAX = 4096
 UNSAVED_BYTES_MAX = 512 << 10  # a checkpoint is due: keeps memory bounded and one checkpoint a few milliseconds
 UNSAVED_QUEUES_MAX = 1024
 LOG_BYTES_MAX = 3 << 20  # log applied since the last checkpoint; bounds the replay at start
 SAMPLES = 7  # of what was acknowledged, five seconds apart
-
-
-class Turn:
-    """Says how many bytes of messages each shard's entry takes in this turn of the node."""
-
-    __slots__ = ("entry_bytes",)
-
-    def __init__(self, entry_bytes: int) -> None:
-        self.entry_bytes = entry_bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,28 +74,33 @@ class Surroundings:
     checkpoints: Checkpoints
     topology: Topology
     reroute: Reroutes
-    turn: Turn
     ttl_destinations: Callable[[], Iterable[bytes]]
     unscheduled: list[ShardRuntime]
     """Shards that this node has come to lead, and whose queues the scheduler does not know yet."""
 
 
-class InFlight(NamedTuple):
+class InFlight:
     """A proposed entry, and who waits for it."""
 
-    entry: Entry
-    batches: list[Batch]
-    settlers: list[Asked]
-    picks: list[Pick]
-    flight: Flight
+    __slots__ = ("batches", "entry", "flight", "picks", "settlers")
+
+    def __init__(self, entry: Entry, batches: list[Batch], settlers: list[Asked], picks: list[Pick], flight: Flight) -> None:
+        self.entry = entry
+        self.batches = batches
+        self.settlers = settlers
+        self.picks = picks
+        self.flight = flight
 
 
-class Granted(NamedTuple):
+class Granted:
     """A lease that the next entry should have."""
 
-    pick: Pick
-    messages: int
-    deadline_ms: int
+    __slots__ = ("deadline_ms", "messages", "pick")
+
+    def __init__(self, pick: Pick, messages: int, deadline_ms: int) -> None:
+        self.pick = pick
+        self.messages = messages
+        self.deadline_ms = deadline_ms
 
 
 class ShardRuntime:
@@ -128,9 +128,8 @@ class ShardRuntime:
         self.copier = Copier(number, self.state, self.chores, context, around.reroute)
         self.leases = Leases(self.state, context)
         self.picks = self.leases.picks
-        self._settling = Settling(self.state, self.leases, context, around.gates, self.traced, lambda: self.led_since_ms)
-        self.settle = self._settling.add
-        self.release_lease = self._settling.release
+        self.settling = Settling(self.state, self.leases, context, around.gates, self.traced, lambda: self.led_since_ms)
+        self.release_lease = self.settling.release
 
         self._samples: deque[tuple[int, dict[bytes, int]]] = deque(maxlen=SAMPLES)
         self._barriers: list[asyncio.Future[None]] = []
@@ -140,10 +139,13 @@ class ShardRuntime:
         self._clear_pending()
 
     def _clear_pending(self) -> None:
-        self._batches: OrderedDict[int, deque[Batch]] = OrderedDict()  # by stream; streams take turns
+        self.inbox = Inbox()
+        self.hurried = False  # a small request has come; `pacing` takes note
+        self.staged: list[Batch] = []  # what `pacing` took from the inbox for the next entry
+        self.arrivals: dict[bytes, Arrival] = {}  # queues that the scheduler knows already, until their entry is applied
         self._gate_changes: list[e.GateChange] = []
         self._grants: list[Granted] = []
-        self._settling.clear()
+        self.settling.clear()
         self.leases.expired = []
 
     def leads(self) -> bool:
@@ -159,10 +161,17 @@ class ShardRuntime:
 
     def enqueue(self, stream: int, batch: Batch) -> None:
         """Takes messages of a producer's stream."""
-        waiting = self._batches.get(stream)
-        if waiting is None:
-            waiting = self._batches[stream] = deque()
-        waiting.append(batch)
+        self.inbox.add(stream, batch)
+        if batch.call.size <= SMALL_REQUEST_BYTES:
+            self.hurried = True
+
+    def foresee(self) -> None:
+        """Tells the scheduler now of the queues that the staged messages will create, so that their entry can lease them."""
+        if not self.chores.waiting:  # they may change the same queues
+            self.arrivals = foresee(self.state, self.staged)
+            scheduler = self._around.scheduler
+            for name in self.arrivals:
+                scheduler.add(name)
 
     def grant(self, pick: Pick, messages: int, deadline: int) -> None:
         """Takes a lease that the scheduler chose."""
@@ -184,13 +193,13 @@ class ShardRuntime:
 
     @property
     def filling(self) -> bool:
-        """Whether messages wait for an entry."""
-        return bool(self._batches)
+        """Whether messages wait, and the next entry can take them now."""
+        return self.leading and bool(self.inbox) and not self.staged and not self._in_flight
 
     @property
     def waiting(self) -> bool:
-        """Whether anything waits for an entry."""
-        return bool(self._batches or self._settling or self._grants or self.leases.expired or self._gate_changes or self._barriers
+        """Whether anything is ready for the next entry."""
+        return bool(self.staged or self.settling or self._grants or self.leases.expired or self._gate_changes or self._barriers
                     or self.chores.waiting)
 
     # GroupMachine
@@ -204,8 +213,8 @@ class ShardRuntime:
         if self._in_flight or not self.waiting:
             return None
 
-        batches = self._take_batches()
-        settles, settlers = self._settling.take()
+        batches, self.staged = self.staged, []
+        settles, settlers = self.settling.take()
         grants, picks, consumers = self._take_grants()
         enqueues = [Enqueue(b.producer, b.first, b.names, b.bodies, None, b.options, b.copies, b.epoch) for b in batches]
         expired = self.leases.expired
@@ -221,30 +230,20 @@ class ShardRuntime:
             self._proposed_at = self._context.clock.monotonic()
         return encode_entry(made)
 
-    def _take_batches(self) -> list[Batch]:
-        batches: list[Batch] = []
-        size = 0
-        budget = self._around.turn.entry_bytes  # beyond it, an entry takes no further batch
-        while self._batches and size < budget:
-            stream, waiting = next(iter(self._batches.items()))
-            batch = waiting.popleft()
-            batches.append(batch)
-            size += batch.size
-            if waiting:
-                self._batches.move_to_end(stream)
-            else:
-                del self._batches[stream]
-        return batches
-
     def _take_grants(self) -> tuple[list[e.Grant], list[Pick], list[str]]:
         grants: list[e.Grant] = []
         consumers: dict[str, int] = {}
         picks: list[Pick] = []
-        for pick, messages, deadline in self._grants[:GRANTS_PER_ENTRY_MAX]:
+        room = GRANTS_BYTES_MAX
+        for granted in self._grants:
+            pick = granted.pick
+            room -= GRANT_BYTES + len(pick.queue)
+            if room < 0:
+                break
             session = pick.consumer.session
-            grants.append(e.Grant(pick.queue, messages, deadline, consumers.setdefault(session, len(consumers))))
+            grants.append(e.Grant(pick.queue, granted.messages, granted.deadline_ms, consumers.setdefault(session, len(consumers))))
             picks.append(pick)
-        del self._grants[:GRANTS_PER_ENTRY_MAX]
+        del self._grants[:len(picks)]
         return grants, picks, list(consumers)
 
     def apply(self, index: int, term: int, command: bytes) -> None:
@@ -262,7 +261,7 @@ class ShardRuntime:
 
     def _apply_own(self, index: int, proposed: InFlight) -> None:
         """Applies an entry of this leader, and tells those who wait for it."""
-        made, batches, settlers, picks, flight = proposed
+        made, batches, flight = proposed.entry, proposed.batches, proposed.flight
         effects = Effects()
         self.state.apply(index, made, effects)
         meters, tracing = self._instruments.meters, self._instruments.tracing
@@ -270,7 +269,7 @@ class ShardRuntime:
             meters.commits.add(int((self._context.clock.monotonic() - self._proposed_at) * 1e6))
 
         self._answer_producers(effects, batches)
-        self._answer_settlers(effects, settlers)
+        self._answer_settlers(effects, proposed.settlers)
         if tracing is not None:
             for batch, skipped in zip(batches, effects.enqueued, strict=True):
                 if skipped >= 0:
@@ -279,7 +278,7 @@ class ShardRuntime:
                 tracing.applied(self.number, self.traced, made, effects)
         if (made.trims or flight) and self.chores.applied(made, flight, effects):
             self.copier.trimmed()
-        self._schedule(effects, picks)
+        self._schedule(effects, proposed.picks)
         for passed in self._barriers_in_flight:
             if not passed.done():
                 passed.set_result(None)
@@ -341,15 +340,15 @@ class ShardRuntime:
         self.traced.clear()  # another node will see how they end
         self.rebuild = None
 
-        for made, batches, settlers, picks, flight in self._in_flight:
-            self.chores.lost(flight)
-            for batch in batches:
+        for proposed in self._in_flight:
+            self.chores.lost(proposed.flight)
+            for batch in proposed.batches:
                 if batch.producer:  # a repetition is recognised
                     around.reroute.pass_on(self.number, batch)
                 else:
                     self._fail(batch, "the leader changed; the outcome is unknown")
-            settling.pass_on(self.number, made.settles, settlers, around.reroute, context.now_ms())
-            for pick in picks:
+            settling.pass_on(self.number, proposed.entry.settles, proposed.settlers, around.reroute, context.now_ms())
+            for pick in proposed.picks:
                 self._return_credit(pick)
         self._in_flight.clear()
         for passed in (*self._barriers_in_flight, *self._barriers):
@@ -357,10 +356,9 @@ class ShardRuntime:
                 passed.set_exception(Unavailable(f"shard {self.number}: the leader changed"))
         self._barriers, self._barriers_in_flight = [], []
 
-        for waiting in self._batches.values():
-            for batch in waiting:
-                around.reroute.pass_on(self.number, batch)
-        settling.pass_on(self.number, *self._settling.waiting(), around.reroute, context.now_ms())
+        for batch in self.staged + self.inbox.batches():
+            around.reroute.pass_on(self.number, batch)
+        settling.pass_on(self.number, *self.settling.waiting(), around.reroute, context.now_ms())
         for granted in self._grants:
             self._return_credit(granted.pick)
         for pick in self.picks.values():
@@ -413,8 +411,8 @@ class ShardRuntime:
         """Notes the sequences of stored records, from `sequence` on. The first `skipped` were stored before."""
         call = batch.call
         results = call.results
-        for i, position in enumerate(batch.positions, sequence):
-            results[position] = i
+        for i, position in enumerate(batch.positions):
+            results[position] = sequence + i
         if skipped:
             if self._instruments.meters is not None:
                 self._instruments.meters.duplicates += skipped
@@ -429,7 +427,8 @@ class ShardRuntime:
                     self.chores.note(batch.names[i])
 
     def _answer_settlers(self, effects: Effects, settlers: list[Asked]) -> None:
-        for (call, index), status in zip(settlers, effects.settled, strict=True):
+        for i, status in enumerate(effects.settled):
+            call, index = settlers[i]
             if status == SettleStatus.OK:
                 call.results[index] = SETTLEMENT_RESULT_OK
             elif status == SettleStatus.ALREADY:
@@ -454,9 +453,12 @@ class ShardRuntime:
         scheduler, gates = around.scheduler, around.gates
         now = self._context.now_ms()
 
-        for queue, pick in zip(effects.granted, picks, strict=True):
+        for i, queue in enumerate(effects.granted):
+            pick = picks[i]
             if queue is None:
                 self._return_credit(pick)
+                if (left := self.state.queues.get(pick.queue)) is not None and not left.token:  # fewer messages came than were foreseen
+                    scheduler.add(pick.queue)
                 continue
             self.leases.granted(queue, pick)
             if not self.deliver(pick, queue):
@@ -464,9 +466,11 @@ class ShardRuntime:
         self.leases.tidy()
 
         stuck = self.stuck
+        some_stuck = bool(stuck)
         for token, name, outcome in effects.released:
             rules = OUTCOMES[outcome]
-            if stuck or rules.is_attempt:
+            if some_stuck or rules.is_attempt:
+                some_stuck = True
                 left = self.state.queues.get(name)
                 (stuck.failed if left is not None and left.attempts else stuck.well)(name)
             ended = self.picks.pop(token, None)
@@ -478,13 +482,22 @@ class ShardRuntime:
         for scope, until, step in effects.gates:
             if until:
                 gates.close(scope, until, step)
-        for name in effects.ready:
-            if name == OUTBOX:
-                self.copier.wake()
-            else:
-                scheduler.add(name)
+        self._schedule_ready(effects.ready)
         for due, name in effects.delayed:
             around.timers.add(due, self.number, name)
+
+    def _schedule_ready(self, ready: list[bytes]) -> None:
+        """Tells the scheduler of queues that have become ready, unless they were foreseen."""
+        scheduler = self._around.scheduler
+        arrivals, self.arrivals = self.arrivals, {}
+        for name in ready:
+            if name == OUTBOX:
+                self.copier.wake()
+            elif name not in arrivals:
+                scheduler.add(name)
+        for granted in self._grants:  # some were picked while their messages were in flight
+            if granted.pick.queue in arrivals and (queue := self.state.queues.get(granted.pick.queue)) is not None:
+                queue.granting = True
 
     def deliver(self, pick: Pick, queue: Queue) -> bool:
         """Sends a granted run to its consumer. Returns False if the consumer is gone, or its credit no longer covers the run."""
@@ -494,7 +507,8 @@ class ShardRuntime:
         if len(queue.front) < queue.lease_size:
             self.state.ensure(queue, queue.lease_size)
         messages = queue.front[:queue.lease_size]
-        sink.push(*run_parts(self.number, queue, messages, self.state.now_ms))
+        parts, size = run_parts(self.number, queue, messages, self.state.now_ms)
+        sink.push(parts, size)
 
         instruments = self._instruments
         if instruments.meters is not None:

@@ -7,8 +7,10 @@ queue_service.proto; a test parses every shape with the generated code.
 from __future__ import annotations
 
 import struct
+from typing import Final
 
-from spillway.broker.core.queue import Gap, Message, Queue
+from spillway.broker.core.message import Gap, Message
+from spillway.broker.core.queue import Queue
 from spillway.contract.hashing import PART
 from spillway.contract.varint import varint
 
@@ -16,12 +18,12 @@ from spillway.contract.varint import varint
 _RUN = struct.Struct("<BIBQBQBI")
 # LeasedMessage: sequence = 1 fixed64, attempt = 2 fixed32, enqueue_unix_ms = 3 fixed64, tag of message = 4
 _MESSAGE = struct.Struct("<BQBIBQB")
-_run = _RUN.pack
-_message = _MESSAGE.pack
-_MESSAGE_SIZE = _MESSAGE.size
+_run: Final = _RUN.pack
+_message: Final = _MESSAGE.pack
+_MESSAGE_SIZE: Final = _MESSAGE.size
 
 
-LENGTHS = [varint(i) for i in range(0x4000)]  # all varints of one or two bytes
+LENGTHS: Final = [varint(i) for i in range(0x4000)]  # all varints of one or two bytes
 
 
 def _varint(value: int) -> bytes:
@@ -30,9 +32,10 @@ def _varint(value: int) -> bytes:
 
 def name_fields(queue: bytes) -> bytes:
     """Returns the fields destination = 4, tenant = 5 and key = 6 of a LeasedRun."""
-    destination, tenant, key = queue.partition(PART)[0].split(b"\0")
-    return (b"\x22" + LENGTHS[len(destination)] + destination + b"\x2a" + LENGTHS[len(tenant)] + tenant
-            + b"\x32" + LENGTHS[len(key)] + key)
+    destination, tenant, key = queue.split(b"\0")
+    if PART[0] in key:
+        key = key.partition(PART)[0]
+    return b"\x22%b%b\x2a%b%b\x32%b%b" % (LENGTHS[len(destination)], destination, LENGTHS[len(tenant)], tenant, LENGTHS[len(key)], key)
 
 
 def gap_field(gap: Gap) -> bytes:
@@ -44,19 +47,21 @@ def gap_field(gap: Gap) -> bytes:
 def run_parts(shard: int, queue: Queue, messages: list[Message], now_ms: int) -> tuple[list[bytes], int]:
     """Returns a LeasedRun, granted now, as `runs = 1` of a LeaseResponse: (pieces to join, their total size)."""
     lease_ms = min(max(queue.deadline - now_ms, 0), 0xFFFF_FFFF)
-    parts = [b"", _run(0x0D, shard, 0x11, queue.token, 0x19, queue.deadline, 0x4D, lease_ms), name_fields(queue.key)]
-    size = _RUN.size + len(parts[2])
+    fixed, names = _run(0x0D, shard, 0x11, queue.token, 0x19, queue.deadline, 0x4D, lease_ms), name_fields(queue.key)
+    parts = [b""]
+    size = 0
     attempt = queue.attempts + 1
     for message in messages:
         body = message.body
-        head = _message(0x09, message.sequence, 0x15, attempt, 0x19, message.enqueue_ms, 0x22) + _varint(len(body))
-        total = len(head) + len(body)
-        lead = b"\x3a" + _varint(total)
-        parts += (lead, head, body)
-        size += len(lead) + total
+        length = _varint(len(body))
+        head = b"\x3a%b%b%b" % (_varint(_MESSAGE_SIZE + len(length) + len(body)),
+                                _message(0x09, message.sequence, 0x15, attempt, 0x19, message.enqueue_ms, 0x22), length)
+        parts.append(head)
+        parts.append(body)
+        size += len(head) + len(body)
         attempt = 1  # only the head has been tried before
     if queue.gap is not None and queue.gap.first < messages[-1].sequence:  # redriven messages may all be before what is missing
         parts.append(gap_field(queue.gap))
         size += len(parts[-1])
-    parts[0] = b"\x0a" + varint(size)
+    parts[0] = b"\x0a%b%b%b" % (_varint(len(fixed) + len(names) + size), fixed, names)
     return parts, size + len(parts[0])

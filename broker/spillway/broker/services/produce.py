@@ -1,7 +1,7 @@
 """Takes in ProduceRequests: checks records, applies options, budgets and routes, and hands batches to shards or other nodes.
 
-Most records have short names and a payload, nothing else, and go to a known destination without special rules. These cost only a few
-checks.
+Most records have short names and a payload, nothing else, and go to a known destination without special rules. A request of only
+such records takes a short way (`plain`).
 """
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import asyncio
 import hashlib
 import time
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import Any
 
 from google.protobuf.message import DecodeError
@@ -30,6 +31,7 @@ from spillway.broker.runtime.reroute import NOT_LEADER, Reroute
 from spillway.broker.runtime.shards import Shards
 from spillway.broker.runtime.spare_time import SpareTime
 from spillway.broker.runtime.wire import LENGTHS
+from spillway.broker.services import plain
 from spillway.broker.services.fanout import Fanout, filtered_sources
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.names import check_destination, check_name, duration_ms
@@ -59,7 +61,6 @@ from spillway.v1.message_pb2 import (
 from spillway.v1.queue_service_pb2 import ProduceRequest
 
 BATCH_BYTES_MAX = 16 << 10  # of one batch for a shard: entries are filled batch by batch, and streams take turns
-RECORD_BYTES = 48  # roughly what a message takes in memory and log besides its body and name
 MESSAGE_EXTRA_BYTES_MAX = 4 * HEADERS_BYTES_MAX  # of a message besides its payload: id and headers with their framing
 CREATIONS_MAX = 64  # destinations that one request creates at the same time
 DIGEST_BYTES = 16  # of a dedup id
@@ -104,6 +105,7 @@ class Intake:
         self._spare_time = spare_time
         self._loop = asyncio.get_running_loop()
         self._known: dict[str, _Rule] = {}  # by name, for destinations and routes' sources that exist
+        self._plain: set[bytes] = set()  # those of them without special rules
         self._known_revision = (-1, 0)
         self._filtered: set[str] = set()  # sources whose messages go through filters
         self._routes_revision = -1
@@ -116,6 +118,60 @@ class Intake:
         `grants` say where the caller may produce; None allows everything. `origins` names the producers of this stream. `choices` has what
         filters have decided, by record. Raises RequestError if the whole request is bad.
         """
+        self._follow_meta()
+        return self._ingest_plain(stream, data, grants) or self._ingest_any(stream, data, grants, origins, choices)
+
+    def _follow_meta(self) -> None:
+        """Forgets what is known of destinations if they have changed."""
+        revision = (self._meta.revision, self._crowding.changes)
+        if self._known_revision != revision:
+            self._known.clear()
+            self._plain.clear()
+            self._known_revision = revision
+            directory = self._meta.directory
+            if self._routes_revision != directory.routes_revision:
+                self._routes_revision = directory.routes_revision
+                self._filtered = filtered_sources(directory)
+
+    def _call(self, count: int, size: int) -> Call:
+        call = Call(count, size, self._loop, self._load.call_done, self.peer)
+        self._load.ingress_bytes += size
+        if self._context.instruments.tracing is not None:
+            call.traced_ns = time.time_ns()
+        return call
+
+    def _ingest_plain(self, stream: int, data: bytes, grants: Grants | None) -> Call | None:
+        """Takes in a request of which every record is stored as it is. Returns None, and has done nothing, for any other."""
+        producer = plain.producer_of(data)
+        if producer is None or self._disk.full or (producer and not _needs_no_origin(producer)):
+            return None
+        config = self._context.config
+        records = plain.read(data, producer, self._plain, config.payload_bytes_max)
+        if records is None or not all(self._is_valid(records, i) for i in records.unchecked):
+            return None
+        if grants is not None:
+            for scope in {name.rpartition(b"\0")[0] for name in records.names}:
+                if not grants.allows(PRODUCE, *scope.decode().split("\0")):
+                    return None
+
+        call = self._call(len(records.names), len(data))
+        if self._context.instruments.tracing is not None:
+            call.traced = {i: found for i in records.unchecked if (found := sampled(records.bodies[i])) is not None} or None
+        self._submit(stream, call, records.batches(call, config.shards, BATCH_BYTES_MAX))
+        return call
+
+    def _is_valid(self, records: plain.Plain, i: int) -> bool:
+        """Returns whether the message of a record parses, and any destination takes it."""
+        body = records.bodies[i]
+        try:
+            message = Message.FromString(body)
+        except DecodeError:
+            return False
+        return _check_message(message, i, self._context.config.payload_bytes_max, len(body)) is None and (
+            len(body) <= HTTP_HEADERS_BYTES_MAX or _headers_bytes(message) <= HTTP_HEADERS_BYTES_MAX)
+
+    def _ingest_any(self, stream: int, data: bytes, grants: Grants | None, origins: Origins | None,
+                    choices: dict[int, Choice] | None) -> Any:
         try:
             request = ProduceRequest.FromString(data)  # checks the messages inside; its objects are not used
             view = ProduceRequestView.FromString(data)
@@ -126,16 +182,6 @@ class Intake:
         count = len(records)
         if not 0 < count <= RECORDS_PER_REQUEST_MAX:
             raise RequestError("records", f"has {count} records; it must have 1 to {RECORDS_PER_REQUEST_MAX}")
-
-        context, load = self._context, self._load
-        revision = (self._meta.revision, self._crowding.changes)
-        if self._known_revision != revision:
-            self._known.clear()
-            self._known_revision = revision
-            directory = self._meta.directory
-            if self._routes_revision != directory.routes_revision:
-                self._routes_revision = directory.routes_revision
-                self._filtered = filtered_sources(directory)
 
         if choices is None and self._filtered and any(record.destination in self._filtered for record in records):
             choices = self._choices_of(view) if self.peer else {}
@@ -155,11 +201,9 @@ class Intake:
             if origins is not None:
                 origins.read(producer, records)
 
-        call = Call(count, len(data), self._loop, load.call_done, self.peer)
-        load.ingress_bytes += len(data)
+        call = self._call(count, len(data))
+        context = self._context
         tracing = context.instruments.tracing
-        if tracing is not None:
-            call.traced_ns = time.time_ns()
 
         if self._disk.full:
             for i in range(count):
@@ -199,6 +243,8 @@ class Intake:
                         rule = _PLAIN
                     else:
                         known[destination] = rule
+                        if rule is _PLAIN:
+                            self._plain.add(destination.encode())
 
             size = len(body)
             # A message that is only a payload begins with the payload's tag and length. Look inside any other, and inside big ones.
@@ -254,7 +300,6 @@ class Intake:
                             continue
                         promised = (name, body)
                         name, body = OUTBOX, found
-                        size = len(body)  # now with the names of its targets
                         if option is not None:
                             option = Option(0, 0, option.digest, option.remember_ms)
 
@@ -283,10 +328,7 @@ class Intake:
                     batch.promised = {}
                 batch.promised[len(batch.names)] = promised
 
-            batch.names.append(name)
-            batch.bodies.append(body)
-            batch.positions.append(i)
-            batch.size += size + len(name) + RECORD_BYTES
+            batch.add(i, name, body)
 
         closed += batches.items()
         if unknown:
@@ -382,14 +424,11 @@ class Intake:
         """Takes in the copies that another node makes of a route's messages. That node has checked them and decided where they go. Raises
         RequestError for what no copier sends."""
         shard = self._shard_of_copies(view)
-        call = Call(len(view.records), size, self._loop, self._load.call_done, self.peer)
-        self._load.ingress_bytes += size
+        call = self._call(len(view.records), size)
         batch = Batch(call, view.producer_id, view.copy_previous)
         batch.epoch = view.copy_epoch
         batch.copies = []
-        tracing = self._context.instruments.tracing
-        if tracing is not None:
-            call.traced_ns = time.time_ns()
+        if self._context.instruments.tracing is not None:
             call.traced = {i: found for i, record in enumerate(view.records) if (found := sampled(record.message)) is not None}
 
         for i, record in enumerate(view.records):
@@ -400,10 +439,7 @@ class Intake:
                 batch.options = batch.options or {}
                 batch.options[i] = Option(record.deliver_unix_ms, record.expire_unix_ms, b"", 0)
             batch.copies.append(record.copy_sequence)
-            batch.names.append(name)
-            batch.bodies.append(record.message)
-            batch.positions.append(i)
-            batch.size += len(record.message) + len(name) + RECORD_BYTES
+            batch.add(i, name, record.message)
 
         self._submit(stream, call, [(shard, batch)])
         return call
@@ -515,10 +551,7 @@ def _without(batch: Batch, refused: dict[bytes, tuple[int, str]]) -> list[Batch]
         if batch.promised and k in batch.promised:
             left.promised = left.promised or {}
             left.promised[len(left.names)] = batch.promised[k]
-        left.names.append(name)
-        left.bodies.append(body)
-        left.positions.append(position)
-        left.size += len(body) + len(name) + RECORD_BYTES
+        left.add(position, name, body)
     if left.names:
         kept.append(left)
     return kept
@@ -546,6 +579,12 @@ def _option(record: ProduceRecordView, i: int, now: int, dedup_ms: int) -> Optio
         digest = hashlib.blake2b(name, digest_size=DIGEST_BYTES).digest()
         until = now + dedup_ms
     return Option(deliver, expire, digest, until)
+
+
+@lru_cache(maxsize=1024)
+def _needs_no_origin(producer: str) -> bool:
+    """Returns whether an ASCII id is valid, and cannot be another producer's."""
+    return producer.isprintable() and len(producer) <= PRODUCER_ID_BYTES_MAX and is_unique(producer)
 
 
 def _check_producer(name: str, peer: bool) -> None:
@@ -579,7 +618,7 @@ def _check_message(message: Message, i: int, payload_max: int, stored: int) -> _
             check_name(field + ".id", message.id, empty=True)
         except RequestError as error:
             return (i, ERROR_CODE_INVALID_ARGUMENT, error.field, error.description)
-    if message.headers:
+    if stored > HEADERS_BYTES_MAX:
         size = _headers_bytes(message)
         if size > HEADERS_BYTES_MAX:
             return (i, ERROR_CODE_INVALID_ARGUMENT, field + ".headers", f"have {size} bytes; at most {HEADERS_BYTES_MAX}")

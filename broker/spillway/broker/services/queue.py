@@ -15,8 +15,7 @@ from typing import Any
 
 import grpc
 from google.protobuf.message import DecodeError
-from spillway.broker.core import entry as e
-from spillway.broker.core.access import LEASE, PRODUCE, Grants, of_patterns
+from spillway.broker.core.access import LEASE, PRODUCE, Grants
 from spillway.broker.core.directory import Destination
 from spillway.broker.core.scheduler import Consumer
 from spillway.broker.core.scheduler.flows import Subscription
@@ -28,9 +27,9 @@ from spillway.broker.runtime.granting import Granting
 from spillway.broker.runtime.lease_proxy import LeaseProxy, Network
 from spillway.broker.runtime.load import Load
 from spillway.broker.runtime.on_demand import DemandStream, OnDemand
-from spillway.broker.runtime.reroute import NOT_LEADER
 from spillway.broker.runtime.shards import Shards
 from spillway.broker.services.access import denied
+from spillway.broker.services.acks import Acks
 from spillway.broker.services.audit import Audit
 from spillway.broker.services.names import check_name, duration_ms
 from spillway.broker.services.origins import Origins, session_from
@@ -42,7 +41,6 @@ from spillway.broker.services.telling import tell
 from spillway.contract.limits import (
     CREDIT_BYTES_MAX,
     CREDIT_MESSAGES_MAX,
-    DELAY_MS_MAX,
     DEMAND_DESTINATIONS_MAX,
     LEASE_MS_MAX,
     LEASE_MS_MIN,
@@ -50,39 +48,28 @@ from spillway.contract.limits import (
     RELEASE_AFTER_MS_MAX,
     RELEASE_AFTER_MS_MIN,
     RUN_MESSAGES_MAX,
-    SETTLEMENTS_PER_REQUEST_MAX,
     SUBSCRIBE_DESTINATIONS_MAX,
 )
-from spillway.peer.v1.queue_view_pb2 import AckScope, ProduceRequestView
+from spillway.peer.v1.queue_view_pb2 import ProduceRequestView
 from spillway.v1.message_pb2 import (
-    ERROR_CODE_INVALID_ARGUMENT,
     ERROR_CODE_PERMISSION_DENIED,
-    ERROR_CODE_UNAVAILABLE,
     ItemError,
 )
 from spillway.v1.queue_service_pb2 import (
-    SETTLEMENT_RESULT_REFUSED,
-    AckRequest,
     AckResponse,
     Demand,
     LeaseRequest,
     LeaseResponse,
     ProduceResponse,
-    Settlement,
 )
 
 STREAM_BYTES_MAX = 1 << 20  # of the requests of a stream that are not answered yet
 STREAM_CALLS_MAX = 64  # requests of a stream that are not answered yet
-SCOPED = b"\x7a"  # first byte of another node's request if it has a peer.v1.AckScope
 RUNS_PER_TURN = 256  # leased runs that are given back before others get a turn
 HEARTBEAT_SECONDS = 10.0
 _HEARTBEAT = LeaseResponse().SerializeToString()
 _DRAINING = LeaseResponse(draining=True).SerializeToString()
 _ON_DEMAND = LeaseResponse(on_demand=True).SerializeToString()
-
-
-def _garbage(kind: type) -> RequestError:
-    return RequestError("request", f"does not parse as {kind.DESCRIPTOR.full_name}")  # type: ignore[attr-defined]
 
 
 class QueueService:
@@ -102,6 +89,7 @@ class QueueService:
         self._audit = audit
         self._streams = itertools.count(1)
         self._intake = intake
+        self._settle = Acks(context, shards, network.reroute, self.peer).settle
         self._open_streams = 0
         self._sinks: dict[Sink, None] = {}  # ordered by stream, so that a simulation can be replayed
 
@@ -221,73 +209,6 @@ class QueueService:
         finally:
             self._count_streams(-1)
             reader.cancel()
-
-    # Ack
-
-    def _settle(self, data: bytes, grants: Grants | None = None) -> Call:
-        """Handles one AckRequest. `grants` say what may be settled; None allows everything. Raises RequestError if the whole request is
-        bad."""
-        try:
-            settlements = AckRequest.FromString(data).settlements
-            if self.peer and data.startswith(SCOPED):
-                grants = of_patterns(AckScope.FromString(data).destinations)
-        except DecodeError:
-            raise _garbage(AckRequest) from None
-        count = len(settlements)
-        if not 0 < count <= SETTLEMENTS_PER_REQUEST_MAX:
-            raise RequestError("settlements", f"has {count} settlements; it must have 1 to {SETTLEMENTS_PER_REQUEST_MAX}")
-
-        call = Call(count, len(data), self._loop, self._ack_done, self.peer, grants)
-        shards = self._shards
-        woken: set[int] = set()
-        remote: dict[int, dict[int, Settlement]] = {}
-
-        for i, s in enumerate(settlements):
-            shard = s.shard
-            outcome = s.outcome
-            delay = -1
-            reason = ""
-            if outcome != e.ACK:
-                problem = None
-                if not e.ACK <= outcome <= e.EXTEND:
-                    problem = RequestError(f"settlements[{i}].outcome", f"{outcome} is not an outcome")
-                elif s.HasField("delay"):
-                    try:
-                        delay = duration_ms(f"settlements[{i}].delay", s.delay, 0, DELAY_MS_MAX)
-                    except RequestError as error:
-                        problem = error
-                if problem is not None:
-                    self._refuse(call, i, ERROR_CODE_INVALID_ARGUMENT, problem.field, problem.description)
-                    continue
-                reason = s.reason
-
-            runtime = shards.get(shard)
-            if runtime is not None and runtime.leading:
-                runtime.settle(call, i, s.fencing_token, s.sequence, outcome, delay, reason)
-                woken.add(shard)
-            elif not 1 <= shard <= self._context.config.shards:
-                self._refuse(call, i, ERROR_CODE_INVALID_ARGUMENT, f"settlements[{i}].shard",
-                             f"there is no shard {shard}; they are 1 to {self._context.config.shards}")
-            elif self.peer:
-                self._refuse(call, i, ERROR_CODE_UNAVAILABLE, NOT_LEADER, f"this node does not lead shard {shard}")
-            else:
-                remote.setdefault(shard, {})[i] = s
-
-        for shard in woken:
-            self._context.wake(shard)
-        for shard, chosen in remote.items():
-            call.waiting += 1
-            self._network.reroute.ack(shard, call, chosen)
-        call.release()
-        return call
-
-    @staticmethod
-    def _refuse(call: Call, index: int, code: int, field: str, description: str) -> None:
-        call.results[index] = SETTLEMENT_RESULT_REFUSED
-        call.fail(index, code, field, description)
-
-    def _ack_done(self, call: Call) -> None:
-        """Does nothing, as settlements hold no ingress bytes."""
 
     # Lease
 
@@ -415,7 +336,7 @@ class QueueService:
     def _credit(self, consumer: Consumer, messages: int, size: int) -> None:
         self._scheduler.credit(consumer, min(messages, CREDIT_MESSAGES_MAX - consumer.messages),
                                min(size, CREDIT_BYTES_MAX - consumer.bytes))
-        if messages > 0:
+        if messages > 0 and consumer.subscription is not None and consumer.subscription.heap:
             self._shards.take_turn()
 
 
@@ -489,7 +410,7 @@ def _parse_lease(data: bytes) -> LeaseRequest:
     try:
         return LeaseRequest.FromString(data)
     except DecodeError:
-        raise _garbage(LeaseRequest) from None
+        raise RequestError("request", f"does not parse as {LeaseRequest.DESCRIPTOR.full_name}") from None
 
 
 def _errors(call: Call) -> list[ItemError]:

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from operator import attrgetter
 
+from spillway.broker.core.message import Message
 from spillway.broker.core.meter import TOTALS, Meter
-from spillway.broker.core.queue import Counters, Message
+from spillway.broker.core.queue import Counters
 from spillway.broker.core.scheduler.flows import INTERNAL
 from spillway.broker.core.shard import Shard
 from spillway.broker.telemetry.registry import DESTINATIONS_MAX, OTHER

@@ -27,7 +27,8 @@ from spillway.contract.telemetry.span_wire import Attribute, named, span
 
 if TYPE_CHECKING:
     from spillway.broker.core.entry import Entry
-    from spillway.broker.core.queue import Message, Queue
+    from spillway.broker.core.message import Message
+    from spillway.broker.core.queue import Queue
     from spillway.broker.core.shard import Effects
     from spillway.broker.runtime.calls import Batch
 

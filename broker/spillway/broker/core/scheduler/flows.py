@@ -3,6 +3,7 @@ have the rules."""
 from __future__ import annotations
 
 from collections import deque
+from typing import Final
 
 from spillway.broker.core.gates import OPEN
 from spillway.broker.core.policy import UNLIMITED, Adaptive, Limit, Policy, TenantPolicy, tenant_limit
@@ -11,11 +12,11 @@ from spillway.broker.core.scheduler.names import NameQueue
 from spillway.contract.patterns import fits
 
 HOLD_MS_START = 1.0  # first guess of how long a lease is held
-MESSAGES_MAX = 1 << 30  # of a pick without a limit
+MESSAGES_MAX: Final = 1 << 30  # of a pick without a limit
 INTERNAL = b"\2"  # the first byte in names of the node's own destinations; patterns of consumers never match them
 USUAL_MS_MIN = 200.0  # whether leases are usually held for less does not matter
 PROBES_PART = 8  # 1/8 of the credit is for probes of destinations that were down, even if nothing else is free
-USE_MS = 1000  # the time over which the credit in use is averaged
+USE_MS: Final = 1000  # the time over which the credit in use is averaged
 USE_FADE_MS = 7000  # after this time, credit that is no longer used counts half
 
 
@@ -252,10 +253,10 @@ class Pick:
         self.subscription = subscription
         self.account = account  # of its destination in the subscription
         self.messages_max = MESSAGES_MAX  # that limits allow, at least 1
-        # `charge` sets the others. There are too many picks to set them here, too.
-        self.hold_ms: float  # how long it was expected to be held; it was charged for that
-        self.counted: bool  # whether it is one of the subscription's probes; of probes only
-        self.credit: int  # that it uses, in messages or, on demand, leases
-        self.bytes: int  # of credit
-        self.since_ms: int  # when it was granted
-        self.due_ms: int  # when it was expected to end
+        # `charge` sets the others.
+        self.hold_ms = 0.0  # how long it was expected to be held; it was charged for that
+        self.counted = False  # whether it is one of the subscription's probes
+        self.credit = 0  # that it uses, in messages or, on demand, leases
+        self.bytes = 0  # of credit
+        self.since_ms = 0  # when it was granted
+        self.due_ms = 0  # when it was expected to end

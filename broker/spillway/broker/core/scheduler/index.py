@@ -56,12 +56,10 @@ class Index:
 
     def add(self, queue: bytes) -> None:
         """Adds a queue that may be leased, behind the others of its tenant."""
-        cut = queue.index(b"\0")
-        name = queue[:cut]
+        name, tenant_name, _ = queue.split(b"\0", 2)
         destination = self.destinations.get(name)
         if destination is None:
             destination = self._destination(name)
-        tenant_name = queue[cut + 1:queue.index(b"\0", cut + 1)]
         tenant = destination.tenants.get(tenant_name)
         if tenant is None:
             tenant = self._tenant(destination, tenant_name)

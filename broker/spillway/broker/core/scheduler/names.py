@@ -8,17 +8,20 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from typing import Final
 
 CHUNK_BYTES = 128 << 10  # a new buffer begins after this many bytes
-_LENGTH_BYTES = 2
+LOOSE_MAX: Final = 16  # the first names stay objects: while consumers keep up, there are no others
+_LENGTH_BYTES: Final = 2
 
 
 class NameQueue:
     """Names of up to 65,535 bytes, in the order in which they were appended."""
 
-    __slots__ = ("_at", "_count", "_first", "_last", "_more")
+    __slots__ = ("_at", "_count", "_first", "_last", "_loose", "_more")
 
     def __init__(self) -> None:
+        self._loose: list[bytes] = []  # before those in the buffers
         self._clear()
 
     def _clear(self) -> None:
@@ -26,13 +29,19 @@ class NameQueue:
         self._at = 0
         self._more: deque[bytes] | None = None  # full buffers between the first and the last
         self._last: bytearray = self._first  # takes new names; may be the first one
-        self._count = 0
+        self._count = 0  # names in the buffers
 
     def __len__(self) -> int:
-        return self._count
+        return len(self._loose) + self._count
+
+    def __bool__(self) -> bool:
+        return len(self) > 0
 
     def append(self, name: bytes) -> None:
         """Adds a name at the end."""
+        if not self._count and len(self._loose) < LOOSE_MAX:
+            self._loose.append(name)
+            return
         last = self._last
         last += len(name).to_bytes(_LENGTH_BYTES)
         last += name
@@ -48,6 +57,8 @@ class NameQueue:
 
     def popleft(self) -> bytes:
         """Takes the first name. Raises IndexError if there is none."""
+        if self._loose:
+            return self._loose.pop(0)
         first, at = self._first, self._at
         start = at + _LENGTH_BYTES
         end = start + (first[at] << 8 | first[at + 1])
@@ -72,6 +83,7 @@ class NameQueue:
             self._clear()
 
     def __iter__(self) -> Iterator[bytes]:
+        yield from self._loose
         at = self._at
         for buffer in (self._first, *(self._more or ()), *(() if self._last is self._first else (self._last,))):
             while at < len(buffer):
@@ -86,4 +98,5 @@ class NameQueue:
         for name in self:
             if wanted(name):
                 kept.append(name)
+        self._loose = kept._loose
         self._first, self._at, self._more, self._last, self._count = kept._first, kept._at, kept._more, kept._last, kept._count

@@ -40,6 +40,7 @@ from __future__ import annotations
 
 from heapq import heappop, heappush, heapreplace
 from math import sqrt
+from typing import Final
 
 from spillway.broker.core.gates import HALF_OPEN, PASSABLE, Event, after
 from spillway.broker.core.scheduler.demands import Demands
@@ -54,14 +55,14 @@ from spillway.broker.core.scheduler.flows import (
     Tenant,
 )
 
-COST_PER_MESSAGE_MS = 0.05  # what a message costs a consumer beside its bytes and time
-COST_PER_BYTE_MS = 1 / 65_536  # 64 KiB cost as much as a millisecond of a consumer's time
-HOLD_GAIN = 0.2  # weight of a new observation in the moving average
-HOLD_MS_MAX = 3_600_000  # a longer lease counts as one of this length
-HEADROOM = 8  # 1/8 of a subscription's credit is kept from tenants that hold more than 1/8 of it
-LIGHT_MS = 1000  # the headroom is kept for this long after a lease of a light tenant
-HANG_TIMES = 10  # leases hang once they are held for this many times the usual time, or USUAL_MS_MIN if that is longer
-VOTE_MS = 1000  # a flow has one vote on what is usual in this time, however many of its leases end
+COST_PER_MESSAGE_MS: Final = 0.05  # what a message costs a consumer beside its bytes and time
+COST_PER_BYTE_MS: Final = 1 / 65_536  # 64 KiB cost as much as a millisecond of a consumer's time
+HOLD_GAIN: Final = 0.2  # weight of a new observation in the moving average
+HOLD_MS_MAX: Final = 3_600_000  # a longer lease counts as one of this length
+HEADROOM: Final = 8  # 1/8 of a subscription's credit is kept from tenants that hold more than 1/8 of it
+LIGHT_MS: Final = 1000  # the headroom is kept for this long after a lease of a light tenant
+HANG_TIMES: Final = 10  # leases hang once they are held for this many times the usual time, or USUAL_MS_MIN if that is longer
+VOTE_MS: Final = 1000  # a flow has one vote on what is usual in this time, however many of its leases end
 # How far a vote moves the estimate. It comes to rest where 27 votes for longer stand against one for shorter. If it were a median, hanging
 # would be usual where most flows hang, at the latest when their leases expire at once.
 USUAL_UP, USUAL_DOWN = 1.01, 1.3
@@ -218,7 +219,8 @@ class Scheduler(Demands):
         consumer.held += 1
         consumer.messages -= credit
         consumer.bytes -= pick.bytes
-        subscription.round.rotate(-1)
+        if len(subscription.consumers) > 1:
+            subscription.round.rotate(-1)
         subscription.free -= credit
         subscription.taken += credit
         tenant.taken += credit

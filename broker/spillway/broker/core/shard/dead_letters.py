@@ -5,7 +5,8 @@ from itertools import islice
 
 from spillway.broker.core import rows
 from spillway.broker.core.entry import DEAD
-from spillway.broker.core.queue import Gap, Message, Queue
+from spillway.broker.core.message import Gap, Message
+from spillway.broker.core.queue import Queue
 from spillway.broker.core.scopes import destination_of, tenant_scope_of
 from spillway.broker.core.shard.effects import Effects
 from spillway.broker.core.shard.queues import Queues

@@ -1,16 +1,18 @@
 """What an entry did, as the shard's leader needs it."""
 from __future__ import annotations
 
+from typing import Final
+
 from spillway.broker.core.queue import Queue
 
 
 class SettleStatus:
     """Result of one settlement (ints, not an enum: one per message)."""
 
-    OK = 1
-    ALREADY = 2
-    STALE = 3
-    NOT_FIRST = 4  # a nack of a message that is not the lease's first unsettled one
+    OK: Final = 1
+    ALREADY: Final = 2
+    STALE: Final = 3
+    NOT_FIRST: Final = 4  # a nack of a message that is not the lease's first unsettled one
 
 
 class Effects:

@@ -7,7 +7,8 @@ from itertools import islice
 from spillway.broker.core import rows
 from spillway.broker.core.bounds import check_queue
 from spillway.broker.core.errors import CorruptEntry
-from spillway.broker.core.queue import Message, Queue
+from spillway.broker.core.message import Message
+from spillway.broker.core.queue import Queue
 from spillway.broker.core.shard.queues import Queues
 from spillway.broker.core.view import View
 
@@ -29,7 +30,7 @@ class Heads:
         names of those whose head has failed, leased or not.
 
         Entries may be applied between two steps: they report queues that become ready meanwhile."""
-        queues = self._queues
+        queues = self._queues.memory
         in_memory = [(q.key, q.not_before) for q in queues.values() if not q.token and not q.granting]
         for name in [q.key for q in queues.values() if q.attempts]:
             failed(name)
@@ -38,7 +39,7 @@ class Heads:
 
         for key, value in self._view.scan(rows.QUEUE, rows.prefix_end(rows.QUEUE)):
             name = key[1:]
-            if name in told or name in queues.vanished:
+            if name in told or name in self._queues.vanished:
                 continue
             queue = queues.get(name)  # loaded meanwhile: an enqueue to a waiting queue reports nothing
             if queue is None:
@@ -57,7 +58,7 @@ class Heads:
         end = rows.prefix_end(prefix)
         stored = (key[1:] for key, _ in self._view.scan(rows.QUEUE + begin, rows.QUEUE + end))
         names = set(islice((name for name in stored if name not in self._queues.vanished), limit))
-        names.update(name for name in self._queues if begin <= name < end)
+        names.update(name for name in self._queues.memory if begin <= name < end)
         return sorted(names)[:limit]
 
     # First messages
@@ -65,7 +66,7 @@ class Heads:
     def oldest(self, destination: bytes) -> tuple[bytes, int] | None:
         """Returns (queue, enqueue time in ms) of a destination's oldest message, or None. Reads a row of every queue of the
         destination: not for hot paths."""
-        queues = self._queues
+        queues = self._queues.memory
         prefix = destination + b"\0"
         oldest, oldest_ms = b"", 0
         for name, queue in queues.items():
@@ -75,7 +76,7 @@ class Heads:
                     oldest, oldest_ms = name, since
         for key, value in self._view.scan(rows.QUEUE + prefix, rows.prefix_end(rows.QUEUE + prefix)):
             name = key[1:]
-            if name not in queues and name not in queues.vanished:
+            if name not in queues and name not in self._queues.vanished:
                 since = self._stored_since(name, value)
                 if not oldest or since < oldest_ms:
                     oldest, oldest_ms = name, since
@@ -83,7 +84,7 @@ class Heads:
 
     def head_ms(self, name: bytes) -> int:
         """Returns the enqueue time of a queue's first message in ms; 0 if it is empty."""
-        queue = self._queues.get(name)
+        queue = self._queues.memory.get(name)
         if queue is not None:
             return self._since(queue)
         value = self._row(name)
@@ -92,7 +93,7 @@ class Heads:
     def waiting_head_ms(self, name: bytes, now: int) -> int:
         """Returns the enqueue time of a queue's first message in ms if it may be leased now. Returns 0 if the queue is empty or leased, or
         the message has to wait."""
-        queue = self._queues.get(name)
+        queue = self._queues.memory.get(name)
         if queue is None:
             value = self._row(name)
             if value is None:

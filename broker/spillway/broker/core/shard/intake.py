@@ -3,8 +3,8 @@ from __future__ import annotations
 
 from spillway.broker.core.bounds import check_queue, check_time
 from spillway.broker.core.entry import Enqueue, Option
+from spillway.broker.core.message import Message
 from spillway.broker.core.producers import Producers
-from spillway.broker.core.queue import Message
 from spillway.broker.core.scopes import destination_of
 from spillway.broker.core.shard.copiers import Copiers
 from spillway.broker.core.shard.dedup import DedupIds

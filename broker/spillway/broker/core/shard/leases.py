@@ -1,6 +1,8 @@
 """The leases of a shard: grants, and the settlements and expiries that end them. `outcomes` says what each outcome does."""
 from __future__ import annotations
 
+from collections import deque
+
 from spillway.broker.core import rows
 from spillway.broker.core.bounds import check_time
 from spillway.broker.core.entry import ACK, EXPIRED, EXTEND, KEEP, Expire, Grant, Settle
@@ -17,30 +19,30 @@ from spillway.broker.core.view import View
 SETTLED_MAX = 4_096  # recent settled leases remembered, to tell "already settled" from "stale"
 
 
-class Leases(dict[int, Queue]):
-    """Leased queues by the fencing token of their lease. A lease is saved with its queue's row."""
-
-    __slots__ = ("_dead_letters", "_failures", "_gates", "_queues", "settled")
+class Leases:
+    """The leases of a shard. Each is saved with its queue's row."""
 
     def __init__(self, queues: Queues, dead_letters: DeadLetters, gates: Gates, failures: Failures) -> None:
-        super().__init__()
+        self.live: dict[int, Queue] = {}  # leased queues, by the fencing token of their lease
         self._queues = queues
         self._dead_letters = dead_letters
         self._gates = gates
         self._failures = failures
-        # Token -> (messages of the run that were acknowledged, first sequence that was not), the oldest first. In memory only.
+        # Token -> (messages of the run that were acknowledged, first sequence that was not). In memory only.
         self.settled: dict[int, tuple[int, int]] = {}
+        self._settled_order: deque[int] = deque()  # asking the dictionary for its oldest key would walk over all deleted ones
 
     def load(self, view: View) -> None:
         """Loads the queues that are leased."""
-        self.clear()
+        self.live.clear()
         self.settled.clear()
+        self._settled_order.clear()
         for key, name in view.scan(rows.LEASE, rows.prefix_end(rows.LEASE)):
             found = view.get(rows.QUEUE + name)
             queue = None if found is None else self._queues.restore(name, found)
             if queue is None or key != rows.lease_key(queue.token):
                 raise CorruptEntry(f"a lease row names {name!r}, which does not have this lease")
-            self[queue.token] = queue
+            self.live[queue.token] = queue
             queue.counters.leases += 1
             queue.counters.leased += queue.lease_size - queue.lease_acked
 
@@ -48,18 +50,21 @@ class Leases(dict[int, Queue]):
         """Leases the first messages of queues, each with the next token. A queue that has a lease or fewer messages gets none."""
         queues, granted = self._queues, effects.granted
         token = effects.base
+        deadline = 0
         for grant in grants:
             token += 1
             try:
                 consumer = consumers[grant.consumer]
             except IndexError:
                 raise CorruptEntry(f"a grant is for consumer {grant.consumer} of {len(consumers)}") from None
-            queue = queues.get(grant.queue) or queues.open(grant.queue)
+            queue = queues.open(grant.queue)
             if queue is None:
                 granted.append(None)
                 continue
             queue.granting = False
-            check_time(grant.deadline_ms)
+            if grant.deadline_ms != deadline:  # most grants of an entry have the same
+                deadline = grant.deadline_ms
+                check_time(deadline)
             messages = grant.messages
             if queue.token or messages < 1 or messages > queue.count:
                 granted.append(None)
@@ -68,9 +73,9 @@ class Leases(dict[int, Queue]):
             queue.token = token
             queue.lease_size = messages
             queue.lease_acked = 0
-            queue.deadline = grant.deadline_ms
+            queue.deadline = deadline
             queue.consumer = consumer
-            self[token] = queue
+            self.live[token] = queue
             counters = queue.counters
             counters.leased += messages
             counters.leases += 1
@@ -81,7 +86,7 @@ class Leases(dict[int, Queue]):
     def settle(self, settle: Settle, effects: Effects) -> int:
         """Applies a settlement. Returns its SettleStatus."""
         token, position, outcome = settle.token, settle.position, settle.outcome
-        queue = self.get(token)
+        queue = self.live.get(token)
         if queue is None:
             known = self.settled.get(token)
             if known is None or outcome == EXTEND:
@@ -91,7 +96,7 @@ class Leases(dict[int, Queue]):
         if position > queue.lease_acked:
             if outcome != ACK or position > queue.lease_size:
                 return SettleStatus.NOT_FIRST
-            self._acknowledge(queue, position - queue.lease_acked, effects)
+            self._acknowledge(queue, position - queue.lease_acked, settle.sequence, effects)
             return SettleStatus.OK
         if outcome == ACK:
             return SettleStatus.ALREADY
@@ -106,15 +111,16 @@ class Leases(dict[int, Queue]):
         self._fail(queue, settle, effects)
         return SettleStatus.OK
 
-    def _acknowledge(self, queue: Queue, count: int, effects: Effects) -> None:
-        """Ends the first `count` messages that are left of a lease, and with the last of them the lease."""
+    def _acknowledge(self, queue: Queue, count: int, last: int, effects: Effects) -> None:
+        """Ends the first `count` messages that are left of a lease, up to the sequence `last`, and with its last message the lease."""
         counters = queue.counters
         counters.acked += count
         counters.leased -= count
         queue.lease_acked += count
         if counters.meter is not None:
             self._measure(queue, count, effects.now_ms)
-        self._queues.remove_head(queue, count)
+        if not self._queues.remove_unread(queue, last):
+            self._queues.remove_head(queue, count)
         if queue.lease_acked == queue.lease_size:
             self._remember(queue)
             self.end(queue, ACK, effects)
@@ -157,7 +163,7 @@ class Leases(dict[int, Queue]):
 
     def expire(self, expire: Expire, effects: Effects) -> None:
         """Ends an expired lease, unless it was settled or extended meanwhile."""
-        queue = self.get(expire.token)
+        queue = self.live.get(expire.token)
         if queue is None or queue.deadline > effects.now_ms:
             return
         queue.counters.expired += 1
@@ -180,7 +186,7 @@ class Leases(dict[int, Queue]):
     def end(self, queue: Queue, outcome: int, effects: Effects) -> None:
         """Takes the lease from a queue. The caller says what becomes of the queue."""
         token = queue.token
-        del self[token]
+        del self.live[token]
         counters = queue.counters
         counters.leases -= 1
         counters.leased -= queue.lease_size - queue.lease_acked
@@ -192,8 +198,9 @@ class Leases(dict[int, Queue]):
     def _remember(self, queue: Queue) -> None:
         settled = self.settled
         settled[queue.token] = (queue.lease_acked, queue.floor)
+        self._settled_order.append(queue.token)
         if len(settled) > SETTLED_MAX:
-            del settled[next(iter(settled))]
+            del settled[self._settled_order.popleft()]
 
     def settled_before(self, token: int, sequence: int, outcome: int) -> bool:
         """Returns whether a settlement repeats one that ended its lease, or acknowledges what that lease acknowledged."""

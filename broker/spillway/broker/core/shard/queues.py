@@ -8,7 +8,8 @@ from __future__ import annotations
 from spillway.broker.core import rows
 from spillway.broker.core.bounds import NUMBER_MAX, QUEUE_BYTES_MAX, check_queue
 from spillway.broker.core.errors import CorruptEntry
-from spillway.broker.core.queue import BY_SEQUENCE, Message, Queue, count_before
+from spillway.broker.core.message import BY_SEQUENCE, Message, count_before
+from spillway.broker.core.queue import Queue
 from spillway.broker.core.shard.effects import Effects
 from spillway.broker.core.shard.usage import Usage
 from spillway.broker.core.view import Checkpoint, View
@@ -20,25 +21,25 @@ SURPLUS_BYTES_MAX = 64 << 10  # of a leased queue behind its lease, likewise
 SURPLUS_MESSAGES_MAX = 64
 LOADED_MIN = 16  # messages that are read at once
 SHORT = 16  # messages of a queue whose rows are deleted one by one; each range would slow down later reads
+ABSENT_MAX = 2048
 FEW = 1024  # queues in memory that are copied at each checkpoint
 ALL = (1 << 64) - 1  # Queue.persisted: every message has a row; the next enqueue lowers it
 
 
-class Queues(dict[bytes, Queue]):
-    """The queues in memory, by name. Others are rows in the store; `open` loads one."""
-
-    __slots__ = ("_changed", "_deletes", "_ranges", "_revived", "_usage", "_view", "unsaved_bytes", "vanished")
+class Queues:
+    """The queues of a shard. Some are in memory, the others are rows in the store; `open` loads one."""
 
     def __init__(self, usage: Usage) -> None:
-        super().__init__()
         self._usage = usage
+        self.memory: dict[bytes, Queue] = {}
 
     def load(self, view: View) -> None:
         """Starts with the queues of the last checkpoint. Each is read when it is needed."""
-        self.clear()
+        self.memory.clear()
         self._view = view
         self.unsaved_bytes = 0  # of message bodies without a row
         self.vanished: set[bytes] = set()  # queues whose rows the next checkpoint deletes
+        self._absent: set[bytes] = set()  # known to have no row: a leader asks before it proposes, and again when it applies
         self._changed: dict[bytes, Queue] = {}
         self._revived: dict[bytes, set[int]] = {}  # queue -> sequences of dead letters that are back and have no row yet
         self._deletes: list[bytes] = []
@@ -53,10 +54,14 @@ class Queues(dict[bytes, Queue]):
 
     def open(self, name: bytes) -> Queue | None:
         """Returns a queue, or None if it is empty. Loads it if it is not in memory."""
-        queue = self.get(name)
-        if queue is None and self._usage.stored_queues and name not in self.vanished:
+        queue = self.memory.get(name)
+        if queue is None and self._usage.may_be_cold(name) and name not in self.vanished and name not in self._absent:
             value = self._view.get(rows.QUEUE + name)
-            if value is not None:
+            if value is None:
+                if len(self._absent) >= ABSENT_MAX:
+                    self._absent.clear()
+                self._absent.add(name)
+            else:
                 queue = self.restore(name, value)
                 if queue.token:  # those that are leased are in memory
                     raise CorruptEntry(f"{queue!r} has no lease row")
@@ -69,6 +74,7 @@ class Queues(dict[bytes, Queue]):
             raise CorruptEntry(f"the lease {row.token} of {name!r} is of {row.lease_size} messages, of which {row.lease_acked} are "
                                f"acknowledged, and {row.count} are left")
         queue = self._make(name)
+        self._usage.count_cold(queue.counters, -1)
         queue.cold = row.count
         queue.floor = row.floor
         queue.size = sum(len(m.body) for m in self.messages(queue)) if row.size is None else row.size
@@ -96,7 +102,7 @@ class Queues(dict[bytes, Queue]):
         counters = tenant.counters
         if not counters.dirty:
             usage.touch(counters)
-        queue = self[name] = Queue(name, counters, tenant)
+        queue = self.memory[name] = Queue(name, counters, tenant)
         return queue
 
     def touch(self, queue: Queue) -> None:
@@ -128,12 +134,11 @@ class Queues(dict[bytes, Queue]):
     def _vanish(self, queue: Queue) -> None:
         """Forgets an empty queue: it costs no row and no memory. Its counters are saved anyway, as its last messages went."""
         name = queue.key
-        del self[name]
+        del self.memory[name]
         self._changed.pop(name, None)
         queue.counters.queues -= 1
         if queue.stored:
             self.vanished.add(name)
-            self._usage.stored_queues -= 1
         if queue.lease_row:
             self._deletes.append(rows.lease_key(queue.lease_row))
 
@@ -144,19 +149,21 @@ class Queues(dict[bytes, Queue]):
         `append` and `Usage.add` do without calling them."""
         now, ready = effects.now_ms, effects.ready
         changed, usage = self._changed, self._usage
-        get, make, stored = self.get, self._make, usage.stored_queues
         size_sum = 0
+        sequence = first - 1
 
-        for name, body, sequence in zip(names, bodies, range(first, first + len(names)), strict=True):
-            queue = get(name)
+        for i, name in enumerate(names):
+            body = bodies[i]
+            sequence += 1
+            queue = self.memory.get(name)
             if queue is None:
-                if name[-1:] == PART:
+                if name.endswith(PART):
                     name += b"%x" % sequence  # a queue of its own
-                elif stored:
+                elif usage.cold_queues:
                     queue = self.open(name)
 
             if queue is None:
-                queue = make(name)
+                queue = self._make(name)
                 queue.counters.queues += 1
                 queue.front.append(Message(sequence, now, 0, body))
                 queue.dirty = True
@@ -186,7 +193,7 @@ class Queues(dict[bytes, Queue]):
 
     def append(self, name: bytes, message: Message, effects: Effects) -> None:
         """Appends one message, which may have a time of its own."""
-        if name[-1:] == PART:
+        if name.endswith(PART):
             name += b"%x" % message.sequence
         queue = self.open(name)
         if queue is None:
@@ -240,19 +247,18 @@ class Queues(dict[bytes, Queue]):
             self.ensure(queue, count)
         front = queue.front
         persisted = queue.persisted
-        gone = front[:count]
-        if gone[0].sequence <= persisted:
-            self._deletes += [rows.message_key(queue.key, m.sequence) for m in gone if m.sequence <= persisted]
-
         revived = self._revived.get(queue.key) if self._revived else None
-        size = 0
-        for message in gone:
-            length = len(message.body)
+        size = sequence = 0
+        for i in range(count):
+            message = front[i]
+            sequence, length = message.sequence, len(message.body)
             size += length
-            if message.sequence > persisted:
+            if sequence > persisted:
                 self.unsaved_bytes -= length
-            elif revived and message.sequence in revived:
-                revived.remove(message.sequence)
+                continue
+            self._deletes.append(rows.message_key(queue.key, sequence))
+            if revived and sequence in revived:
+                revived.remove(sequence)
                 self.unsaved_bytes -= length
 
         del front[:count]
@@ -261,11 +267,21 @@ class Queues(dict[bytes, Queue]):
             front += queue.tail
             queue.tail = []
 
-        sequence = gone[-1].sequence
         queue.floor = sequence + 1
         queue.attempts = queue.not_before = 0
         if queue.gap is not None and queue.gap.last < sequence:  # a redriven message may come before what is missing
             queue.gap = None
+
+    def remove_unread(self, queue: Queue, sequence: int) -> bool:
+        """Removes the only message of a queue without reading its row, if it is not in memory and has this sequence. Returns whether it
+        did. So a follower reads no bodies while a backlog of many queues drains."""
+        if queue.front or queue.count != 1 or sequence != queue.floor or not sequence:
+            return False
+        self._deletes.append(rows.message_key(queue.key, sequence))
+        self._usage.add(queue, -1, -queue.size)
+        queue.cold = 0
+        queue.floor = sequence + 1
+        return True
 
     def remove_all(self, queue: Queue) -> int:
         """Removes all messages of a queue without a lease, and the queue. Returns how many there were."""
@@ -287,6 +303,11 @@ class Queues(dict[bytes, Queue]):
         """Brings at least `messages` of the queue's head into memory, or all there are, or, if that is less, what passes
         `size_max` bytes: a bounded seek to an exact key, never a scan over what was deleted."""
         front = queue.front
+        if queue.cold == 1 and not front and messages:  # the floor is mostly the head's sequence, and a read costs less than a seek
+            key = rows.message_key(queue.key, queue.floor)
+            if (row := self._view.get(key)) is not None:
+                front.append(rows.decode_message(key, row))
+                queue.cold = 0
         if queue.cold and len(front) < messages:
             start = rows.message_key(queue.key, queue.first_cold)
             want = min(queue.cold, max(messages - len(front), LOADED_MIN))
@@ -321,6 +342,7 @@ class Queues(dict[bytes, Queue]):
             self._save_queue(queue, checkpoint)
         self._changed = {}
         self.vanished = set()
+        self._absent = set()
         self._revived = {}
         self._deletes = []
         self._ranges = []
@@ -331,7 +353,7 @@ class Queues(dict[bytes, Queue]):
         name, puts = queue.key, checkpoint.puts
         persisted = queue.persisted
         revived = self._revived.get(name, ()) if self._revived else ()
-        for message in (*queue.front, *queue.tail):
+        for message in queue.front + queue.tail:
             if message.sequence > persisted or message.sequence in revived:
                 puts.append((rows.message_key(name, message.sequence), rows.encode_message(message)))
         queue.persisted = ALL
@@ -343,26 +365,25 @@ class Queues(dict[bytes, Queue]):
                 puts.append((rows.lease_key(queue.token), name))
             queue.lease_row = queue.token
 
+        floor, head_ms = (queue.front[0].sequence, queue.front[0].enqueue_ms) if queue.front else (queue.floor, 0)
         puts.append((rows.QUEUE + name, rows.encode_row(rows.QueueRow(
-            rows.VERSION, queue.count, queue.floor, queue.attempts, queue.not_before,
-            queue.front[0].enqueue_ms if queue.front else 0, queue.token, queue.lease_size, queue.lease_acked, queue.deadline,
-            queue.consumer, queue.gap, queue.size, queue.gap_since))))
-        if not queue.stored:
-            queue.stored = True
-            self._usage.stored_queues += 1
+            rows.VERSION, queue.count, floor, queue.attempts, queue.not_before, head_ms, queue.token, queue.lease_size,
+            queue.lease_acked, queue.deadline, queue.consumer, queue.gap, queue.size, queue.gap_since))))
+        queue.stored = True
         queue.dirty = False
 
     def _evict(self) -> None:
         """Forgets what the rows now hold: whole queues that are not leased, beyond the cache, and the messages behind the lease of those
         that are."""
         kept = 0
-        for queue in list(self.values()):
+        for queue in list(self.memory.values()):
             if queue.granting:
                 continue
             if not queue.token:
-                kept += sum(len(m.body) for m in queue.front) + sum(len(m.body) for m in queue.tail) + QUEUE_BYTES
+                kept += QUEUE_BYTES + (sum([len(m.body) for m in queue.front + queue.tail]) if queue.cold else queue.size)
                 if kept > CACHE_BYTES_MAX:
-                    del self[queue.key]
+                    del self.memory[queue.key]
+                    self._usage.count_cold(queue.counters, 1)
             else:
                 held = queue.lease_size - queue.lease_acked
                 surplus = len(queue.front) - held
@@ -375,7 +396,7 @@ class Queues(dict[bytes, Queue]):
                     queue.cold += len(queue.tail)
                     queue.tail = []
 
-        if len(self) < FEW:
-            left = dict(self)  # a dictionary that only loses entries never gives back its memory
-            self.clear()
-            self.update(left)
+        if len(self.memory) < FEW:
+            left = dict(self.memory)  # a dictionary that only loses entries never gives back its memory
+            self.memory.clear()
+            self.memory.update(left)

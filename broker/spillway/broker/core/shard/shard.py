@@ -16,6 +16,7 @@ from spillway.broker.core.entry import Entry, HeadsEntry
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.failures import Failures
 from spillway.broker.core.producers import Producers
+from spillway.broker.core.queue import Queue
 from spillway.broker.core.shard.chores import Chores
 from spillway.broker.core.shard.copiers import Copiers
 from spillway.broker.core.shard.dead_letters import DeadLetters
@@ -44,18 +45,19 @@ class Shard:
         self.gates = Gates()
         self._dedup_ids = DedupIds()
         self._usage = Usage()
-        self.queues = Queues(self._usage)
-        self._dead_letters = DeadLetters(self.queues, self._usage)
-        self.leases = Leases(self.queues, self._dead_letters, self.gates, self.failures)
-        self._intake = Intake(self.queues, self._usage, self.producers, self.copiers, self._dedup_ids)
-        self._chores = Chores(self.queues, self.leases, self._dead_letters)
-        self._heads = Heads(self.queues)
+        self._queues = Queues(self._usage)
+        self._dead_letters = DeadLetters(self._queues, self._usage)
+        self._leases = Leases(self._queues, self._dead_letters, self.gates, self.failures)
+        self._intake = Intake(self._queues, self._usage, self.producers, self.copiers, self._dedup_ids)
+        self._chores = Chores(self._queues, self._leases, self._dead_letters)
+        self._heads = Heads(self._queues)
 
         # What others call. These are the methods of the parts, as another call in between would only cost time.
+        self.queues, self.leases = self._queues.memory, self._leases.live
         self.counters = self._usage.counters
         self.tenant, self.top_tenants = self._usage.tenant, self._usage.top_tenants
-        self.open, self.ensure, self.messages = self.queues.open, self.queues.ensure, self.queues.messages
-        self.settled, self.settled_before = self.leases.settled, self.leases.settled_before
+        self.ensure, self.messages = self._queues.ensure, self._queues.messages
+        self.settled, self.settled_before = self._leases.settled, self._leases.settled_before
         self.dead_letter, self.dead_letters = self._dead_letters.get, self._dead_letters.page
         self.ready_queues, self.queue_names = self._heads.ready_queues, self._heads.queue_names
         self.oldest, self.holds_since, self.head_sequence = self._heads.oldest, self._heads.holds_since, self._heads.head_sequence
@@ -69,8 +71,12 @@ class Shard:
         self.now_ms = 0 if clock is None else rows.decode_row(rows.ClockRow, clock).now_ms
         self.failures.clear()
         for part in (self._usage, self.producers, self.copiers, self.gates, self._dedup_ids, self._dead_letters, self._heads,
-                     self.queues, self.leases):  # leases load their queues
+                     self._queues, self._leases):  # leases load their queues
             part.load(self.view)
+
+    def open(self, name: bytes) -> Queue | None:
+        """Returns a queue, or None if it is empty. Loads it if it is not in memory."""
+        return self._queues.open(name)
 
     # Entries
 
@@ -87,12 +93,10 @@ class Shard:
 
         for batch in entry.enqueues:
             sequence = self._intake.enqueue(batch, sequence, effects)
-        if entry.settles:
-            settle_one, settled = self.leases.settle, effects.settled.append
-            for settle in entry.settles:
-                settled(settle_one(settle, effects))
+        for settle in entry.settles:
+            effects.settled.append(self._leases.settle(settle, effects))
         for expire in entry.expires:
-            self.leases.expire(expire, effects)
+            self._leases.expire(expire, effects)
         for gate in entry.gates:
             check_scope(gate.scope)
             self.gates.change(gate.scope, gate.until_ms, gate.step, effects)
@@ -115,25 +119,25 @@ class Shard:
 
         # Last, so that leases are of what the other operations left.
         if entry.grants:
-            self.leases.grant_all(entry.grants, entry.consumers, effects)
+            self._leases.grant_all(entry.grants, entry.consumers, effects)
 
     # Checkpoint
 
     @property
     def unsaved(self) -> int:
         """How many queues and dedup ids differ from their rows."""
-        return self.queues.unsaved + len(self._dedup_ids)
+        return self._queues.unsaved + len(self._dedup_ids)
 
     @property
     def unsaved_bytes(self) -> int:
         """Bytes of message bodies without a row."""
-        return self.queues.unsaved_bytes
+        return self._queues.unsaved_bytes
 
     def checkpoint(self) -> Checkpoint:
         """Returns the rows to commit with the applied index. They are taken as committed when this returns: the caller
         commits them before the next `apply` or read, or stops the process."""
         made = Checkpoint()
-        self.queues.save(made)
+        self._queues.save(made)
         self._dead_letters.save(made)
         self.producers.save(made)
         self.copiers.save(made)
@@ -151,7 +155,7 @@ class Shard:
         memory. Scans everything: for tests and audits."""
         total = 0
         stored = {key[1:] for key, _ in self.view.scan(rows.QUEUE, rows.prefix_end(rows.QUEUE))}
-        for name in sorted((stored - self.queues.vanished) | set(self.queues)):
+        for name in sorted((stored - self._queues.vanished) | set(self.queues)):
             queue = self.open(name)
             if queue is None:
                 raise CorruptEntry(f"the counters of a destination know nothing of {name!r}")

@@ -11,6 +11,8 @@ from spillway.broker.core.queue import Counters, Queue, Tenant
 from spillway.broker.core.scopes import destination_of
 from spillway.broker.core.view import Checkpoint, View
 
+TENANTS_KEPT_MAX = 2048  # about 400 KB; each saves a read for every queue of it that is made or loaded
+
 
 class Usage:
     """Counters of all destinations, and of the tenants whose queues are in memory."""
@@ -25,7 +27,7 @@ class Usage:
         self.tenants: dict[bytes, Tenant] = {}  # by scope; of the queues in memory, and those that changed
         self.changed_counters: list[Counters] = []
         self.changed_tenants: list[Tenant] = []
-        self.stored_queues = 0  # queues that have a row; while there are none, no tenant has one either
+        self.cold_queues = 0  # queues that are only in the store; while there are none, all tenants are in memory, too
         for key, value in view.scan(rows.STATS, rows.prefix_end(rows.STATS)):
             row = rows.decode_row(rows.StatsRow, value)
             decoded("a destination", key[1:])
@@ -34,7 +36,7 @@ class Usage:
             c.acked, c.dead_lettered, c.retried, c.expired = row.acked, row.dead_lettered, row.retried, row.expired
             c.ttl_expired, c.purged, c.redriven = row.ttl_expired, row.purged, row.redriven
             c.discarded, c.deduplicated, c.overflowed = row.discarded, row.deduplicated, row.overflowed
-            self.stored_queues += c.queues
+            self.count_cold(c, c.queues)
             if row.size is None:
                 self._measure(c)
             else:
@@ -78,8 +80,12 @@ class Usage:
         self.changed_tenants = []
 
     def keep_tenants(self, queues: Iterable[Queue]) -> None:
-        """Forgets tenants without any of these queues. Call it only after `save`, when their rows are up to date."""
-        self.tenants = {queue.tenant.scope: queue.tenant for queue in queues}
+        """Forgets tenants without any of these queues, except for some that have a backlog. Call it only after `save`, when their rows are
+        up to date."""
+        known = self.tenants
+        self.tenants = {scope: tenant for scope, tenant in known.items() if tenant.messages} if len(known) <= TENANTS_KEPT_MAX else {}
+        for queue in queues:
+            self.tenants[queue.tenant.scope] = queue.tenant
 
     # What changes
 
@@ -102,7 +108,7 @@ class Usage:
         tenant = self.tenants.get(scope)
         if tenant is None:
             tenant = self.tenants[scope] = Tenant(scope, self.of(destination_of(scope)))
-            if self.stored_queues and (value := self._view.get(rows.TENANT + scope)) is not None:
+            if tenant.counters.cold and (value := self._view.get(rows.TENANT + scope)) is not None:
                 row = rows.decode_row(rows.TenantRow, value)
                 tenant.messages, tenant.size, tenant.stored = row.messages, row.size, True
         return tenant
@@ -124,14 +130,26 @@ class Usage:
         self.changed_tenants.append(tenant)
         self.touch(tenant.counters)
 
+    def count_cold(self, counters: Counters, queues: int) -> None:
+        """Counts queues of a destination that left memory or, negative, were loaded."""
+        counters.cold += queues
+        self.cold_queues += queues
+
     # Reads
+
+    def may_be_cold(self, queue: bytes) -> bool:
+        """Returns whether to look in the store for a queue that is not in memory. So only a destination with a backlog pays for that."""
+        if not self.cold_queues:
+            return False
+        counters = self.counters.get(queue[:queue.find(b"\0")])
+        return counters is not None and counters.cold != 0
 
     def tenant(self, scope: bytes) -> tuple[int, int]:
         """Returns (messages, bytes) that wait or are leased of `destination NUL tenant`."""
         tenant = self.tenants.get(scope)
         if tenant is not None:
             return tenant.messages, tenant.size
-        if not self.stored_queues or (value := self._view.get(rows.TENANT + scope)) is None:
+        if not self.cold_queues or (value := self._view.get(rows.TENANT + scope)) is None:
             return 0, 0
         row = rows.decode_row(rows.TenantRow, value)
         return row.messages, row.size
@@ -146,7 +164,7 @@ class Usage:
         for scope, tenant in self.tenants.items():
             if scope.startswith(prefix):
                 found[scope] = (tenant.messages, tenant.size, scope)
-        best = heapq.nlargest(limit, (f for f in found.values() if f[0]))
+        best = heapq.nlargest(limit, [f for f in found.values() if f[0]])
         for _, _, scope in best:
             check_scope(scope)
         return best

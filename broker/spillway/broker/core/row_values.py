@@ -1,0 +1,107 @@
+"""Defines the values of a shard's rows that are written as arrays. `rows` has their keys, and encodes them.
+
+If you change a shape, raise its version in the same commit.
+"""
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from spillway.broker.core.bounds import NUMBER_MAX, Count, Number, Time, Unsigned
+from spillway.broker.core.message import Gap
+
+VERSION = 1
+_Version = Annotated[int, msgspec.Meta(ge=VERSION, le=VERSION)]
+
+
+class QueueRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """A queue. An empty one has no row."""
+
+    version: _Version
+    count: Annotated[int, msgspec.Meta(ge=1, le=NUMBER_MAX)]  # messages; each has a row
+    floor: Number  # rows below this sequence are of messages that are gone
+    attempts: Count  # how often the head has failed
+    not_before: Time  # before which the head may not be leased
+    head_ms: Time  # enqueue time of the head; 0: see its row
+    token: int = 0  # fencing token of the live lease; 0: none
+    lease_size: int = 0
+    lease_acked: int = 0
+    deadline: Time = 0
+    consumer: str = ""
+    gap: Gap | None = None
+    size: Number | None = None  # bytes of the messages; None: an early version did not write it
+    gap_since: int = 0
+
+
+class StatsRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """Counters of a destination in a shard. `queues`, `messages`, `dead` and `size` say what is there, the others what ever was."""
+
+    version: _Version
+    queues: Number
+    messages: Number
+    dead: Number
+    enqueued: Number
+    acked: Number
+    dead_lettered: Number
+    retried: Number
+    expired: Number
+    size: Number | None = None  # bytes of the messages; None: an early version did not write it
+    ttl_expired: Number = 0
+    purged: Number = 0
+    redriven: Number = 0
+    discarded: Number = 0
+    deduplicated: Number = 0
+    overflowed: Number = 0
+
+
+class TenantRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """What one tenant of a destination has waiting in a shard."""
+
+    version: _Version
+    messages: Number
+    size: Number  # bytes of the messages
+
+
+class ProducerRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """An idempotent producer."""
+
+    version: _Version
+    last: Number  # its last number that is stored
+    used: Number  # the shard's sequence at its last use, as producers are forgotten in this order
+
+
+class CopierRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """The copier of another shard's outbox."""
+
+    version: _Version
+    epoch: Unsigned  # its present life
+    chain: Unsigned  # number of the last copy that came in this life
+    last: Unsigned  # highest number of all copies that came
+
+
+class GateRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """A closed gate."""
+
+    version: _Version
+    until: Time  # ms since 1970
+    step: Count  # how many times in a row it closed
+
+
+class ClockRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """The shard's clock: the latest time of all its entries. So it never goes back."""
+
+    version: _Version
+    now_ms: Time
+
+
+class DeadRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """A dead letter."""
+
+    version: _Version
+    queue: bytes
+    attempts: Count
+    reason: str
+    enqueue_ms: Time
+    dead_ms: Time
+    body: bytes
+    dead_at: Unsigned = 0  # index of the entry that made it one
