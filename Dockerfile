@@ -3,6 +3,9 @@
 ARG PYTHON=python:3.11.14-slim-bookworm
 
 FROM ${PYTHON} AS build
+# 0 leaves the modules interpreted, and saves minutes of the build.
+ARG SPILLWAY_NATIVE=1
+RUN [ "$SPILLWAY_NATIVE" = 0 ] || command -v gcc || (apt-get update -q && apt-get install -q -y --no-install-recommends gcc libc6-dev)
 WORKDIR /src
 COPY . .
 RUN scripts/image.sh /opt/spillway

@@ -1,4 +1,4 @@
-# Commands that developers and operators run by hand. `make help` lists them. CI runs `make lint` and `make test`.
+# Commands that developers and operators run by hand. `make help` lists them. CI runs `make lint test test-native`.
 SHELL := /bin/bash
 PY := .venv/bin/python
 ARGS ?=
@@ -7,8 +7,11 @@ unexport PYTHONDONTWRITEBYTECODE
 # Start the slow tests first, so that at the end no single process is still busy with them.
 LONG := $(addprefix tests/,pods upgrade torture delivery hostile integration simulation properties)
 TESTS := $(LONG) $(filter-out $(LONG) tests/__pycache__,$(patsubst %/,%,$(wildcard tests/*/)))
+# What `make test-native` runs: all tests of compiled modules, and of the tests with real nodes those that move most messages.
+COMPILED := $(addprefix tests/,torture/test_torture.py hostile simulation properties fuzz scenarios unit/core unit/broker unit/cluster/raft \
+  tidy/test_tidy.py $(patsubst %,integration/test_%.py,cluster backup snapshots policies gates_and_routes dispatcher metrics tracing wrong_input))
 
-.PHONY: help run demo test test-newest lock sim sim-raft seeds torture delivery fuzz lint released protos cli-page settings-page policies screenshots bench plots clean venv dev
+.PHONY: help run native wheel demo test test-native test-newest lock sim sim-raft seeds torture delivery fuzz lint released protos cli-page settings-page policies screenshots bench plots clean venv dev
 
 help:  ## list these commands
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 15
@@ -20,13 +23,23 @@ dev:
 	@scripts/bootstrap.sh dev
 
 run: venv  ## run one node on loopback with its data in ./spillway-data (ARGS="--listen ..." for settings)
+	@mkdir -p build; nice -n 19 $(PY) scripts/native.py --if-possible >build/native.log 2>&1 &
 	@.venv/bin/spillway serve $(ARGS)
+
+native: venv  ## compile the modules that every message passes through; `make run` does that in the background for its next start
+	@$(PY) scripts/native.py
+
+wheel: native  ## build a wheel with the compiled modules in dist/
+	@$(PY) -m hatchling build -t wheel
 
 demo: venv  ## send 20,000 events through three nodes to nine moody HTTP receivers, kill a node, and check order and loss
 	@$(PY) -m demo $(ARGS)
 
 test: dev  ## run all tests (ARGS="-k name" to choose)
 	@$(PY) -m pytest -n auto --dist loadgroup $(TESTS) $(ARGS)
+
+test-native: dev native  ## run the tests of nodes with the compiled modules (COMPILED=tests for all tests, with the image)
+	@SPILLWAY_NATIVE=1 $(PY) -m pytest -n auto --dist loadgroup -m "not interpreted" $(COMPILED) $(ARGS)
 
 test-newest:  ## run all tests with the newest releases of all dependencies, in a separate environment
 	@scripts/bootstrap.sh newest
@@ -42,7 +55,7 @@ sim-raft: dev  ## simulate Raft alone under faults with 300 seeds (ARGS="--seeds
 	@$(PY) -m tests.simulation.raft --seeds 300 --first 10000 $(ARGS)
 
 seeds: dev  ## find new seeds that show broken rules quickly; run it if a change made those tests slow
-	@$(PY) -m tests.simulation.likely
+	@SPILLWAY_NATIVE=0 $(PY) -m tests.simulation.likely
 
 torture: dev  ## cause real faults in real clusters for 20 minutes (ARGS="--minutes 60 --nodes 5 --seed 7 --faults kill,cut")
 	@$(PY) -m tests.torture $(ARGS)
@@ -82,11 +95,13 @@ bench: venv  ## run all benchmarks (ARGS="a b --quick" to choose, ARGS=peers to 
 ifneq ($(filter peers,$(ARGS)),)
 	@$(PY) -m pip --disable-pip-version-check install --quiet --no-deps --require-hashes --only-binary :all: -r requirements/peers.txt
 endif
+	@$(PY) scripts/native.py --if-possible
 	@$(PY) -m bench $(ARGS)
 
 plots: venv  ## measure again and draw the plots of docs/performance.md, on a quiet machine (ARGS="--dir DIR" for the nodes' data)
+	@$(PY) scripts/native.py --if-possible
 	@$(PY) -m bench c e g --out build/plots/results.json $(ARGS)
 	@$(PY) -m bench.plots build/plots/results.json docs/plots
 
 clean:  ## remove the environment and caches, but no data of nodes
-	rm -rf .venv build .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf .venv build dist broker/spillway/broker/_native .mypy_cache .ruff_cache .pytest_cache .hypothesis

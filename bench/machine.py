@@ -8,6 +8,8 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+from spillway.broker import WHY_INTERPRETED
+
 PACKAGES = ("grpcio", "protobuf", "uvloop", "rocksdict", "msgspec", "xxhash")
 
 
@@ -16,7 +18,7 @@ def describe(directory: Path) -> dict[str, Any]:
     return {
         "cores": os.cpu_count(), "cores_usable": len(os.sched_getaffinity(0)), "cpu": _cpu(), "kernel": platform.release(),
         "memory_bytes": os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
-        "filesystem": filesystem(directory), "python": platform.python_version(),
+        "filesystem": filesystem(directory), "python": platform.python_version(), "compiled": not WHY_INTERPRETED,
         "packages": {name: importlib.metadata.version(name) for name in PACKAGES},
         "commit": _git("rev-parse", "HEAD"),
         "uncommitted_changes": bool(_git("status", "--porcelain", "--untracked-files=no")),

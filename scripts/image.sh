@@ -17,10 +17,15 @@ pip() { "$tools/bin/python" -m pip --disable-pip-version-check --no-input "$@"; 
 pip install --quiet --no-deps --require-hashes --only-binary :all: -r requirements/build.txt
 
 wheel=(wheel --quiet --no-deps --no-build-isolation --wheel-dir "$tools/wheels")
-pip "${wheel[@]}" .
 pip "${wheel[@]}" --require-hashes --only-binary :all: --no-binary pysyncobj -r requirements/run.txt  # pysyncobj is published only as source
+if [ "${SPILLWAY_NATIVE:-1}" != 0 ]; then
+  pip install --quiet --no-compile --no-deps --no-index "$tools"/wheels/*.whl  # the compiler reads their types
+  "$tools/bin/python" scripts/native.py
+fi
+pip "${wheel[@]}" .
 
 "$python" -m venv --without-pip "$prefix"
 pip --python "$prefix/bin/python" install --quiet --no-deps --no-index "$tools"/wheels/*.whl
 pip --python "$prefix/bin/python" check
 "$prefix/bin/python" -m compileall -q "$prefix/lib"
+[ "${SPILLWAY_NATIVE:-1}" = 0 ] || "$prefix/bin/python" -c 'import sys, spillway.broker.app; sys.exit(spillway.broker.WHY_INTERPRETED or 0)'

@@ -4,6 +4,7 @@
 """
 from __future__ import annotations
 
+import importlib
 import io
 import os
 import signal
@@ -14,6 +15,10 @@ import pytest
 from hypothesis import HealthCheck, settings
 from spillway.client import cli
 from spillway.client.connecting import OPTIONS, Option
+
+# Tests run the interpreted modules, and so do the nodes that they start, unless `make test-native` asks for the compiled ones.
+if os.environ.setdefault("SPILLWAY_NATIVE", "0") != "0" and (why := importlib.import_module("spillway.broker").WHY_INTERPRETED):
+    raise pytest.UsageError(f"the compiled modules cannot be tested: {why}")
 
 # A shell starts what runs in its background with SIGINT ignored, and programs that tests start would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -108,12 +108,12 @@ def build(dockerfile: Path, directory: Path) -> Image:
 
 def _copy_context(target: Path) -> None:
     rules = [line for line in (ROOT / ".dockerignore").read_text().splitlines() if line and not line.startswith("#")]
-    assert rules[0] == "*" and rules[-2:] == ["**/__pycache__", "**/*.pyc"], "what is let through is a list of what is needed"
-    for rule in rules[1:-2]:
+    assert rules[0] == "*" and rules[-3:] == ["**/_native", "**/__pycache__", "**/*.pyc"], "only what is needed is let through"
+    for rule in rules[1:-3]:
         source, destination = ROOT / rule.removeprefix("!"), target / rule.removeprefix("!")
         destination.parent.mkdir(parents=True, exist_ok=True)
         if source.is_dir():
-            shutil.copytree(source, destination, ignore=shutil.ignore_patterns("__pycache__", "*.pyc"))
+            shutil.copytree(source, destination, ignore=shutil.ignore_patterns("_native", "__pycache__", "*.pyc"))
         else:
             shutil.copy2(source, destination)
 

@@ -19,6 +19,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+from spillway.broker import native
 from spillway.broker.core.features import LEVELS
 from spillway.peer.v1 import queue_view_pb2
 from spillway.v1 import queue_service_pb2
@@ -132,6 +133,16 @@ def test_the_wheel_has_one_tree_and_no_tests(wheel: zipfile.ZipFile) -> None:
     assert {f"{part}/py.typed" for part in TYPED} <= sources
     assert {n.split("/")[0] for n in names} == {"spillway"}
     assert not [n for n in names if re.search(r"(^|/)(tests?|demo|bench)(/|$)|(^|/)(test_|conftest)|\.log$|\.pyc$", n)]
+
+
+def test_the_wheel_is_compiled_if_the_checkout_is(wheel: zipfile.ZipFile, tmp_path: Path) -> None:
+    """A wheel with libraries is for one platform, and a node that is installed from it uses them. Any other wheel is pure Python."""
+    compiled = not native.unfit()
+    assert str(wheel.filename).endswith("-py3-none-any.whl") != compiled
+    wheel.extractall(tmp_path)
+    succeeds(f"import os, sys; sys.path.insert(0, {str(tmp_path)!r}); del os.environ['SPILLWAY_NATIVE']\n"
+             "import spillway.broker.app; file = spillway.broker.runtime.shard.__file__\n"
+             f"assert file.startswith(sys.path[0]) and file.endswith('.so') == {compiled}, file")
 
 
 def test_the_wheels_programs_exist(wheel: zipfile.ZipFile) -> None:
@@ -253,7 +264,7 @@ def test_the_locks_are_what_the_project_asks_for() -> None:
         return {canonicalize_name(name): version for name, version in found}
 
     run, dev = pinned("run.txt"), pinned("dev.txt")
-    assert run.items() <= dev.items(), "run: make lock"
+    assert run.items() | pinned("native.txt").items() <= dev.items(), "run: make lock"
     for lock, names in (run, ("broker", "jwt", "dispatch", "cli")), (dev, ("dev",)):
         for asked in map(Requirement, [*project["dependencies"], *(one for name in names for one in extras[name])]):
             if asked.name != project["name"]:

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import msgspec
+from spillway.broker import WHY_INTERPRETED
 from spillway.broker.config import NodeConfig, load, parser, settings
 from spillway.broker.errors import BrokerError
 from spillway.broker.exit_codes import EXIT_CONFIG, EXIT_DATA
@@ -73,6 +74,7 @@ def _run(config: NodeConfig) -> int:
     from spillway.broker.app import serve_until_stopped  # loads gRPC, which reads its log level then: `sort_out` must come first
 
     logs.configure(config.log_level, config.log_format, config.node_id)
+    log.info("this node runs %s", f"interpreted, and so slower: {WHY_INTERPRETED}" if WHY_INTERPRETED else "compiled")
     # Reference counts free what requests leave behind, and a full collection over millions of queue objects would stall the loop. So full
     # collections are rare, and never visit what is alive at start (`freeze`). But streams that end in an error leave cycles, also in
     # grpcio: the middle generation is collected before there are many, which takes a few milliseconds.

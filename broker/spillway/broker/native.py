@@ -1,0 +1,77 @@
+"""Loads the compiled form of the modules that every message passes through, if there is one. `scripts/native.py` makes it with mypyc.
+
+The libraries lie in a folder of their own, not beside their sources, where an old library would silently win over an edited file. They are
+used only if they were made from exactly these sources for this Python, and then all together: they call each other directly.
+"""
+from __future__ import annotations
+
+import hashlib
+import os
+import sys
+from collections.abc import Sequence
+from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec
+from importlib.util import spec_from_file_location
+from pathlib import Path
+from types import ModuleType
+
+import spillway
+
+_PACKAGES = {
+    "broker.core": "gates producers queue rows scopes",
+    "broker.core.scheduler": "demands flows index limits names scheduler",
+    "broker.core.shard": "effects intake leases queues shard usage",
+    "broker.runtime": "arrivals calls consumers granting inbox leases pacing settling shard wire",
+    "broker.services": "acks plain",
+    "cluster.raft": "group guard journal outgoing progress wire",
+}
+MODULES = tuple(f"spillway.{package}.{name}" for package, names in _PACKAGES.items() for name in names.split())
+GROUP = "spillway"
+LIBRARY = f"{GROUP}__mypyc"  # has the code of all modules; the library of each module only points to it
+FOLDER = Path(__file__).with_name("_native")
+STAMP = "made-from"
+VARIABLE = "SPILLWAY_NATIVE"
+
+
+class _Finder:
+    """Tells Python where the libraries are."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        """See importlib.abc.MetaPathFinder."""
+        return spec_from_file_location(name, FOLDER / file_of(name)) if name in MODULES or name == LIBRARY else None
+
+
+def load() -> str:
+    """Makes later imports take the compiled modules. Returns why they cannot, or ""."""
+    if os.environ.get(VARIABLE) == "0":
+        return f"{VARIABLE} is 0"
+    if why := unfit():
+        return why
+    if early := next((name for name in MODULES if name in sys.modules), None):
+        return f"{early} was imported before spillway.broker"
+    sys.meta_path.insert(0, _Finder())
+    return ""
+
+
+def unfit() -> str:
+    """Returns why there are no libraries for these sources, or ""."""
+    try:
+        made_from = (FOLDER / STAMP).read_text()
+    except OSError:
+        return "it was not compiled (make native)"
+    return "" if made_from == stamp() else "it was compiled from other sources or for another Python (make native)"
+
+
+def stamp() -> str:
+    """Returns a digest of all that the libraries depend on. Modules that are not compiled count, too: their constants and types are built
+    in."""
+    digest = hashlib.sha256(EXTENSION_SUFFIXES[0].encode())
+    sources = {path.relative_to(root).as_posix(): path for root in reversed(list(spillway.__path__))
+               for part in ("broker", "cluster", "contract") for path in Path(root, part).rglob("*.py")}
+    for name in sorted(sources):
+        digest.update(name.encode() + sources[name].read_bytes())
+    return digest.hexdigest()
+
+
+def file_of(module: str) -> str:
+    """Returns the name of a module's library in FOLDER."""
+    return module + EXTENSION_SUFFIXES[0]
