@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -78,6 +79,15 @@ async def test_the_short_way_lets_nothing_bad_through(world: World, extra: bytes
     except RequestError as error:
         assert "does not parse" in str(error)
     assert not any(shard.inbox for shard in world.node.shards.values())
+
+
+@pytest.mark.parametrize("depth", range(97, 102))
+@pytest.mark.parametrize("key", ["k2", "ü"], ids=["short way", "general way"])
+async def test_only_what_consumers_can_parse_is_stored(world: World, key: str, depth: int) -> None:
+    """Parsers refuse more than 100 levels, and a message lies deeper in a lease than in a request. It would spoil the whole frame."""
+    with suppress(RequestError):
+        world.ingest(field(1, b"d") + field(3, key.encode()) + field(6, b"\x7b" * depth + b"\x7c" * depth))
+    assert [run.key for run in await world.take(world.consumer(10))] == ["k", key][:1 + (depth == 97)]
 
 
 async def test_a_new_rule_ends_the_short_way(world: World) -> None:

@@ -48,6 +48,7 @@ from spillway.contract.limits import (
     TTL_MS_MAX,
 )
 from spillway.contract.telemetry.context import sampled
+from spillway.contract.varint import varint
 from spillway.peer.v1.queue_view_pb2 import ProduceRecordView, ProduceRequestView
 from spillway.v1.message_pb2 import (
     ERROR_CODE_DESTINATION_NOT_FOUND,
@@ -58,10 +59,11 @@ from spillway.v1.message_pb2 import (
     ERROR_CODE_UNAVAILABLE,
     Message,
 )
-from spillway.v1.queue_service_pb2 import ProduceRequest
+from spillway.v1.queue_service_pb2 import LeaseResponse, ProduceRequest
 
 BATCH_BYTES_MAX = 16 << 10  # of one batch for a shard: entries are filled batch by batch, and streams take turns
 MESSAGE_EXTRA_BYTES_MAX = 4 * HEADERS_BYTES_MAX  # of a message besides its payload: id and headers with their framing
+SHALLOW_BYTES = 180  # so few cannot hold the 100 levels at which parsers give up, as each takes two
 CREATIONS_MAX = 64  # destinations that one request creates at the same time
 DIGEST_BYTES = 16  # of a dedup id
 _Error = tuple[int, int, str, str]
@@ -167,7 +169,7 @@ class Intake:
             message = Message.FromString(body)
         except DecodeError:
             return False
-        return _check_message(message, i, self._context.config.payload_bytes_max, len(body)) is None and (
+        return _check_message(message, i, self._context.config.payload_bytes_max, body) is None and (
             len(body) <= HTTP_HEADERS_BYTES_MAX or _headers_bytes(message) <= HTTP_HEADERS_BYTES_MAX)
 
     def _ingest_any(self, stream: int, data: bytes, grants: Grants | None, origins: Origins | None,
@@ -250,7 +252,7 @@ class Intake:
             # A message that is only a payload begins with the payload's tag and length. Look inside any other, and inside big ones.
             if size and (size > plain_max or body[0] != 0x1A
                          or not body.startswith(LENGTHS[size - 2 if size < 130 else size - 3], 1)):
-                problem = _check_message(request.records[i].message, i, payload_max, size)
+                problem = _check_message(request.records[i].message, i, payload_max, body)
                 if problem is None and size > HTTP_HEADERS_BYTES_MAX:
                     problem = self._check_http(request.records[i].message, i, destination)
                 if problem is not None:
@@ -604,8 +606,9 @@ def _headers_bytes(message: Message) -> int:
     return sum(len(k.encode()) + len(v.encode()) for k, v in message.headers.items())
 
 
-def _check_message(message: Message, i: int, payload_max: int, stored: int) -> _Error | None:
-    """Returns what is wrong with a message, or None. `stored` is its size with all fields, also those that this version does not know."""
+def _check_message(message: Message, i: int, payload_max: int, body: bytes) -> _Error | None:
+    """Returns what is wrong with a message, or None. `body` has all its fields, also those that this version does not know."""
+    stored = len(body)
     field = f"records[{i}].message"
     if len(message.payload) > payload_max:
         return (i, ERROR_CODE_INVALID_ARGUMENT, field + ".payload",
@@ -625,5 +628,19 @@ def _check_message(message: Message, i: int, payload_max: int, stored: int) -> _
     if stored > len(message.payload) + MESSAGE_EXTRA_BYTES_MAX:
         return (i, ERROR_CODE_INVALID_ARGUMENT, field,
                 f"has {stored} bytes for a payload of {len(message.payload)}: it has repeated or unknown fields")
+    if stored > len(message.payload) + SHALLOW_BYTES and not _parses_in_a_lease(body):
+        return i, ERROR_CODE_INVALID_ARGUMENT, field, "has unknown fields that are nested too deeply for consumers: leave them out"
     return None
+
+
+def _parses_in_a_lease(body: bytes) -> bool:
+    """Returns whether consumers can read a message. It lies deeper in their frames than in a request, and parsers limit the depth."""
+    head = b""
+    for tag in b"\x22", b"\x3a", b"\x0a":  # message of a LeasedMessage, messages of a LeasedRun, runs
+        head = tag + varint(len(head) + len(body)) + head
+    try:
+        LeaseResponse.FromString(head + body)
+    except DecodeError:
+        return False
+    return True
 
