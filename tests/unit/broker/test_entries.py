@@ -8,9 +8,12 @@ from typing import Any
 import pytest
 from google.protobuf.duration_pb2 import Duration
 from node_world import World, payloads
+from spillway.broker.core.features import PRODUCERS
 from spillway.broker.core.policy import Limit, Policy
 from spillway.broker.runtime.calls import Call
-from spillway.broker.runtime.pacing import LONG_TURN, SHORT_MS, TURN_BYTES
+from spillway.broker.runtime.pacing import LONG_TURN, SHORT_MS, TURN_BYTES, Pacing
+from spillway.broker.services.origins import Origins
+from spillway.broker.services.principal import current
 from spillway.contract.hashing import queue_key, shard_of
 from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import ProduceRecord, ProduceRequest
@@ -81,6 +84,22 @@ async def test_a_repetition_does_not_hurry_the_message_behind_it(world: World) -
     assert payloads(await world.take(consumer)) == [b"later", b"last"]
 
 
+async def test_a_repetition_over_another_stream_is_not_counted(world: World) -> None:
+    """A producer with an id of its own choice has another name after a reconnect. What it repeats under that name is no second message."""
+    consumer = world.consumer(10)
+    world.node.meta.level_min = PRODUCERS
+    old, new = (Origins(current(), 2) for _ in range(2))
+
+    def send(stream: int, origins: Origins, *records: ProduceRecord) -> None:
+        world.service._intake.ingest(stream, ProduceRequest(producer_id="worker-1", records=records).SerializeToString(), None, origins)
+
+    send(1, old, record(b"1", producer_sequence=1))
+    world.settle(*await world.take(consumer))
+    send(1, old, record(b"2", producer_sequence=2))
+    send(2, new, record(b"2", producer_sequence=2), record(b"later", producer_sequence=3, delay=Duration(seconds=5)))
+    assert payloads(await world.take(consumer)) == [b"2"]
+
+
 async def test_a_new_message_does_not_overtake_a_queue_in_the_store(world: World) -> None:
     """A queue that is not in memory is not taken for an empty one."""
     await world.put("d", b"first", delay=Duration(seconds=5))
@@ -122,6 +141,19 @@ async def test_shards_take_turns_to_store_a_flood(world: World) -> None:
     for _ in range(4):
         world.host.turn()
     assert call.done.done() and all(call.results)
+
+
+async def test_no_shard_is_passed_over_again_and_again(world: World) -> None:
+    """Two shards that are always free in the same turn share the large pieces, though a third one has every turn between them."""
+    flood(world)
+    first, second = world.node.shards.values()
+    third, pacing = world.node.add_replica(3, ["n1"]), Pacing()
+    served = []
+    for _ in range(4):
+        pacing.stage([first, second], world.now, True)
+        served += [shard.number for shard in (first, second) if shard.staged]
+        pacing.stage([third], world.now, True)
+    assert served == [1, 2, 1, 2]
 
 
 async def test_a_light_stream_does_not_wait_for_a_flood(world: World) -> None:

@@ -7,6 +7,7 @@ always, and refuse it if its messages did not come.
 from __future__ import annotations
 
 from spillway.broker.core.outbox import OUTBOX
+from spillway.broker.core.producers import id_of
 from spillway.broker.core.shard import Shard
 from spillway.broker.runtime.calls import Batch
 from spillway.contract.hashing import PART
@@ -35,20 +36,21 @@ class Arrival:
 def foresee(state: Shard, batches: list[Batch]) -> dict[bytes, Arrival]:
     """Returns the queues that these batches will create if they are applied next, by name.
 
-    Leaves out a queue whose first message may be dropped as a repetition, or has a time of its own. Also leaves out the queues of unordered
-    destinations, whose names depend on the entry's place in the log."""
+    Leaves out a queue whose first message may be a repetition, or that gets one with a delay, a time to live or a dedup id. Also leaves out
+    the queues of unordered destinations, whose names depend on the entry's place in the log."""
     arrivals: dict[bytes, Arrival] = {}
     unsure: set[bytes] = {OUTBOX}  # queues whose further messages cannot be foreseen
-    numbers: dict[str, int] = {}
+    for batch in batches:
+        if batch.options:
+            unsure.update([batch.names[i] for i in batch.options])
+
+    numbers: dict[str, tuple[str, int]] = {}
     for batch in batches:
         if batch.copies is not None or not _is_new(state, batch, numbers):
             unsure.update(batch.names)
             continue
 
-        options = batch.options
         for i, name in enumerate(batch.names):
-            if options is not None and i in options:
-                unsure.add(name)
             if name in state.queues or name in unsure:
                 continue
             arrival = arrivals.get(name)
@@ -59,16 +61,18 @@ def foresee(state: Shard, batches: list[Batch]) -> dict[bytes, Arrival]:
     return arrivals
 
 
-def _is_new(state: Shard, batch: Batch, numbers: dict[str, int]) -> bool:
-    """Returns whether a batch goes on exactly where its producer is. `numbers` has the next number of the producers of earlier batches, or
-    -1 if that is not certain."""
+def _is_new(state: Shard, batch: Batch, numbers: dict[str, tuple[str, int]]) -> bool:
+    """Returns whether a batch goes on exactly where its producer is. `numbers` has the producers of earlier batches by id: their name,
+    and their next number, or -1 if that is not certain."""
     producer = batch.producer
     if not producer:
         return True
-    expected = numbers.get(producer)
-    if expected is None:
+    own_id = id_of(producer)
+    earlier = numbers.get(own_id)
+    if earlier is None:
         found = state.producers.find(producer, batch.first)
-        expected = -1 if found is None else found[1] + 1
-    new = batch.first == expected
-    numbers[producer] = expected + len(batch.names) if new else -1
+        new = found is not None and batch.first == found[1] + 1
+    else:
+        new = earlier == (producer, batch.first)  # another name may be the same producer after a reconnect
+    numbers[own_id] = (producer, batch.first + len(batch.names) if new else -1)
     return new

@@ -21,7 +21,8 @@ class Pacing:
     """Works for all shards that this node leads."""
 
     def __init__(self) -> None:
-        self._last = 0  # the shard that had the last large piece
+        self._pieces = 0
+        self._served: dict[int, int] = {}  # shard -> number of its last large piece
         self._short_until = 0
 
     def stage(self, shards: list[ShardRuntime], now: int, behind: bool) -> bool:
@@ -41,13 +42,15 @@ class Pacing:
                 before = inbox.size
                 shard.staged = inbox.take(left)
                 left -= before - inbox.size
-                self._last = shard.number
+                self._pieces += 1
+                self._served[shard.number] = self._pieces
             else:
                 shard.staged = inbox.take_light(TURN_BYTES // len(shards))
                 again = again or not shard.staged
         return again
 
     def _in_turn(self, shards: list[ShardRuntime]) -> list[ShardRuntime]:
+        """Puts the shard first that has waited longest. Going round would pass over one that is always in flight when its turn comes."""
         if len(shards) < 2:
             return shards
-        return sorted(shards, key=lambda shard: (shard.number <= self._last, shard.number))
+        return sorted(shards, key=lambda shard: self._served.get(shard.number, 0))
