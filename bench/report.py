@@ -26,7 +26,8 @@ def _machine(results: dict[str, Any]) -> str:
     grpc, rocks = limits["grpc"], limits["rocksdb"]
     return "\n".join([
         f"{m['cores_usable']} cores, {m['cpu']}, Linux {m['kernel']}, {m['filesystem']}, Python {m['python']}, "
-        f"{'compiled' if m.get('compiled') else 'interpreted'}, commit {m['commit'][:10]}{' with changes' if m['uncommitted_changes'] else ''}, "
+        f"{'compiled' if m.get('compiled') else 'interpreted'}, "
+        f"commit {m['commit'][:10]}{' with changes' if m['uncommitted_changes'] else ''}, "
         f"load before {m['load_average_before']}"
         + (", QUICK: not for comparison" if results["quick"] else ""),
         "", table(("raw limits of this run", "messages/s", "one alone p50 ms", "p99 ms"), [

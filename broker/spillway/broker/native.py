@@ -9,6 +9,7 @@ import hashlib
 import os
 import sys
 from collections.abc import Sequence
+from importlib import import_module
 from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -48,7 +49,13 @@ def load() -> str:
         return why
     if early := next((name for name in MODULES if name in sys.modules), None):
         return f"{early} was imported before spillway.broker"
+
     sys.meta_path.insert(0, _Finder())
+    try:
+        import_module(LIBRARY)
+    except ImportError as error:
+        del sys.meta_path[0]
+        return f"its library does not load: {error}"
     return ""
 
 
@@ -66,7 +73,7 @@ def stamp() -> str:
     in."""
     digest = hashlib.sha256(EXTENSION_SUFFIXES[0].encode())
     sources = {path.relative_to(root).as_posix(): path for root in reversed(list(spillway.__path__))
-               for part in ("broker", "cluster", "contract") for path in Path(root, part).rglob("*.py")}
+               for part in ("broker", "cluster", "contract") for path in Path(root, part).rglob("[!.]*.py")}
     for name in sorted(sources):
         digest.update(name.encode() + sources[name].read_bytes())
     return digest.hexdigest()

@@ -1,7 +1,7 @@
 """Encodes numbers as protobuf does, for code that writes messages by hand."""
 from __future__ import annotations
 
-_SMALL = [bytes((value,)) for value in range(0x80)]
+_SMALL = {value: bytes((value,)) for value in range(0x80)}
 
 
 def varint(value: int) -> bytes:

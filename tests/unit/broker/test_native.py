@@ -19,6 +19,8 @@ def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(native, "FOLDER", tmp_path)
     monkeypatch.setattr(native, "MODULES", ("spillway.nowhere",))
     monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
+    monkeypatch.setattr(native, "LIBRARY", "sys")  # one that always loads
+    (file.parent / ".#limits.py").symlink_to("an editor's lock")
     monkeypatch.delenv(native.VARIABLE)
     (tmp_path / native.STAMP).write_text(native.stamp())
     return file
@@ -31,6 +33,14 @@ def test_an_edited_source_wins_over_its_library(source: Path) -> None:
     assert "other sources" in native.load() and len(sys.meta_path) == finders
     source.write_text("LIMIT = 1\n")
     assert native.load() == "" and len(sys.meta_path) == finders + 1
+
+
+def test_a_library_that_does_not_load_is_left_out(source: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A library for another system does not keep a node from starting."""
+    finders = len(sys.meta_path)
+    monkeypatch.setattr(native, "LIBRARY", "foreign")
+    (native.FOLDER / native.file_of("foreign")).write_text("no code")
+    assert "does not load" in native.load() and len(sys.meta_path) == finders
 
 
 def test_a_variable_switches_the_libraries_off(source: Path, monkeypatch: pytest.MonkeyPatch) -> None:
