@@ -62,7 +62,7 @@ class Target:
             await call.done_writing()
             while await call.read() is not grpc.aio.EOF:
                 pass
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        except (grpc.aio.AioRpcError, grpc.aio.InternalError, asyncio.InvalidStateError):
             pass  # the call ended before all was written; its status says how
         finally:
             code, details = await call.code(), await call.details()

@@ -24,6 +24,8 @@ CLOSE_READ_SECONDS = 1.0  # how long a closing stream may still deliver
 DRAINING_SECONDS = 1.0  # before a node that is stopping is asked again
 
 _Call = grpc.aio.StreamStreamCall[Any, Any]
+# What closing a call may raise. InternalError comes if the call ends just then.
+_ENDED = (TimeoutError, grpc.aio.AioRpcError, grpc.aio.InternalError, asyncio.InvalidStateError)
 
 
 def _lease(channel: grpc.aio.Channel) -> _Call:
@@ -135,7 +137,7 @@ class LeaseStream:
                 async with asyncio.timeout(CLOSE_READ_SECONDS):
                     await call.done_writing()
                     await asyncio.wait((self.task,))
-            except (TimeoutError, grpc.aio.AioRpcError, asyncio.InvalidStateError):
+            except _ENDED:
                 pass
         self.task.cancel()
         await asyncio.gather(self.task, return_exceptions=True)
@@ -152,7 +154,7 @@ class LeaseStream:
                 await call.done_writing()
                 while await call.read() is not grpc.aio.EOF:
                     pass
-        except (TimeoutError, grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        except _ENDED:
             pass  # lost leases expire instead
         finally:
             consumer.delivering.discard(subscribe.subscribe.stream)

@@ -52,7 +52,7 @@ class Network:
     def module(self) -> Any:
         """Returns what replaces the module grpc in modules that open channels."""
         aio = SimpleNamespace(insecure_channel=self.channel, AioRpcError=grpc.aio.AioRpcError, UsageError=grpc.aio.UsageError,
-                              EOF=EOF)
+                              InternalError=grpc.aio.InternalError, EOF=EOF)
         return SimpleNamespace(aio=aio, StatusCode=grpc.StatusCode)
 
     def link(self, client: Process, address: str) -> Link | None:

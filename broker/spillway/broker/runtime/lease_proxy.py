@@ -72,7 +72,7 @@ class _LeaseStream:
                     return
                 if messages or size:
                     await self._call.write(LeaseRequest(credit=Credit(messages=messages, bytes=size)).SerializeToString())
-            except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.UsageError):
+            except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.UsageError, grpc.aio.InternalError):
                 return  # the reader sees the end of the stream
             except asyncio.CancelledError:
                 _raise_own_cancellation()
