@@ -4,6 +4,7 @@
 """
 from __future__ import annotations
 
+import gc
 import importlib
 import io
 import os
@@ -32,6 +33,17 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "default"))
 def pytest_xdist_auto_num_workers() -> int:
     """Two processes for each processor: tests of real clusters wait much of their time, for elections and for time limits."""
     return max(1, len(os.sched_getaffinity(0)) * 2)
+
+
+def pytest_sessionstart() -> None:
+    """Collects garbage less often: simulations make millions of objects, and hardly any cycles."""
+    gc.set_threshold(20_000, 10, 10)
+
+
+def pytest_collection_finish() -> None:
+    """Keeps the garbage collector from walking over thousands of tests and their modules again and again."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture

@@ -115,7 +115,7 @@ class ClusterProcesses:
                     pass
                 assert node.running, f"{node.node_id} ended:\n{node.text()}"
                 assert time.monotonic() < deadline, f"{node.node_id} is not ready:\n{node.text()}"
-                time.sleep(0.05)  # polls another process; no outcome depends on how long it takes
+                time.sleep(0.1)  # polls another process; no outcome depends on how long it takes
 
     def topology(self, node: NodeProcess | None = None) -> pb.Topology:
         """Returns the topology as a node sees it. Raises grpc.RpcError."""

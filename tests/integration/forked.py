@@ -19,7 +19,8 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 SERVERS = 3  # each takes 60 MB
-OF_THE_TEST = "PYTEST_CURRENT_TEST"  # this variable differs with every start, and means nothing to a node
+AT_LOADING = ("PYTHON", "GRPC_", "LD_", "MALLOC_", "SPILLWAY_NATIVE")  # variables that begin so count when the code is loaded
+OF_COMMANDS = "GRPC_VERBOSITY"  # the command line sets it for itself when a test runs that in this process
 
 
 class Forked:
@@ -28,11 +29,7 @@ class Forked:
     def __init__(self, source: ForkServer, pid: int) -> None:
         self.pid = pid
         self._source = source
-
-    @property
-    def returncode(self) -> int | None:
-        """Returns what Popen's does, but always up to date."""
-        return self._source.codes.get(self.pid)
+        self.returncode: int | None = None
 
     def poll(self) -> int | None:
         """See Popen."""
@@ -41,9 +38,10 @@ class Forked:
     def wait(self, timeout: float | None = None) -> int:
         """See Popen."""
         with self._source.news:
-            if not self._source.news.wait_for(lambda: self.pid in self._source.codes, timeout):
+            if not self._source.news.wait_for(lambda: self.returncode is not None, timeout):
                 raise subprocess.TimeoutExpired(f"node with pid {self.pid}", timeout or 0.0)
-        return self._source.codes[self.pid]
+        assert self.returncode is not None
+        return self.returncode
 
     def send_signal(self, sig: int) -> None:
         """See Popen."""
@@ -62,12 +60,11 @@ class Forked:
 class ForkServer:
     """The process that forks nodes, as the tests see it."""
 
-    def __init__(self) -> None:
-        self.environment = _settled(dict(os.environ))
-        self.codes: dict[int, int] = {}  # pid -> return code
+    def __init__(self, environment: dict[str, str]) -> None:
+        self._running: dict[int, Forked] = {}  # by pid; only while they run, as the system uses a pid again
         self.news = threading.Condition()
-        self._started: list[int] = []
-        self._process = subprocess.Popen([sys.executable, __file__], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        self._started: list[Forked] = []
+        self._process = subprocess.Popen([sys.executable, __file__], stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment)
         threading.Thread(target=self._read, daemon=True).start()
         atexit.register(self._end)
 
@@ -77,19 +74,20 @@ class ForkServer:
             said = json.loads(line)
             with self.news:
                 if len(said) == 1:
-                    self._started += said
+                    self._running[said[0]] = Forked(self, said[0])
+                    self._started.append(self._running[said[0]])
                 else:
-                    self.codes[said[0]] = said[1]
+                    self._running.pop(said[0]).returncode = said[1]
                 self.news.notify_all()
 
-    def start(self, arguments: list[str], log: Path) -> Forked:
+    def start(self, arguments: list[str], environment: dict[str, str], log: Path) -> Forked:
         """Starts a node with these arguments, which writes its output to `log`."""
         assert self._process.stdin is not None
-        self._process.stdin.write(json.dumps([arguments, str(log), str(Path.cwd())]).encode() + b"\n")
+        self._process.stdin.write(json.dumps([arguments, environment, str(log), str(Path.cwd())]).encode() + b"\n")
         self._process.stdin.flush()
         with self.news:
             assert self.news.wait_for(lambda: self._started, 30), "the process that forks nodes does not answer"
-            return Forked(self, self._started.pop())
+            return self._started.pop()
 
     def _end(self) -> None:
         assert self._process.stdin is not None
@@ -97,22 +95,18 @@ class ForkServer:
         self._process.wait()
 
 
-_servers: dict[int, ForkServer] = {}
-
-
-def _settled(environment: dict[str, str]) -> dict[str, str]:
-    return {name: value for name, value in environment.items() if name != OF_THE_TEST}
+_servers: dict[Any, ForkServer] = {}
 
 
 def start(argv: list[str], env: dict[str, str], log: Path) -> Forked | subprocess.Popen[bytes]:
-    """Runs a node's command line. Forks, unless that could make a difference: with another program in front, an environment of its own, or
+    """Runs a node's command line. Forks, unless that could make a difference: with another program in front, or with
     TLS, for which a node changes how gRPC is loaded."""
     plain = argv[:4] == [sys.executable, "-m", "spillway.broker", "--node-id"] and not any("tls" in one for one in argv)
-    if plain and not env:
-        group = sum(argv[4].encode()) % SERVERS
-        server = _servers.get(group) or _servers.setdefault(group, ForkServer())
-        if server.environment == _settled(dict(os.environ)):
-            return server.start(argv[3:], log)
+    if plain:
+        environment = {**{name: value for name, value in os.environ.items() if name != OF_COMMANDS}, **env}
+        kind = sum(argv[4].encode()) % SERVERS, frozenset(one for one in environment.items() if one[0].startswith(AT_LOADING))
+        server = _servers.get(kind) or _servers.setdefault(kind, ForkServer(environment))
+        return server.start(argv[3:], environment, log)
     with log.open("ab") as out:
         return subprocess.Popen(argv, stdout=out, stderr=out, env={**os.environ, **env})
 
@@ -120,7 +114,7 @@ def start(argv: list[str], env: dict[str, str], log: Path) -> Forked | subproces
 # The process that forks
 
 
-def _node(arguments: list[str], log: str, directory: str) -> NoReturn:
+def _node(arguments: list[str], environment: dict[str, str], log: str, directory: str) -> NoReturn:
     from spillway.broker.main import serve
 
     nothing, out = os.open(os.devnull, os.O_RDONLY), os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
@@ -128,6 +122,8 @@ def _node(arguments: list[str], log: str, directory: str) -> NoReturn:
         os.dup2(source, target)
     os.closerange(3, 64)
     os.chdir(directory)
+    os.environ.clear()
+    os.environ.update(environment)
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)

@@ -20,7 +20,7 @@ async def until(what: str, condition: Callable[[], Awaitable[bool]], seconds: fl
     try:
         async with asyncio.timeout(seconds):
             while not await condition():
-                await asyncio.sleep(0.1)
+                await asyncio.sleep(0.25)  # most conditions make every node work
     except TimeoutError:
         raise AssertionError(f"not within {seconds} s: {what}") from None
 

@@ -123,11 +123,11 @@ def consumer_time_is_shared(make: Make) -> None:
     assert abs(share[b"slow"] * 2 - 1) <= 0.02, share
 
 
-def keys_are_no_advantage(make: Make, slots: int) -> None:
-    """Checks that a tenant with 100,000 keys gets as much as one with a single key, within 2 %, in every window of 5,000 deliveries. A key
+def keys_are_no_advantage(make: Make, slots: int, keys: int = 100_000) -> None:
+    """Checks that a tenant with many keys gets as much as one with a single key, within 2 %, in every window of 5,000 deliveries. A key
     is leased only once at a time, so one key can use only one slot. The consumer therefore has at most two."""
     sim = Simulation(ten_ms, 1, make)
-    for key in range(100_000):
+    for key in range(keys):
         sim.arrive(b"d\0many\0%d" % key, BUSY)
     sim.arrive(b"d\0one\0", BUSY)
     sim.consumer(slots, "d")

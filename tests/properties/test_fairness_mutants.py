@@ -119,7 +119,7 @@ MUTANTS: dict[str, tuple[type[Scheduler], Callable[..., None], tuple[Any, ...]]]
     "a, first come first served among many": (FirstComeFirstServed, fairness.a_hundred_thousand_tenants_take_turns, ()),
     "a, messages instead of time": (ChargesMessages, fairness.consumer_time_is_shared, ()),
     "b, first come first served": (FirstComeFirstServed, fairness.keys_are_no_advantage, (1,)),
-    "b, turns of keys": (TurnsOfKeys, fairness.keys_are_no_advantage, (2,)),
+    "b, turns of keys": (TurnsOfKeys, fairness.keys_are_no_advantage, (2, 1000)),
     "c, first come first served": (FirstComeFirstServed, fairness.hanging_ones_have_no_more_than_their_share, ("tenant", 1, 1, 16)),
     "c, charged at the end": (ChargesAtTheEnd, fairness.hanging_ones_have_no_more_than_their_share, ("tenant", 1, 1, 16)),
     "c, pile up": (LetsThemPileUp, fairness.hanging_ones_do_not_pile_up, ()),

@@ -245,5 +245,5 @@ class TakesNoTokens(Scheduler):
 def test_the_model_refuses(make: type[Scheduler]) -> None:
     """The model refuses each of these schedulers within a few random orders of calls."""
     with pytest.raises(AssertionError):
-        for seed in range(60):
+        for seed in (33, 21, *range(60)):  # the first two show the defects that are hardest to see
             at_random(seed, 600, make)

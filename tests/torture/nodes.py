@@ -67,7 +67,8 @@ class Nodes(ClusterProcesses):
             if disk_mib:
                 node.data_dir = directory / node_id / "data"  # beside the file that fills the disk
                 node.argv[node.argv.index("--data-dir") + 1] = str(node.data_dir)
-            node.argv = [*end_with_me(), *place.prefix, *node.argv]
+            if place.prefix or disk_mib:  # any other node is forked, and ends with this process anyway
+                node.argv = [*end_with_me(), *place.prefix, *node.argv]
             self.nodes[node_id] = node
             self.addresses_of_clients.append(place.address)
 
