@@ -22,7 +22,7 @@ from spillway.v1.queue_service_pb2 import SETTLEMENT_RESULT_REFUSED, AckRequest,
 
 SCOPED = b"\x7a"  # first byte of another node's request if it has a peer.v1.AckScope
 # Most requests only acknowledge. Then every settlement has the same size, and they are read as one table: shard, fencing token, sequence.
-_ONLY_ACKS = re.compile(rb"(?:\x0a\x19\x0d.{4}\x11.{8}\x19.{8}\x20\x01)++", re.DOTALL)
+_ONLY_ACKS = re.compile(rb"(?:\x0a\x19\x0d.{4}\x11.{8}\x19.{8}\x20\x01)+", re.DOTALL)
 _ACK = struct.Struct("<xxxIxQxQxx")
 
 
