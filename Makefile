@@ -7,9 +7,9 @@ unexport PYTHONDONTWRITEBYTECODE
 # Start the slow tests first, so that at the end no single process is still busy with them.
 LONG := $(addprefix tests/,pods upgrade torture delivery hostile integration simulation properties)
 TESTS := $(LONG) $(filter-out $(LONG) tests/__pycache__,$(patsubst %/,%,$(wildcard tests/*/)))
-# What `make test-native` runs: all tests of compiled modules, and of the tests with real nodes those that move most messages.
-COMPILED := $(addprefix tests/,torture/test_torture.py hostile simulation properties fuzz scenarios unit/core unit/broker unit/cluster/raft \
-  tidy/test_tidy.py $(patsubst %,integration/test_%.py,cluster backup snapshots policies gates_and_routes dispatcher metrics tracing wrong_input))
+# What `make test-native` runs: the compiled modules against their models and in simulations, and the real nodes that move most messages.
+COMPILED := $(addprefix tests/,torture/test_torture.py delivery $(patsubst %,integration/test_%.py,snapshots policies metrics tracing wrong_input) \
+  simulation $(patsubst %,properties/test_%.py,shard order scheduler_model) fuzz scenarios unit/core unit/broker unit/cluster/raft tidy/test_tidy.py)
 
 .PHONY: help run native wheel demo test test-native test-newest lock sim sim-raft seeds torture delivery fuzz lint released protos cli-page settings-page policies screenshots bench plots clean venv dev
 

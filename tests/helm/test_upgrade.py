@@ -1,10 +1,8 @@
 """Tests what `helm upgrade` does to an installation of the last release's chart."""
 from __future__ import annotations
 
-import io
 import shutil
 import subprocess
-import tarfile
 from collections.abc import Iterator
 
 import helm_python
@@ -12,7 +10,7 @@ import pytest
 
 from tests.helm.chart import PATH, Object, Values, find, render
 from tests.helm.test_chart import CASES, NEW_CASES
-from tests.upgrade.release import RELEASES, ROOT
+from tests.upgrade.release import RELEASES, ROOT, write_source
 
 MAY_CHANGE = {"minReadySeconds", "ordinals", "persistentVolumeClaimRetentionPolicy", "replicas", "revisionHistoryLimit", "template",
               "updateStrategy"}
@@ -23,9 +21,7 @@ MAY_CHANGE = {"minReadySeconds", "ordinals", "persistentVolumeClaimRetentionPoli
 def released(tmp_path_factory: pytest.TempPathFactory) -> Iterator[helm_python.Chart]:
     """Provides the last release's chart, from this repository's history."""
     directory = tmp_path_factory.mktemp("released")
-    archive = subprocess.run(["git", "archive", RELEASES[-1].commit, PATH.relative_to(ROOT)], cwd=ROOT, capture_output=True, check=True)
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
-        tar.extractall(directory, filter="data")
+    write_source(RELEASES[-1].commit, directory, str(PATH.relative_to(ROOT)))
     with helm_python.Chart.load(directory / PATH.relative_to(ROOT)) as loaded:
         yield loaded
 

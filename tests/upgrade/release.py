@@ -5,7 +5,7 @@ import io
 import os
 import subprocess
 import sys
-import tarfile
+import zipfile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -31,9 +31,8 @@ def write_source(commit: str, directory: Path, *folders: str) -> None:
     """Writes some folders of a commit to a directory. Raises LookupError if the history does not have the commit."""
     if subprocess.run(["git", "cat-file", "-e", commit + "^{commit}"], cwd=ROOT, capture_output=True).returncode:
         raise LookupError(f"the history here has no {commit}: get all of it (git fetch --unshallow) to test upgrades")
-    archive = subprocess.run(["git", "archive", commit, *folders], cwd=ROOT, capture_output=True, check=True)
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
-        tar.extractall(directory, filter="data")
+    archive = subprocess.run(["git", "archive", "--format=zip", commit, *folders], cwd=ROOT, capture_output=True, check=True)
+    zipfile.ZipFile(io.BytesIO(archive.stdout)).extractall(directory)
 
 
 class Release:
