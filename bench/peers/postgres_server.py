@@ -26,7 +26,7 @@ def serve(directory: Path, _node_count: int, _queues: int) -> Iterator[Servers]:
     """Creates a database, and runs one server on it."""
     port, = free_ports(1)
     program, home, passfile = _program(), directory / "postgres", directory / "passfile"
-    password = secrets.token_hex()  # whoever can log in can run commands as the server's user
+    password = secrets.token_hex()  # anyone who logs in can run commands as the server's user
     home.mkdir(mode=0o700)
     (home / "password").write_text(password)
     passfile.touch(mode=0o600)

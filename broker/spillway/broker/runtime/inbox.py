@@ -1,4 +1,4 @@
-"""Holds the messages that wait for an entry of one shard. The streams that brought them take turns."""
+"""Holds the messages that wait for a shard's next entries. The streams that brought them take turns."""
 from __future__ import annotations
 
 from collections import OrderedDict, deque

@@ -63,7 +63,7 @@ from spillway.v1.queue_service_pb2 import LeaseResponse, ProduceRequest
 
 BATCH_BYTES_MAX = 16 << 10  # of one batch for a shard: entries are filled batch by batch, and streams take turns
 MESSAGE_EXTRA_BYTES_MAX = 4 * HEADERS_BYTES_MAX  # of a message besides its payload: id and headers with their framing
-SHALLOW_BYTES = 180  # so few cannot hold the 100 levels at which parsers give up, as each takes two
+SHALLOW_BYTES = 180  # too few bytes for the 100 levels at which parsers give up: each level takes two
 CREATIONS_MAX = 64  # destinations that one request creates at the same time
 DIGEST_BYTES = 16  # of a dedup id
 _Error = tuple[int, int, str, str]

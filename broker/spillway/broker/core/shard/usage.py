@@ -27,7 +27,7 @@ class Usage:
         self.tenants: dict[bytes, Tenant] = {}  # by scope; of the queues in memory, and those that changed
         self.changed_counters: list[Counters] = []
         self.changed_tenants: list[Tenant] = []
-        self.cold_queues = 0  # queues that are only in the store; while there are none, all tenants are in memory, too
+        self.cold_queues = 0  # queues that are only in the store; if this is 0, all tenants are in memory, too
         for key, value in view.scan(rows.STATS, rows.prefix_end(rows.STATS)):
             row = rows.decode_row(rows.StatsRow, value)
             decoded("a destination", key[1:])
