@@ -128,6 +128,11 @@ class StateStore:
         self.installers.pop(group_id, None)
         self.sync_now()
 
+    @property
+    def needs_sync(self) -> bool:
+        """Whether to call `sync` now. Otherwise a commit soon finds the write buffer full, and blocks until all of it is synced."""
+        return self._buffered() >= self._write_buffer_bytes * 3 // 4
+
     async def sync(self) -> None:
         """Makes every earlier commit durable, in a thread. Raises StorageFailed."""
         marks, writes = self._marks(), self._writes

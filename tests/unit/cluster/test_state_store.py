@@ -152,6 +152,22 @@ async def test_a_power_cut_leaves_no_hole(tmp_path: Path, seed: int) -> None:
     store.close()
 
 
+async def test_no_commit_waits_for_the_disk_if_the_store_is_synced_when_it_asks(tmp_path: Path) -> None:
+    """The store asks for a sync before its write buffer is full. Then no commit has to sync, and so hold up the node's loop."""
+    WatchedStore.on_disk = {}
+    store = WatchedStore(tmp_path, write_buffer_bytes=256 << 10)
+    syncs = 0
+    for index in range(1, 300):
+        before = store.on_disk
+        store.group(1).commit(index, 1, [(b"%d" % index, bytes(4_000))], [], [])
+        assert store.on_disk is before
+        if store.needs_sync:
+            syncs += 1
+            await store.sync()
+    assert 4 <= syncs <= 15  # about one for each buffer
+    store.close()
+
+
 def test_a_torn_last_write_is_accepted_and_damage_before_it_is_not(tmp_path: Path) -> None:
     """Writes that were never synced may be missing. Synced ones are never missing without an error."""
     store = StateStore(tmp_path / "running")

@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+from contextlib import suppress
 
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.runtime.checkpoints import Checkpoints
@@ -46,6 +47,7 @@ class Upkeep:
         self._disk = disk
         self._crowding = crowding
         self._spread = Spread()
+        self._sync_due = asyncio.Event()
         self._trimmed = context.clock.monotonic()
 
     async def tick(self) -> None:
@@ -62,6 +64,8 @@ class Upkeep:
                 self._shards.take_turn()
             if self._checkpoints:
                 self._checkpoints.save_next()
+                if self._store.needs_sync:
+                    self._sync_due.set()
             if now // 1000 != last_second:
                 last_second = now // 1000
                 self._spread.look(self._scheduler.subscriptions.values())
@@ -77,7 +81,10 @@ class Upkeep:
         sweep_at = 0.0
         committed = {n: shard.rows.applied_index for n, shard in self._shards.items()}
         while True:
-            await asyncio.sleep(SYNC_SECONDS)
+            self._sync_due.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SYNC_SECONDS):
+                    await self._sync_due.wait()
             if clock.monotonic() - last_checkpoint > CHECKPOINT_SECONDS:
                 last_checkpoint = clock.monotonic()
                 await self._save_all()

@@ -46,6 +46,7 @@ log = logging.getLogger(__name__)
 
 TICK_SECONDS = 0.05  # interval between ticks of an idle group
 INLINE_SYNC_BYTES = 64 << 10  # a smaller sync takes 0.13 ms, which is less than the way to a thread and back
+ROUND_SECONDS, ROUNDS_MAX = 0.0002, 8  # for this much of a turn, the event loop gets one more round
 STALL_SECONDS = 0.4  # after a longer gap between turns, the node stood still, so a leader's silence means nothing
 CLAIMS_SECONDS = 1.0  # claims are repeated this often, even if nothing has changed; it also shows that the node is alive
 STOP_SECONDS = 3.0  # time to hand leaderships over
@@ -95,6 +96,13 @@ class GroupStatus:
 def _status(g: RaftGroup) -> GroupStatus:
     return GroupStatus(g.role, g.leader, g.engine.term, g.engine.commit, g.engine.applied, g.machine.durable_index(), g.journal.first,
                        g.journal.last, g.configuration, g.membership.index)
+
+
+async def _let_streams_run(turn_seconds: float) -> None:
+    """Gives the event loop some rounds: more after a long turn, so that they cost little beside it. gRPC takes several rounds to read or
+    write one message. With one round between turns, every request would wait for as many turns."""
+    for _ in range(min(ROUNDS_MAX, 1 + int(turn_seconds / ROUND_SECONDS))):
+        await asyncio.sleep(0)
 
 
 def end_process(error: BaseException) -> None:
@@ -150,7 +158,6 @@ class RaftHost:
         self._woken: dict[int, None] = {}  # groups that need a turn soon; a set in order
         self._early = Outgoing()  # leaves before the turn's sync
         self._out = Outgoing()  # leaves after it
-        self._sent_early = False
 
         self._claims = Claims()
         self._hands_over = False
@@ -496,7 +503,6 @@ class RaftHost:
 
         if self._claims_due or now - self._claims_at >= CLAIMS_SECONDS:
             self._announce(now)
-        self._sent_early = bool(self._early)
         self._early.release(self.transport, epochs)
         self._written = self.store.write()
         return self._written
@@ -659,18 +665,19 @@ class RaftHost:
                         timer.cancel()
                 event.clear()
 
-                size = self.begin(now())
+                begun = now()
+                size = self.begin(begun)
+                took = now() - begun
                 if size > INLINE_SYNC_BYTES:
                     await loop.run_in_executor(None, self.sync)
                 elif size:
-                    if self._sent_early:
-                        await asyncio.sleep(0)  # the transport writes them, so followers sync while this node does
+                    await _let_streams_run(took)  # so answers need not wait for this sync, and followers sync meanwhile
                     self.sync()
                 self.finish()
 
                 while self.fetches:
                     self._start_fetch(*self.fetches.popitem())
-                await asyncio.sleep(0)
+                await _let_streams_run(took)
         except Exception as error:
             self.fatal(error)
 

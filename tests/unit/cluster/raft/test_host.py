@@ -5,6 +5,7 @@ The rules are explained in `spillway.cluster.raft.rules`.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
@@ -684,3 +685,21 @@ async def test_hosts_run_on_rocksdb(tmp_path: Path) -> None:
         machine = Machine()
         assert await _one_life(tmp_path / "log", machine, commands[-1], life) == []
         assert machine.commands == commands
+
+
+async def test_streams_get_several_rounds_of_the_loop_after_a_long_turn() -> None:
+    """A request takes several rounds of the event loop. On a busy node it must not wait for a turn in each of them."""
+    running = Running("A")
+    running.start()
+    host, turns = running.hosts["A"], []
+
+    def busy() -> None:
+        turns.append(1)
+        time.sleep(0.002)
+        host.keep_cluster("")  # asks for the next turn at once
+    host.before_collect = busy
+    for _ in range(80):
+        await asyncio.sleep(0)
+    await host.stop(0)
+    await running.tasks["A"]
+    assert 3 <= len(turns) <= 11
