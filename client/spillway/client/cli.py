@@ -5,6 +5,8 @@ help and completion stay fast.
 """
 from __future__ import annotations
 
+import atexit
+import gc
 import io
 import os
 import sys
@@ -15,6 +17,9 @@ from spillway.contract.version import VERSION
 
 def main(argv: list[str] | None = None) -> int:
     """Runs one command and returns the exit code."""
+    if argv is None:  # the process is ours. Looking for garbage among its modules would take a fifth of a short command's time
+        gc.set_threshold(20_000)
+        atexit.register(gc.freeze)
     arguments = as_meant([*map(as_text, sys.argv[1:] if argv is None else argv)])
     open_streams(lenient=bool(arguments) and arguments[0] in PLUGINS)
     for stream in (sys.stdout, sys.stderr):
