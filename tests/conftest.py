@@ -11,11 +11,14 @@ import os
 import signal
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
 from spillway.client import cli
 from spillway.client.connecting import OPTIONS, Option
+
+from tests.two_ends import TwoEnds
 
 # Tests run the interpreted modules, and so do the nodes that they start, unless `make test-native` asks for the compiled ones.
 if os.environ.setdefault("SPILLWAY_NATIVE", "0") != "0" and (why := importlib.import_module("spillway.broker").WHY_INTERPRETED):
@@ -31,8 +34,13 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "default"))
 
 
 def pytest_xdist_auto_num_workers() -> int:
-    """Two processes for each processor: tests of real clusters wait much of their time, for elections and for time limits."""
-    return max(1, len(os.sched_getaffinity(0)) * 2)
+    """Three processes for two processors: tests of real clusters wait much of their time, for elections and for time limits."""
+    return (len(os.sched_getaffinity(0)) * 3 + 1) // 2
+
+
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> TwoEnds | None:
+    """Chooses who runs which test under `make test`."""
+    return TwoEnds(config, log) if config.getvalue("dist") == "loadgroup" else None
 
 
 def pytest_sessionstart() -> None:

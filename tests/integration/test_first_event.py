@@ -79,10 +79,11 @@ def express_app(directory: Path) -> list[str]:
         pytest.skip("node and npm are not installed: Express is not tried")
     for name in ("package.json", "package-lock.json", "express_app.js"):
         shutil.copy(APPS / name, directory)
-    reachable = subprocess.run([npm, "view", "express", "version"], cwd=directory, capture_output=True, text=True, timeout=120, check=False)
-    if reachable.returncode:
-        pytest.skip(f"npm reaches no registry: Express is not tried: {reachable.stderr.strip().splitlines()[-1:]}")
-    subprocess.run([npm, "ci", "--no-audit", "--no-fund"], cwd=directory, timeout=240, check=True)
+    run = partial(subprocess.run, cwd=directory, capture_output=True, text=True, timeout=120, check=False)
+    installed = run([npm, "ci", "--no-audit", "--no-fund", "--prefer-offline"])
+    if installed.returncode and (asked := run([npm, "view", "express", "version"])).returncode:
+        pytest.skip(f"npm reaches no registry: Express is not tried: {asked.stderr.strip().splitlines()[-1:]}")
+    assert not installed.returncode, installed.stderr
     return [node, "express_app.js"]
 
 
