@@ -4,7 +4,7 @@ PY := .venv/bin/python
 ARGS ?=
 # If this were set, each process of a test would compile all modules again, which takes a node more than a second.
 unexport PYTHONDONTWRITEBYTECODE
-# Start the slow tests first, so that at the end no single process is still busy with them.
+# Tests of real nodes come first, and those that only compute last; see tests/two_ends.py.
 LONG := $(addprefix tests/,pods upgrade torture delivery hostile integration simulation properties)
 TESTS := $(LONG) $(filter-out $(LONG) tests/__pycache__,$(patsubst %/,%,$(wildcard tests/*/)))
 # What `make test-native` runs: the compiled modules against their models and in simulations, and the real nodes that move most messages.

@@ -9,6 +9,7 @@ cd "$(dirname "$0")/.."
 lock=${1:?run, dev or newest}
 python=${PYTHON:-python3}
 venv=.venv
+fresh=
 [ "$lock" = newest ] && venv=build/newest
 
 "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || {
@@ -16,6 +17,7 @@ venv=.venv
 
 if [ ! -x "$venv/bin/python" ] || ! "$venv/bin/python" -m pip --version >/dev/null 2>&1; then
   rm -rf "$venv"
+  fresh=yes
   if ! "$python" -m venv "$venv" 2>/dev/null; then
     # Debian has the venv module in a package of its own.
     rm -rf "$venv"
@@ -46,7 +48,14 @@ rm -f "$venv"/.spillway-*
 locked=(install --no-compile --no-deps --require-hashes)
 pip "${locked[@]}" --only-binary :all: -r requirements/build.txt
 # pysyncobj is published only as source, so it is built here, with the tools that were just installed.
-pip "${locked[@]}" --only-binary :all: --no-binary pysyncobj --no-build-isolation -r "requirements/$lock.txt"
-"$venv/bin/python" -m pip uninstall --quiet --yes spillway 2>/dev/null || true  # the project's name before 0.4, whose files would clash
+locked+=(--only-binary :all: --no-binary pysyncobj --no-build-isolation)
+if [ -n "$fresh" ]; then
+  # pip uses one processor, so two of them take every other package. If one fails, the complete run below says why.
+  every_other() { awk -v half="$1" '/^[a-z]/ { n++ } n % 2 == half' "requirements/$lock.txt" | pip "${locked[@]}" -r /dev/stdin; }
+  { every_other 0 | every_other 1; } 2>/dev/null || true  # a pipe, because Ctrl-C would not end a job in the background
+else
+  "$venv/bin/python" -m pip uninstall --quiet --yes spillway 2>/dev/null || true  # the project's name before 0.4, whose files would clash
+fi
+pip "${locked[@]}" -r "requirements/$lock.txt"
 pip install --no-deps --no-build-isolation -e .
 made_from "$lock" > "$venv/.spillway-$lock"

@@ -14,7 +14,7 @@ tools=$(mktemp -d)
 trap 'rm -rf "$tools"' EXIT
 pip() { "$tools/bin/python" -m pip --disable-pip-version-check --no-input "$@"; }
 "$python" -m venv "$tools"
-pip install --quiet --no-deps --require-hashes --only-binary :all: -r requirements/build.txt
+pip install --quiet --no-compile --no-deps --require-hashes --only-binary :all: -r requirements/build.txt
 
 wheel=(wheel --quiet --no-deps --no-build-isolation --wheel-dir "$tools/wheels")
 pip "${wheel[@]}" --require-hashes --only-binary :all: --no-binary pysyncobj -r requirements/run.txt  # pysyncobj is published only as source

@@ -18,7 +18,7 @@ from hypothesis import HealthCheck, settings
 from spillway.client import cli
 from spillway.client.connecting import OPTIONS, Option
 
-from tests.two_ends import TwoEnds
+from tests.two_ends import NICENESS, TwoEnds, begins_at_the_end
 
 # Tests run the interpreted modules, and so do the nodes that they start, unless `make test-native` asks for the compiled ones.
 if os.environ.setdefault("SPILLWAY_NATIVE", "0") != "0" and (why := importlib.import_module("spillway.broker").WHY_INTERPRETED):
@@ -34,8 +34,8 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "default"))
 
 
 def pytest_xdist_auto_num_workers() -> int:
-    """Three processes for two processors: tests of real clusters wait much of their time, for elections and for time limits."""
-    return (len(os.sched_getaffinity(0)) * 3 + 1) // 2
+    """Two processes for each processor: tests of real clusters wait much of their time, for elections and for time limits."""
+    return len(os.sched_getaffinity(0)) * 2
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> TwoEnds | None:
@@ -52,6 +52,13 @@ def pytest_collection_finish() -> None:
     """Keeps the garbage collector from walking over thousands of tests and their modules again and again."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def priority(worker_id: str) -> None:
+    """Lets tests of real nodes have the processor first; see `two_ends`."""
+    if worker_id != "master" and begins_at_the_end(worker_id):
+        os.nice(NICENESS)
 
 
 @pytest.fixture

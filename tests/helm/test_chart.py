@@ -95,14 +95,14 @@ def test_lint(case: str) -> None:
         assert not report["errors"] and not [m for m in report["messages"] if m["severity"] > 1], report
 
 
-@pytest.mark.parametrize("version", KUBERNETES)
 @pytest.mark.parametrize("case", CASES)
-def test_kubernetes_takes_every_object(case: str, version: str) -> None:
+def test_kubernetes_takes_every_object(case: str) -> None:
     """Every object is valid by Kubernetes' schemas, without unknown fields or wrong types. Custom resources are left out, as they have
     schemas of their own."""
     for one in render(CASES[case]):
         if one["kind"] not in CUSTOM:
-            kubernetes_validate.validate(one, version, strict=True)
+            for version in KUBERNETES:
+                kubernetes_validate.validate(one, version, strict=True)
 
 
 def test_what_an_installation_makes() -> None:

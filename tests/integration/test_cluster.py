@@ -41,7 +41,7 @@ def until(what: str, condition: Callable[[], bool], seconds: float = 30.0) -> No
     deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, f"not within {seconds} s: {what}"
-        time.sleep(0.02)
+        time.sleep(0.1)
 
 
 def put(channel: grpc.Channel, destination: str, first: int, count: int, key: str = "k") -> None:
@@ -162,8 +162,8 @@ def test_a_node_that_is_far_behind_catches_up_by_snapshot(cluster: Make) -> None
         shard = 0
 
         def fill(n: int) -> int:
-            """Produces 3 MiB to the queue, and takes away all but the first messages."""
-            response = produce(channel, *(record("far", key=f"other{n}-{i}", payload=body) for i in range(48)))
+            """Produces 3 MiB to another destination. Returns how many messages were refused."""
+            response = produce(channel, *(record("ballast", key=f"other{n}-{i}", payload=body) for i in range(48)))
             return len(response.errors)
 
         held = lease(channel, "far", run_messages_max=1, lease_duration=Duration(seconds=600))
@@ -180,20 +180,9 @@ def test_a_node_that_is_far_behind_catches_up_by_snapshot(cluster: Make) -> None
         until("leaders", lambda: all(s.leader in ("n2", "n3") for s in processes.topology(n3).shards))
         assert held.shard == shard
         ack(channel, held)
-        until("counted", lambda: stats(channel, "far").messages >= 3 + 24 * 48)
-        seen = drain_queue(channel, "far", held.key, 3)
-        assert seen == numbers(1, 3)
-
-
-def drain_queue(channel: grpc.Channel, destination: str, key: str, count: int) -> list[bytes]:
-    """Takes everything until `count` messages of one queue have come. Returns those."""
-    got: list[bytes] = []
-    while len(got) < count:
-        run = lease(channel, destination)
-        if run.key == key:
-            got += [m.message.payload for m in run.messages]
-        ack(channel, run)
-    return got
+        until("counted", lambda: stats(channel, "ballast").messages >= 24 * 48)
+        assert drain(channel, "far", 3) == numbers(1, 3)
+        assert {run.messages[0].message.payload for run in runs(channel, "ballast", 12)} == {body}
 
 
 def test_a_lease_outlives_the_leader_that_granted_it(cluster: Make) -> None:

@@ -174,9 +174,9 @@ def hanging_ones_have_no_more_than_their_share(make: Make, where: str, hanging: 
         for name in names:
             sim.arrive(queue_of(where, name, key), BUSY)
     sim.consumer(slots, "*")
-    sim.run(until=71_000)
     fair = slots / len(names) * 10_000 / 50
     for begin in range(1_000, 71_000, 10_000):
+        sim.run(until=begin + 10_000)
         got = sim.served(who_of, begin, begin + 10_000)
         for name in names[hanging:]:
             assert got[name] >= 0.95 * fair, (begin, name, got[name], fair)
@@ -198,8 +198,8 @@ def hanging_ones_do_not_pile_up(make: Make, where: str = "tenant", slots: int = 
         sim.at(when, partial(sim.arrive, queue_of(where, b"w", len(asked)), run))
     sim.at(3_000.0, lambda: [sim.arrive(queue_of(where, b"h%d" % number, key), BUSY)
                              for key in range(100) for number in range(hanging)] and None)
-    sim.run(until=103_000)
     for begin in range(3_000, 103_000, 10_000):
+        sim.run(until=begin + 10_000)
         got = sim.served(who_of, begin, begin + 10_000)[b"w"]
         want = run * sum(begin - hold <= t < begin + 10_000 - hold for t in asked)
         assert got >= 0.95 * want, (begin, got, want)
@@ -266,7 +266,7 @@ def dead_destinations_cost_the_others_nothing(make: Make) -> None:
     seconds as if nobody had gone down, although the first probes of all alone would take all slots for a second."""
     slots, hold, seconds = 50, 50.0, 32
 
-    def served(down: bool) -> Simulation:
+    def world(down: bool) -> Simulation:
         sim = Simulation(lambda queue, _: 100.0 if dead(queue) else hold, 1, make)
         steps: Counter[bytes] = Counter()
 
@@ -293,11 +293,12 @@ def dead_destinations_cost_the_others_nothing(make: Make) -> None:
             queue = b"%s%d\0t\0%d" % (b"up" if draw.random() < 0.8 else b"down", draw.randrange(500), key)
             sim.at(when, lambda queue=queue: sim.arrive(queue, 1))
         sim.consumer(slots, "*")
-        sim.run(until=seconds * 1_000.0)
         return sim
 
-    well, ill = served(False), served(True)
+    well, ill = world(False), world(True)
     for begin in range(2_000, seconds * 1_000, 5_000):
+        well.run(until=begin + 5_000)
+        ill.run(until=begin + 5_000)
         before, now = (sum(count for name, count in sim.served(destination_of, begin, begin + 5_000).items() if name.startswith(b"up"))
                        for sim in (well, ill))
         assert now >= 0.98 * before, (begin, now, before)

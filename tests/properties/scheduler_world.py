@@ -1,9 +1,10 @@
 """Simulates producers, consumers and endpoints around a scheduler. Time is simulated, too, in milliseconds."""
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable
-from functools import cache
+from functools import lru_cache
 from heapq import heappop, heappush
 
 from spillway.broker.core.policy import Policy
@@ -16,7 +17,7 @@ _PLAIN = Policy()
 SWEEP_MS = 1000  # as a node does
 
 
-@cache
+@lru_cache(maxsize=1024)
 def scopes(queue: bytes) -> tuple[bytes, bytes]:
     """Returns the destination, and destination NUL tenant, of a queue."""
     return queue[:queue.index(b"\0")], queue[:queue.rindex(b"\0")]
@@ -41,10 +42,10 @@ class Simulation:
         self.ended: Callable[[Pick, bool | None], None] = lambda pick, failed: None  # called after a lease
         self.retry_ms = 0.0
         self.now = 0.0
-        self.backlog: Counter[bytes] = Counter()
+        self.backlog: dict[bytes, int] = defaultdict(int)
         self.leased: set[bytes] = set()
-        self.out: Counter[bytes] = Counter()  # leases, by destination and by destination NUL tenant
-        self.peak: Counter[bytes] = Counter()  # the most that there were at a time
+        self.out: dict[bytes, int] = defaultdict(int)  # leases, by destination and by destination NUL tenant
+        self.peak: dict[bytes, int] = defaultdict(int)  # the most that there were at a time
         self.events: list[tuple[float, int, Callable[[], None]]] = []
         self.waiting: dict[bytes, list[float]] = defaultdict(list)  # arrival times, only of queues that ask for them
         self.waits: dict[bytes, list[float]] = defaultdict(list)
@@ -100,7 +101,8 @@ class Simulation:
                 self.delivered.append((queue, messages, hold))
                 self.messages += messages
                 arrived = self.waiting.pop(queue, [])
-                self.waits[queue] += [self.now - t for t in arrived]
+                if arrived:
+                    self.waits[queue] += [self.now - t for t in arrived]
                 self.at(self.now + hold, lambda pick=pick, messages=messages, failed=failed, arrived=arrived:
                         self.settle(pick, messages, failed, arrived))
 
@@ -117,7 +119,8 @@ class Simulation:
         else:
             self.backlog[queue] -= messages
             self.done.append((self.now, queue, messages))
-            self.latencies[queue] += [self.now - t for t in arrived]
+            if arrived:
+                self.latencies[queue] += [self.now - t for t in arrived]
             if self.backlog[queue]:
                 self.scheduler.add(queue)
         self.ended(pick, failed)
@@ -153,9 +156,8 @@ class Simulation:
     def served(self, of: Callable[[bytes], bytes], begin: float, end: float) -> Counter[bytes]:
         """Returns how many messages each had acknowledged in a span of time."""
         found: Counter[bytes] = Counter()
-        for when, queue, messages in self.done:
-            if begin <= when < end:
-                found[of(queue)] += messages
+        for _, queue, messages in self.done[bisect_left(self.done, (begin,)):bisect_left(self.done, (end,))]:
+            found[of(queue)] += messages
         return found
 
 

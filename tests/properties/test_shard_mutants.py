@@ -679,9 +679,9 @@ def test_the_histories_fail_for_no_other_reason() -> None:
 def tell_everything(kind: type[Shard]) -> None:
     """Runs all histories and stories with a kind of shard."""
     with cache_bytes(0):
-        for seed in range(PROGRAMS):
-            World(kind, short=seed % 2 == 0).run(random_program(seed, STEPS))
         for story in STORIES:
             world = World(kind)
             story(world)
             world.run([])
+        for seed in range(PROGRAMS):
+            World(kind, short=seed % 2 == 0).run(random_program(seed, STEPS))
