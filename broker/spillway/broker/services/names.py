@@ -19,6 +19,8 @@ def check_name(field: str, name: str, empty: bool = False) -> None:
 
 
 def _check_characters(field: str, text: str) -> None:
+    if text.isprintable():
+        return
     for char in text:
         if char < " " or "\x7f" <= char <= "\x9f":
             raise RequestError(field, f"has the control character {char!r}")
