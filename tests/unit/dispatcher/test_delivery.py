@@ -476,6 +476,26 @@ async def test_subscription_refused(receiver: Receiver, monkeypatch: pytest.Monk
     assert "the broker refuses leases: no lease scope" in caplog.text
 
 
+async def test_the_stand_in_ends_after_its_requests(receiver: Receiver) -> None:
+    """A consumer that is closed gives back its leases. So the stand-in keeps it until its requests are answered, or they would be sent
+    again."""
+    receiver.handlers["/a"] = receiver.hang
+    broker = FakeBroker(target(receiver, "a"), target(receiver, "idle"))
+    async with dispatching(broker):
+        await spin(lambda: broker.leases is not None)
+        broker.leases.wants_stand_in = True
+        await spin(lambda: len(broker.stand_ins) == 2)
+        broker.put("a", *numbers(1))
+        await receiver.until(lambda: len(receiver.requests) == 1)
+        broker.leases.wants_stand_in = False
+        await spin(lambda: "idle" not in broker.stand_ins)
+        still_open = list(broker.stand_ins)
+        receiver.unblocked.set()
+        await spin(lambda: not broker.stand_ins)
+    assert still_open == ["a"]
+    assert broker.settlements == [("t", "ack", 1)]
+
+
 async def test_stand_in(receiver: Receiver) -> None:
     """While some node does not lease on demand, there is a consumer for each destination, and nothing is asked for on demand."""
     broker = FakeBroker(target(receiver, "a"), target(receiver, "other"))

@@ -182,17 +182,19 @@ class Dispatcher:
         if task is not None:
             task.cancel()
 
-    def deliver(self, run: Run, node: str = "") -> None:
-        """Delivers a run in the background. `node` is the one that was asked for it; leave it out for a run that has no slot."""
+    def deliver(self, run: Run, node: str = "") -> asyncio.Task[None] | None:
+        """Delivers a run in the background, and returns that task; None if it gives the run back. `node` is the one that was asked for
+        the run; leave it out for a run that has no slot."""
         destination = self.destinations.get(run.destination)
         destination.busy_at = time.monotonic()
         lane = destination.lane
         if lane is None or lane.stopping or self.stopping:
             run.release()
             self._done(run, node)
-            return
+            return None
         self._reporter.unreported.add(destination)
-        self._runs[run] = asyncio.get_running_loop().create_task(self._deliver(destination, lane, run, node))
+        task = self._runs[run] = asyncio.get_running_loop().create_task(self._deliver(destination, lane, run, node))
+        return task
 
     async def _deliver(self, destination: ActiveDestination, lane: Lane, run: Run, node: str) -> None:
         size = run.bytes  # read now, because it shrinks as messages are settled

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 
 from spillway.client.dispatcher.destinations import Destinations
 from spillway.client.dispatcher.lane import LEASE_SECONDS
@@ -24,13 +24,14 @@ CONSUMERS_MAX = 2048  # destinations beyond that are not delivered meanwhile
 class StandIn:
     """Leases with ordinary consumers, between `start` and `stop`."""
 
-    def __init__(self, broker: Broker, wanted: Callable[[str], bool], destinations: Destinations, deliver: Callable[[Run], None]) -> None:
+    def __init__(self, broker: Broker, wanted: Callable[[str], bool], destinations: Destinations,
+                 deliver: Callable[[Run], asyncio.Task[None] | None]) -> None:
         """
         Args:
             broker: gives the leases.
             wanted: tells by its name whether a destination is to be delivered.
             destinations: tell how each is delivered.
-            deliver: takes the leases.
+            deliver: takes a lease, and returns the task that sends it.
         """
         self._broker = broker
         self._wanted = wanted
@@ -94,8 +95,20 @@ class StandIn:
             if lane is not None:
                 try:
                     async with self._broker.consume(name, lane.target.concurrency_max, LEASE_SECONDS) as runs:
-                        async for run in runs:
-                            self._deliver(run)
+                        await self._pass_on(runs)
                 except SpillwayError as error:
                     log.warning("destination=%s subscription ended: %s; trying again", name, error)
             await asyncio.sleep(AGAIN_SECONDS)
+
+    async def _pass_on(self, runs: AsyncIterator[Run]) -> None:
+        """Has runs delivered. Ends only after their requests, also if it is cancelled: the consumer gives back its leases when it is
+        closed, and their messages would be sent twice."""
+        under_way: set[asyncio.Task[None]] = set()
+        try:
+            async for run in runs:
+                if (task := self._deliver(run)) is not None:
+                    under_way.add(task)
+                    task.add_done_callback(under_way.discard)
+        finally:
+            if under_way:
+                await asyncio.wait(under_way)
