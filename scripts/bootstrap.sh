@@ -50,7 +50,7 @@ pip "${locked[@]}" --only-binary :all: -r requirements/build.txt
 # pysyncobj is published only as source, so it is built here, with the tools that were just installed.
 locked+=(--only-binary :all: --no-binary pysyncobj --no-build-isolation)
 if [ -n "$fresh" ]; then
-  # pip uses one processor, so two of them take every other package. If one fails, the complete run below says why.
+  # pip uses one core, so run it twice at once, each with half of the packages. If one fails, the complete run below says why.
   every_other() { awk -v half="$1" '/^[a-z]/ { n++ } n % 2 == half' "requirements/$lock.txt" | pip "${locked[@]}" -r /dev/stdin; }
   { every_other 0 | every_other 1; } 2>/dev/null || true  # a pipe, because Ctrl-C would not end a job in the background
 else

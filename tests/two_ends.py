@@ -18,7 +18,7 @@ def begins_at_the_end(worker: str) -> bool:
 
 
 class TwoEnds(LoadGroupScheduling):
-    """Keeps the tests of an `xdist_group` together."""
+    """Hands out tests from either end, and keeps those of an `xdist_group` together."""
 
     def _assign_work_unit(self, node: WorkerController) -> None:
         if begins_at_the_end(node.gateway.id):

@@ -62,6 +62,7 @@ def test_a_node_alone_grows(tmp_path_factory: pytest.TempPathFactory, image: Ima
         running.apply(render(values, namespace=NAMESPACE), NAMESPACE)
         first = running.start("queue-spillway-0")
         running.await_ready(first)
+        assert running.run(find(running.objects, "Pod"))[0] == 0
         running.apply(render({**values, "replicas": 3}, namespace=NAMESPACE), NAMESPACE)
         running.await_ready(*[running.start(name) for name in running.replicas()[1:]])
         until("every shard has three replicas", lambda: {len(g["voters"]) for g in status(first).get("groups", [])} == {3})

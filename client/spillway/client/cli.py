@@ -17,7 +17,8 @@ from spillway.contract.version import VERSION
 
 def main(argv: list[str] | None = None) -> int:
     """Runs one command and returns the exit code."""
-    if argv is None:  # the process is ours. Looking for garbage among its modules would take a fifth of a short command's time
+    if argv is None:  # run as a program, so it may change settings of the whole process
+        # Garbage collection during imports and at exit would take a fifth of a short command's time.
         gc.set_threshold(20_000)
         atexit.register(gc.freeze)
     arguments = as_meant([*map(as_text, sys.argv[1:] if argv is None else argv)])

@@ -101,8 +101,8 @@ class StandIn:
             await asyncio.sleep(AGAIN_SECONDS)
 
     async def _pass_on(self, runs: AsyncIterator[Run]) -> None:
-        """Has runs delivered. Ends only after their requests, also if it is cancelled: the consumer gives back its leases when it is
-        closed, and their messages would be sent twice."""
+        """Passes runs to the dispatcher. Waits for their requests before it ends, even if it is cancelled. Closing the consumer earlier
+        would give their leases back, and the messages would be sent twice."""
         under_way: set[asyncio.Task[None]] = set()
         try:
             async for run in runs:

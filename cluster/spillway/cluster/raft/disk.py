@@ -91,7 +91,7 @@ class RocksDisk:
         options.set_max_write_buffer_number(3)
         options.set_max_total_wal_size(WAL_BYTES_MAX)
         options.set_compression_type(DBCompressionType.lz4())  # the cheapest; entries are hardly ever read again
-        options.set_bytes_per_sync(1 << 20)  # a file that goes to the disk all at once holds up the turns' syncs
+        options.set_bytes_per_sync(1 << 20)  # writing a whole file at once would delay the syncs of the log
         options.set_max_background_jobs(2)
         options.set_max_open_files(open_files_max())
         options.set_keep_log_file_num(2)

@@ -46,7 +46,7 @@ log = logging.getLogger(__name__)
 
 TICK_SECONDS = 0.05  # interval between ticks of an idle group
 INLINE_SYNC_BYTES = 64 << 10  # a smaller sync takes 0.13 ms, which is less than the way to a thread and back
-ROUND_SECONDS, ROUNDS_MAX = 0.0002, 8  # for this much of a turn, the event loop gets one more round
+ROUND_SECONDS, ROUNDS_MAX = 0.0002, 8  # the event loop gets one extra round for each ROUND_SECONDS that a turn took
 STALL_SECONDS = 0.4  # after a longer gap between turns, the node stood still, so a leader's silence means nothing
 CLAIMS_SECONDS = 1.0  # claims are repeated this often, even if nothing has changed; it also shows that the node is alive
 STOP_SECONDS = 3.0  # time to hand leaderships over
@@ -99,8 +99,10 @@ def _status(g: RaftGroup) -> GroupStatus:
 
 
 async def _let_streams_run(turn_seconds: float) -> None:
-    """Gives the event loop some rounds: more after a long turn, so that they cost little beside it. gRPC takes several rounds to read or
-    write one message. With one round between turns, every request would wait for as many turns."""
+    """Yields to the event loop, more often after a longer turn.
+
+    gRPC needs several rounds of the loop to read or write one message. If a turn ran in each round, a request would wait for several turns.
+    """
     for _ in range(min(ROUNDS_MAX, 1 + int(turn_seconds / ROUND_SECONDS))):
         await asyncio.sleep(0)
 
