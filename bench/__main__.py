@@ -20,11 +20,13 @@ from bench import (
     failover,
     filters,
     isolation,
+    large,
     limits,
     machine,
     memory,
     neighbour,
     pick,
+    processes,
     round_trip,
     slow_receiver,
     throughput,
@@ -109,11 +111,22 @@ def filtered(directory: Path, quick: bool) -> dict[str, Any]:
     return filters.measure(directory / "m", 5.0 if quick else 20.0)
 
 
+def several_processes(directory: Path, quick: bool) -> dict[str, Any]:
+    """Runs workload n: what processes and shards cost."""
+    return processes.measure(directory / "n", 4.0 if quick else 8.0)
+
+
+def large_clusters(directory: Path, quick: bool) -> list[dict[str, Any]]:
+    """Runs workload o: clusters of 40 and 100 processes."""
+    return [large.measure(directory / f"o-{nodes}", nodes, each, 8.0 if quick else 20.0, restarts=nodes * each <= 40)
+            for nodes, each in (((5, 8),) if quick else ((5, 8), (40, 1), (10, 10)))]
+
+
 WORKLOADS: dict[str, Callable[[Path, bool], Any]] = {
     "a": throughputs, "b": round_trips, "c": noisy_neighbour, "d": memories, "e": fail_over,
     "f": picks, "g": isolations, "h": all_changes, "i": transfers, "j": tracings,
-    "k": slow_neighbour, "l": dispatches, "m": filtered}
-REPEATED = ("a", "b", "c", "peers")  # the workloads that --rounds applies to
+    "k": slow_neighbour, "l": dispatches, "m": filtered, "n": several_processes, "o": large_clusters}
+REPEATED = ("a", "b", "c", "n", "peers")  # the workloads that --rounds applies to
 
 
 def main(argv: list[str]) -> int:
@@ -121,8 +134,8 @@ def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench", description="Run benchmarks on this machine. bench/README.md describes them.")
     parser.add_argument("workloads", nargs="*", metavar="WORKLOAD",
                         help="a throughput, b round trip, c noisy neighbour, d memory, e failover, f pick, g isolation, "
-                             "h changes, i transfer, j tracing, k slow receiver, l dispatcher, m filters; default: all of these. "
-                             "peers compares Spillway with other systems")
+                             "h changes, i transfer, j tracing, k slow receiver, l dispatcher, m filters, n processes, o large clusters; "
+                             "default: all of these. peers compares Spillway with other systems")
     parser.add_argument("--peers", metavar="NAMES", help=f"the systems for the workload peers; default: {','.join(comparison.PEERS)}")
     parser.add_argument("--quick", action="store_true", help="run shorter and smaller workloads, for a quick look and not for figures")
     parser.add_argument("--rounds", type=int, default=1, metavar="N", help=f"run {', '.join(REPEATED)} N times, and report the medians")

@@ -13,7 +13,8 @@ def render(results: dict[str, Any]) -> str:
     parts = [_machine(results)]
     for letter, section in (("a", _throughput), ("b", _round_trip), ("c", _neighbour), ("d", _memory), ("e", _failover),
                             ("f", _pick), ("g", _isolation), ("h", _changes), ("i", _transfer), ("j", _tracing),
-                            ("k", _slow_receiver), ("l", _dispatch), ("m", _filters), ("peers", render_peers)):
+                            ("k", _slow_receiver), ("l", _dispatch), ("m", _filters), ("n", _processes), ("o", _large),
+                            ("peers", render_peers)):
         if letter in results:
             rounds = results.get("rounds", {}).get(letter)
             parts.append(section(results) + (f"\nThe figures of {letter} are medians of {len(rounds)} rounds." if rounds else ""))
@@ -187,6 +188,30 @@ def _filters(results: dict[str, Any]) -> str:
     return (f"m  Quiet producers beside a route with {m['targets']} of the most expensive filters, from send until stored\n"
             + table(("", "messages", "p50 ms", "p99 ms", "max ms"), rows)
             + f"\nThe p99 is {m['p99_ms_more']} ms higher than alone; {m['bar_ms']:.0f} ms are allowed.")
+
+
+def _processes(results: dict[str, Any]) -> str:
+    def shape(r: dict[str, Any]) -> str:
+        return f"{r['nodes']} x {r['processes']} processes, {r['shards']:,} shards"
+
+    loaded = [(shape(r), r["messages_per_second"], r["brokers_cpu_us_per_message"], r["capacity"], r["missing"])
+              for r in results["n"]["loaded"]]
+    idle = [(shape(r), r["cpu_percent"], r["cpu_percent_max"], r["pss_mb"], r["rss_mb"]) for r in results["n"]["idle"]]
+    return ("n  Processes and shards under load\n"
+            + table(("", "messages/s", "brokers' us/message", "messages/s with a core for each", "missing"), loaded)
+            + "\n\nn  One process at rest\n" + table(("", "% of a core", "the busiest", "MB (PSS)", "MB (RSS)"), idle))
+
+
+def _large(results: dict[str, Any]) -> str:
+    found = results["o"]
+    rows = [(what, *(r[key] for r in found)) for key, what in (
+        ("formed_seconds", "s until all shards are in place"), ("cpu_percent", "idle: % of a core for a process"),
+        ("pss_mb", "idle: MB for a process"), ("one_credit_ms", "ms until delivered, credit 1"), ("delivered_ms", "the same under load"),
+        ("client_connections", "client's connections"), ("client_mb", "client's MB"), ("longest_seconds", "longest wait in s"),
+        ("sent", "sent"), ("missing", "missing"), ("reordered", "reordered"))]
+    rows += [(f"{phase}: {what}/s of a process", *(r[phase][what] for r in found))
+             for phase in ("idle", "loaded") for what in sorted(found[0][phase])]
+    return "o  Large clusters\n" + table(("nodes x processes", *(f"{r['nodes']} x {r['processes']}" for r in found)), rows)
 
 
 def _dispatch(results: dict[str, Any]) -> str:

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -26,11 +27,12 @@ RAMP_SECONDS = 3.0
 DRAIN_SECONDS = 60.0
 
 
-def measure(directory: Path, node_count: int, queues: int, seconds: float) -> dict[str, Any]:
+def measure(directory: Path, node_count: int, queues: int, seconds: float, processes: int = 1, flags: Sequence[str] = ()) -> dict[str, Any]:
     """Starts a new cluster, one producer and one consumer, and counts confirmed acknowledgements for `seconds`."""
     counters = Counters()
     with Children() as children:
-        nodes = Nodes(directory, node_count, children)
+        nodes = Nodes(directory, node_count, children, flags, processes)
+        brokers = nodes.pids
         if queues == 1:
             nodes.run_messages_max("d0", 1024)  # a queue has one lease at a time, so longer runs mean fewer waits
         consumer = Worker("consume", directory, counters, addresses=nodes.addresses, credit=CREDIT)
@@ -43,7 +45,7 @@ def measure(directory: Path, node_count: int, queues: int, seconds: float) -> di
         poll(lambda: counters[SETTLED] >= OUTSTANDING, 60, "the first messages", children)
         time.sleep(RAMP_SECONDS)
 
-        pids = {**nodes.pids, "producer": producer.pid, "consumer": consumer.pid}
+        pids = {**brokers, "producer": producer.pid, "consumer": consumer.pid}
         settled = [counters[SETTLED]]
         cpu = {name: cpu_seconds(pid) for name, pid in pids.items()}
         machine = machine_seconds()
@@ -71,7 +73,7 @@ def measure(directory: Path, node_count: int, queues: int, seconds: float) -> di
         "machine_cores": {"others": round(max(whole["busy"] - sum(used.values()) / elapsed, 0.0), 2),
                           "idle": round(whole["idle"], 2), "stolen": round(whole["stolen"], 2)},
         "cpu_us_per_message": {name: round(value / max(count, 1) * 1e6, 1) for name, value in used.items()},
-        "brokers_cpu_us_per_message": round(sum(used[name] for name in nodes.pids) / max(count, 1) * 1e6, 1),
+        "brokers_cpu_us_per_message": round(sum(used[name] for name in brokers) / max(count, 1) * 1e6, 1),
         "missing": sent["produced"] - received["settled"],
         "produced": sent["produced"], "failed": sent["failed"], "settled": received["settled"],
         "refused_settlements": counters[REFUSED], "delivered": received["delivered"],

@@ -16,6 +16,11 @@ def cpu_seconds(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / TICKS
 
 
+def exact_cpu_seconds(pid: int) -> float:
+    """Returns the same to the nanosecond, from the process's own clock (as clock_getcpuclockid names it)."""
+    return time.clock_gettime(~pid << 3 | 2)
+
+
 def tree_cpu_seconds(pids: Iterable[int], proc: Path = Path("/proc")) -> float:
     """Returns the processor time of these processes and all their descendants so far, with all threads.
 
@@ -51,6 +56,12 @@ def rss_bytes(pid: int) -> int:
         if line.startswith("VmRSS:"):
             return int(line.split()[1]) * 1024
     raise ValueError(f"process {pid} has no VmRSS")
+
+
+def pss_bytes(pid: int) -> int:
+    """Returns the resident memory of a process, with shared pages divided among those that share them."""
+    lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
+    return next(int(line.split()[1]) * 1024 for line in lines if line.startswith("Pss:"))
 
 
 def settled_rss(pid: int, rest: float = 12.0, seconds: float = 45.0) -> int:

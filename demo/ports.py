@@ -4,33 +4,44 @@ from __future__ import annotations
 import random
 import socket
 
+from spillway.contract.processes import PORT_STEP
+
 PORTS = range(20_000, 32_000)  # below the ports that Linux gives to outgoing connections, which could take one before a node does
 BLOCK = 100
 _given: set[int] = set()  # kept, so that a node that is down for a while does not lose its port
 _blocks: dict[int, socket.socket] = {}  # blocks of ports that only this process uses, and the sockets that tell others so
 
 
-def free_ports(count: int) -> list[int]:
+def free_ports(count: int, processes: int = 1) -> list[int]:
     """Returns ports of 127.0.0.1 that nothing is bound to, not even a connection that has just ended (TIME_WAIT), and that neither this
-    process nor another running one was given before. Raises OSError if there are not enough."""
+    process nor another running one was given before. Raises OSError if there are not enough.
+
+    For a node of several `processes`, the same is true of the ports that follow from each one.
+    """
     free: list[int] = []
     ports = random.sample(PORTS, len(PORTS))
     turns = {port // BLOCK: turn for turn, port in enumerate(ports)}
     for port in sorted(ports, key=lambda port: (port // BLOCK not in _blocks, turns[port // BLOCK])):
         if len(free) == count:
             break
-        if port in _given or not _claim(port // BLOCK):
-            continue
-        with socket.socket() as one:
-            try:
-                one.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-        _given.add(port)
-        free.append(port)
+        series = range(port, port + PORT_STEP * processes, PORT_STEP)
+        if all(map(_is_free, series)):
+            _given.update(series)
+            free.append(port)
     if len(free) < count:
         raise OSError(f"{count} ports between {PORTS[0]} and {PORTS[-1]} are wanted, and only {len(free)} are free")
     return free
+
+
+def _is_free(port: int) -> bool:
+    if port not in PORTS or port in _given or not _claim(port // BLOCK):
+        return False
+    with socket.socket() as one:
+        try:
+            one.bind(("127.0.0.1", port))
+        except OSError:
+            return False
+    return True
 
 
 def _claim(block: int) -> bool:

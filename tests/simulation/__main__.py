@@ -15,6 +15,7 @@ import traceback
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 
 from tests.simulation.cluster.world import World
 
@@ -35,12 +36,12 @@ def collect_rarely() -> None:
     gc.set_threshold(100_000, 50, 50)
 
 
-def some(seeds: range) -> tuple[Counter[str], list[tuple[int, str]]]:
+def some(seeds: range, nodes: int = 0) -> tuple[Counter[str], list[tuple[int, str]]]:
     """Runs seeds. Returns how often each thing happened, and (seed, error) for those that failed."""
     counts: Counter[str] = Counter()
     failures = []
     for seed in seeds:
-        world = World(seed)
+        world = World(seed, nodes=nodes)
         try:
             world.run()
         except Exception as error:
@@ -49,9 +50,9 @@ def some(seeds: range) -> tuple[Counter[str], list[tuple[int, str]]]:
     return counts, failures
 
 
-def one(seed: int, trace: bool) -> int:
+def one(seed: int, trace: bool, nodes: int) -> int:
     """Replays a seed, with all that is known of a failure."""
-    world = World(seed, show=print if trace else None)
+    world = World(seed, show=print if trace else None, nodes=nodes)
     print(f"seed {seed} at {commit()}: {world.options}")
     try:
         world.run()
@@ -63,23 +64,24 @@ def one(seed: int, trace: bool) -> int:
     return 0
 
 
-def pieces(first: int, seeds: int) -> Iterator[range]:
+def pieces(first: int, seeds: int, size: int) -> Iterator[range]:
     """Ranges of seeds."""
-    for start in range(first, first + seeds, PIECE):
-        yield range(start, min(start + PIECE, first + seeds))
+    for start in range(first, first + seeds, size):
+        yield range(start, min(start + size, first + seeds))
 
 
-def many(first: int, seeds: int, jobs: int) -> int:
+def many(first: int, seeds: int, jobs: int, nodes: int) -> int:
     """Runs seeds in several processes; prints each that fails, with the command that replays it, and what happened in all."""
     began = time.perf_counter()
     counts: Counter[str] = Counter()
     failed = 0
     with ProcessPoolExecutor(jobs, initializer=collect_rarely) as pool:
-        for found, failures in pool.map(some, pieces(first, seeds)):
+        for found, failures in pool.map(partial(some, nodes=nodes), pieces(first, seeds, 1 if nodes else PIECE)):
             counts.update(found)
             for seed, what in failures:
                 failed += 1
-                print(f"seed {seed} fails at {commit()}: {what[:600]}\n  replay: {REPLAY.format(seed)}", flush=True)
+                replay = REPLAY.format(seed) + (f" --nodes {nodes}" if nodes else "")
+                print(f"seed {seed} fails at {commit()}: {what[:600]}\n  replay: {replay}", flush=True)
     hours = counts.pop("simulated ms", 0) / 3_600_000
     print(json.dumps({
         "commit": commit(), "seeds": seeds, "first": first, "failed": failed, "seconds": round(time.perf_counter() - began, 1),
@@ -95,12 +97,13 @@ def main() -> int:
     parser.add_argument("--seed", type=int, help="this one only")
     parser.add_argument("--trace", action="store_true", help="with --seed: print every event")
     parser.add_argument("--seeds", type=int, default=2000, help="how many (default: 2000)")
+    parser.add_argument("--nodes", type=int, default=0, help="size of every cluster, such as 100 (default: each seed draws 1, 3 or 5)")
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes (default: one for each core)")
     args = parser.parse_args()
     if args.seed is not None:
-        return one(args.seed, args.trace)
-    return many(args.first, args.seeds, args.jobs)
+        return one(args.seed, args.trace, args.nodes)
+    return many(args.first, args.seeds, args.jobs, args.nodes)
 
 
 if __name__ == "__main__":

@@ -1,14 +1,11 @@
-"""The composition root: builds a node from its settings and runs it until it is told to stop."""
+"""The composition root: builds one process of a node from the settings, and starts and stops its parts."""
 from __future__ import annotations
 
 import asyncio
 import itertools
 import logging
 import secrets
-import signal
-import sys
 import time
-from contextlib import nullcontext
 
 import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
@@ -16,10 +13,10 @@ from grpc_reflection.v1alpha import reflection
 from spillway.broker.config import NodeConfig, members_of, meta_founders
 from spillway.broker.core import features
 from spillway.broker.datadir import claim, format_of, raise_format
-from spillway.broker.errors import ConfigError, DataDirError, Unavailable
-from spillway.broker.exit_codes import EXIT_CONFIG, EXIT_DATA
+from spillway.broker.errors import ConfigError, Unavailable
+from spillway.broker.layout import check_stores, folder_of
 from spillway.broker.ports import check_free
-from spillway.broker.probes import Probes, ProbeServer, unready_of
+from spillway.broker.probes import unready_of
 from spillway.broker.runtime.events import Events
 from spillway.broker.runtime.node import Node
 from spillway.broker.security import clients_tls, peers_tls, protection
@@ -31,6 +28,7 @@ from spillway.broker.services.metrics_access import seen_with
 from spillway.broker.services.parsing import ParseErrors
 from spillway.broker.services.peers import PeerNames
 from spillway.broker.services.principal import TOKEN_CHARACTERS_MAX, AdminFile, Authenticator, Limits
+from spillway.broker.services.process import ProcessService
 from spillway.broker.services.quotas import Quotas
 from spillway.broker.services.share import ShareService
 from spillway.broker.serving import admin_service, cluster_service, explain_of, intake_of, member_service, queue_service
@@ -46,10 +44,12 @@ from spillway.cluster.transport.grpc import PROTOCOL, GrpcTransport
 from spillway.cluster.transport.tls import POLL_SECONDS, TlsFiles
 from spillway.contract.backup import META_GROUP
 from spillway.contract.limits import FRAME_BYTES_MAX
+from spillway.contract.processes import ONLY, Process, address_of
 from spillway.peer.v1.incident_service_pb2_grpc import add_IncidentServiceServicer_to_server
 from spillway.peer.v1.member_service_pb2 import JoinRequest
 from spillway.peer.v1.member_service_pb2_grpc import add_MemberServiceServicer_to_server
 from spillway.peer.v1.peer_service_pb2 import Hello
+from spillway.peer.v1.process_service_pb2_grpc import add_ProcessServiceServicer_to_server
 from spillway.peer.v1.share_service_pb2_grpc import add_ShareServiceServicer_to_server
 from spillway.v1 import admin_service_pb2, cluster_service_pb2, queue_service_pb2
 from spillway.v1.admin_service_pb2 import ExplainRequest
@@ -75,98 +75,43 @@ CLIENT_OPTIONS = [
 PEER_OPTIONS = [*CLIENT_OPTIONS, ("grpc.max_receive_message_length", 64 << 20), ("grpc.max_send_message_length", 64 << 20)]
 
 
-async def serve_until_stopped(config: NodeConfig) -> int:
-    """Runs a node until SIGTERM or SIGINT. Returns the exit code."""
-    probes = Probes()
-    try:
-        # This comes before the stores are opened: a node that still reads a long log then answers that it has not started.
-        server = ProbeServer(probes, config.probe_listen) if config.probe_listen else nullcontext()
-    except ConfigError as error:
-        print(f"spillway serve: {error}", file=sys.stderr)
-        return EXIT_CONFIG
-    with server:
-        return await _serve(config, probes)
-
-
-async def _serve(config: NodeConfig, probes: Probes) -> int:
-    try:
-        app = App(config)
-    except (DataDirError, StoreRefused, StorageFailed, ConfigError) as error:
-        print(f"spillway serve: {error}", file=sys.stderr)
-        return EXIT_CONFIG if isinstance(error, ConfigError) else EXIT_DATA
-
-    stop = asyncio.Event()
-    loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
-    app.node.members.on_removal = stop.set
-
-    watching = loop.create_task(probes.watch(app))
-    watching.add_done_callback(app.node.context.task_done)
-    starting, stopping = loop.create_task(app.start()), loop.create_task(stop.wait())
-    await asyncio.wait((starting, stopping), return_when=asyncio.FIRST_COMPLETED)
-
-    if not starting.done():  # it still waits for a cluster to let it in
-        starting.cancel()
-        await asyncio.wait((starting,))
-        app.close()
-        return 0
-
-    try:
-        starting.result()
-    except (ConfigError, StoreRefused) as error:
-        print(f"spillway serve: {error}", file=sys.stderr)
-        return EXIT_CONFIG if isinstance(error, ConfigError) else EXIT_DATA
-
-    _greet(config)
-    await stopping
-    app.node.shards.stopping = True
-    probes.beat(app)
-    await app.stop()
-    watching.cancel()
-    return 0
-
-
-def _greet(config: NodeConfig) -> None:
-    """Tells a person how to talk to the node."""
-    address = config.listen
-    flag = "" if address == "127.0.0.1:7070" else f" --address {address}"
-    print(f"""spillway: node {config.node_id} of cluster {config.cluster!r} serves {address}, data in {config.data_dir}
-  produce:  .venv/bin/spillway produce hello --tenant acme --key user-1{flag} <<< 'first event'
-  consume:  .venv/bin/spillway consume hello --count 1{flag}
-  deliver:  .venv/bin/spillway dispatch{flag}     (POSTs to destinations that have a URL; see README)
-  status:   .venv/bin/spillway status{flag}
-  stop:     Ctrl-C""", flush=True)
-
-
 class App:
     """Builds the parts of one node's process, and starts and stops them."""
 
-    def __init__(self, config: NodeConfig) -> None:
+    def __init__(self, config: NodeConfig, process: Process = ONLY) -> None:
         """Opens the stores. Raises DataDirError, StoreRefused, StorageFailed or ConfigError."""
         self.config = config
+        self.process = process
+        self.ending = asyncio.Event()
+        """Is set when the process is to stop."""
+        self.removed = False
+        """Whether the cluster has removed this node."""
         self._following: asyncio.Task[None] | None = None  # set first, as `close` reads it whenever something below fails
         members = members_of(config)
         self.tls, self.peer_tls = clients_tls(config), peers_tls(config)
         self._admin_file = AdminFile(config.admin_token_file) if config.admin_token_file else None
         self._keys = Keys(config.jwt_jwks_file, config.jwt_issuer, config.jwt_audience) if config.jwt_jwks_file else None
-        for level, line in protection(config):
+        for level, line in protection(config) if process.first else ():
             log.log(level, line)
 
         path = self._path = claim(config)
-        self.journal = JournalStore(path / "log", config.cluster, config.node_id)
+        if process.of > 1:
+            check_stores(path, range(process.number, process.number + 1))
+        folder = folder_of(path, process.number)
+        self.journal = JournalStore(folder / "log", config.cluster, config.node_id)
         try:
-            self.store = StateStore(path / "state", snapshot_bytes_per_second=config.snapshot_bytes_per_second)
+            self.store = StateStore(folder / "state", snapshot_bytes_per_second=config.snapshot_bytes_per_second // process.of)
         except StoreRefused:
             self.journal.close()
             raise
 
         peers = {m.node_id: m.peer_address for m in members.values() if m.node_id != config.node_id}
         self.transport = GrpcTransport(self._hello, config.cluster, config.node_id, peers, self._export, self._unfit,
-                                       self._foreign, self.peer_tls)
-        self.host = RaftHost(config.node_id, sorted(members), self.journal, self.transport, self.store, joins=bool(config.join))
+                                       self._foreign, self.peer_tls, process)
+        self.host = RaftHost(config.node_id, sorted(members), self.journal, self.transport, self.store, joins=bool(config.join),
+                             process=process)
 
-        if self.journal.node.formed and not config.join and not self.host.has_replica(META_GROUP, meta_founders(config)):
+        if process.first and self.journal.node.formed and not config.join and not self.host.has_replica(META_GROUP, meta_founders(config)):
             self.close()
             raise StoreRefused(f"node {config.node_id!r} was removed from cluster {config.cluster!r}; its data can no longer be used: "
                                "start it with --join and an empty data_dir")
@@ -186,9 +131,10 @@ class App:
         self.telemetry: Telemetry | None = None
         if config.metrics_listen or config.otlp_endpoint:
             self.telemetry = Telemetry(node.context, Collector(node.context, node.meta, self.host, node.shards, node.scheduler, node.gates,
-                                                               node.members, node.leaders, node.load, node.disk))
+                                                               node.members, node.leaders, node.load, node.disk), node.members, node.links)
 
-        node.members.connect = self.transport.set_peers
+        node.members.connect, node.members.suggest = self.transport.set_peers, self.transport.suggest
+        node.members.on_removal = self._removed
         node.members.follow()
 
         audit = self._audit = Audit()
@@ -211,6 +157,21 @@ class App:
         self.health = health.aio.HealthServicer()
         self._running: asyncio.Task[None] | None = None
         self._joining = False
+        self._serves = False
+
+    def _removed(self) -> None:
+        self.removed = True
+        self.ending.set()
+
+    @property
+    def led(self) -> bool:
+        """Whether the node is in touch with the meta group's leader."""
+        return self.node.leaders.reachable(META_GROUP)[0] is not None
+
+    @property
+    def divisible(self) -> bool:
+        """Whether the node is a member of a cluster whose nodes may have several processes."""
+        return self.node.meta.feature(features.PROCESSES) and self.config.node_id in self.node.meta.directory.members
 
     def started(self) -> bool:
         """See probes.Subject."""
@@ -219,10 +180,9 @@ class App:
     def unready(self) -> str:
         """See probes.Subject."""
         meta, own = self.host.groups.get(META_GROUP), self.config.node_id
-        leader = self.host.leader_of(META_GROUP)[0]
-        return unready_of(serves=self._running is not None, stopping=self.node.shards.stopping,
-                          member=meta is not None and own in meta.configuration, recovering=self.host.recovering,
-                          led=leader is not None and self.host.in_touch(leader))
+        member = not self.process.first or (meta is not None and own in meta.configuration)
+        return unready_of(serves=self._serves, stopping=self.node.shards.stopping, member=member, recovering=self.host.recovering,
+                          led=self.led)
 
     def turned(self) -> float | None:
         """See probes.Subject."""
@@ -237,7 +197,8 @@ class App:
         return Hello(protocol=PROTOCOL, cluster=node.cluster, node_id=node.node_id, incarnation=node.incarnation,
                      formed=node.formed, founders=node.founders, feature_min=self.node.levels.own.low,
                      feature_max=self.node.levels.own.high, feature_level=self.node.meta.directory.level,
-                     cluster_id=self.node.members.cluster_id)
+                     cluster_id=self.node.members.cluster_id, process=self.process.number, processes=self.process.of,
+                     shard_count=self.config.shards)
 
     def _foreign(self, peer: Hello) -> str:
         """Returns why a peer belongs to another cluster of the same name; "" if it does not. Ends this node if it is the one astray."""
@@ -260,6 +221,9 @@ class App:
         if why := features.refusal(peer.feature_level or features.LEVEL_MIN, self.node.levels.own):
             self.host.fatal(StoreRefused(why))
             return why
+        if peer.shard_count not in (0, self.config.shards):
+            return (f"node {peer.node_id!r} has {peer.shard_count} shards, and node {self.config.node_id!r} has {self.config.shards}: "
+                    "start the new one with the --shards of the other, and an empty data_dir")
         why = features.refusal(self.node.meta.directory.level, features.said(peer.feature_min, peer.feature_max))
         return why and f"node {peer.node_id!r}: {why}"
 
@@ -272,8 +236,8 @@ class App:
     def _export(self, group: int, peer: str, position: Position | None) -> object:
         return self.host.export(group, peer, position)
 
-    async def start(self) -> None:
-        """Binds the ports, then starts the groups. Raises ConfigError if a port is taken."""
+    async def start(self, clients: bool = True) -> None:
+        """Binds the ports, then starts the groups. Raises ConfigError if a port is taken. `clients`: serve them, too."""
         self.server.add_generic_rpc_handlers((self.queue.handler(),))
         admin_service(self.node).add_to(self.server)
         add_ClusterServiceServicer_to_server(cluster_service(self.node), self.server)
@@ -291,8 +255,12 @@ class App:
         add_IncidentServiceServicer_to_server(IncidentService(self.events), self.peer_server)
         add_MemberServiceServicer_to_server(member_service(self.node), self.peer_server)
 
-        _bind("listen", self.config.listen, self.server, self.tls)
-        _bind("peer_listen", self.config.peer_listen, self.peer_server, self.peer_tls)
+        if self.process.of > 1:
+            samples = None if self.telemetry is None else self.telemetry.samples
+            add_ProcessServiceServicer_to_server(ProcessService(self.node.siblings, samples), self.peer_server)
+        if clients:
+            _bind("listen", address_of(self.config.listen, self.process.number), self.server, self.tls)
+        _bind("peer_listen", address_of(self.config.peer_listen, self.process.number), self.peer_server, self.peer_tls)
         self._following = asyncio.get_running_loop().create_task(self._follow_files())
 
         if self.telemetry is not None:
@@ -301,13 +269,15 @@ class App:
                 port: files.ends for port, files in certificates.items() if files is not None}
             await self.telemetry.listen(seen_with(self._authenticator) if self.config.metrics_auth == "tokens" else None)
 
-        if self.config.join and (not self.journal.node.formed or len(self.node.members) == 1):
+        await self.node.inform()
+        if self.process.first and self.config.join and (not self.journal.node.formed or len(self.node.members) == 1):
             self._joining = True
             await self._join()
 
         await self.health.set("", health_pb2.HealthCheckResponse.SERVING)
         await self.peer_server.start()
         await self.server.start()
+        self._serves = clients
         self._running = asyncio.get_running_loop().create_task(self.host.run())
         self.node.start()
         self.events.start()
@@ -345,7 +315,7 @@ class App:
     async def _follow_files(self) -> None:
         """Reads certificates, the admin token and the keys of JWTs again when their files change."""
         while True:
-            await asyncio.sleep(POLL_SECONDS)
+            await self.node.context.lull.pause(POLL_SECONDS)
             news = [source.poll() for source in (self._admin_file, self._keys) if source is not None]
             if any(news):
                 self._sessions.recheck()

@@ -17,6 +17,7 @@ from spillway.broker.errors import ConfigError
 from spillway.cluster.exports import SNAPSHOT_BYTES_PER_SECOND
 from spillway.cluster.raft.configuration import VOTERS_MAX
 from spillway.contract.limits import FRAME_BYTES_MAX, PAYLOAD_BYTES_MAX, SHARDS_MAX
+from spillway.contract.processes import PORT_STEP, PROCESSES_MAX
 from spillway.contract.telemetry.endpoint import is_http
 from spillway.contract.telemetry.logs import FORMATS
 from spillway.contract.text_files import parse_toml, text_of
@@ -30,6 +31,8 @@ class NodeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     listen: Annotated[str, "host:port for clients"] = "127.0.0.1:7070"
     peer_listen: Annotated[str, "host:port for the other nodes"] = "127.0.0.1:7071"
     data_dir: Annotated[str, "directory of the log and the state; each node needs its own"] = "spillway-data"
+    processes: Annotated[int | str, f"broker processes of this node, 1 to {PROCESSES_MAX}, or auto: one for each core that it may use; "
+                                    f"each further one listens {PORT_STEP} ports higher"] = 1
     peers: Annotated[list[str], "all nodes, this one included, as id=peerhost:port/clienthost:port; empty: a cluster of one"] = []
     join: Annotated[list[str], "peerhost:port of some nodes of a cluster that this node joins; replaces peers"] = []
     advertise: Annotated[str, "peerhost:port/clienthost:port at which other nodes and clients reach this node; empty: as peers says, else "
@@ -37,7 +40,8 @@ class NodeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     zone: Annotated[str, "zone that this node is in; a shard's replicas are in different zones, as far as there are enough"] = ""
     host: Annotated[str, "machine that this node runs on; set it where one machine runs several nodes, so that they count as one host"] = ""
     replace_after_seconds: Annotated[int, "after a node has been gone for this long, others take its replicas, if there are enough"] = 300
-    shards: Annotated[int, "Raft groups that share the queues, 1 to 1024; fixed when the cluster is created"] = 16
+    shards: Annotated[int, "Raft groups that share the queues, 1 to 1024; fixed when the cluster is created; unless you set it, a node "
+                           "takes the number of its cluster, and founds one with the default for each of its processes"] = 16
     replicas: Annotated[int, "replicas of each shard, at most the number of nodes; fixed when the cluster is created"] = 3
     feature_level_max: Annotated[int, "hold the cluster at this feature level, so that nodes can go back to an older version; 0: no"] = 0
     auto_create: Annotated[bool, "create a destination when something is produced to it for the first time"] = True
@@ -113,7 +117,7 @@ def parser(prog: str = "spillway serve",
         if kind is bool:
             out.add_argument(flag, action=argparse.BooleanOptionalAction, default=None, help=f"{doc} (default: {shown})")
         else:
-            out.add_argument(flag, metavar=getattr(kind, "__name__", str(kind)).upper(), help=f"{doc} (default: {shown})")
+            out.add_argument(flag, metavar=getattr(kind, "__name__", "int|auto").upper(), help=f"{doc} (default: {shown})")
     return out
 
 
@@ -126,6 +130,8 @@ def _convert(source: str, name: str, value: Any) -> Any:
     kind = kinds[name]
     if kind == list[str] and isinstance(value, str):
         value = [part.strip() for part in value.split(",") if part.strip()]
+    if kind == int | str and isinstance(value, str) and value.isdecimal():
+        kind = int
     if kind is bool and isinstance(value, str):
         if value.lower() not in ("true", "false", "1", "0", "yes", "no"):
             raise ConfigError(f"{source}: {name} is {value!r}; say true or false")
@@ -144,8 +150,23 @@ def load(argv: Sequence[str] = (), env: Mapping[str, str] | None = None) -> Node
 
 def settings(flags: dict[str, Any], env: Mapping[str, str] | None = None, defaults: Mapping[str, Any] | None = None) -> NodeConfig:
     """Returns the settings like `load`, from flags that a `parser` has found. `defaults` replace some of those of `serve`."""
-    env = os.environ if env is None else env
-    values: dict[str, Any] = dict(defaults or {})
+    values, sources = given(flags, env)
+    return complete({**(defaults or {}), **values}, sources)
+
+
+def complete(values: dict[str, Any], sources: dict[str, str]) -> NodeConfig:
+    """Returns all settings, from those that were `given`. Raises ConfigError."""
+    try:
+        return validate(NodeConfig(**values))
+    except ConfigError as e:
+        source = sources.get(str(e).partition(" ")[0])
+        raise ConfigError(f"{source}: {e}" if source else str(e)) from None
+
+
+def given(flags: dict[str, Any], env: Mapping[str, str] | None = None) -> tuple[dict[str, Any], dict[str, str]]:
+    """Returns the settings that flags, variables and file name, and where each comes from. Raises ConfigError."""
+    env, flags = os.environ if env is None else env, dict(flags)
+    values: dict[str, Any] = {}
     sources: dict[str, str] = {}
 
     def take(source: str, name: str, value: Any) -> None:
@@ -172,11 +193,7 @@ def settings(flags: dict[str, Any], env: Mapping[str, str] | None = None, defaul
         if value is not None:
             take(f"flag --{name.replace('_', '-')}", name, value)
 
-    try:
-        return validate(NodeConfig(**values))
-    except ConfigError as e:
-        source = sources.get(str(e).partition(" ")[0])
-        raise ConfigError(f"{source}: {e}" if source else str(e)) from None
+    return values, sources
 
 
 def validate(config: NodeConfig) -> NodeConfig:
@@ -191,6 +208,8 @@ def validate(config: NodeConfig) -> NodeConfig:
     if config.probe_listen:
         split_address("probe_listen", config.probe_listen)
 
+    if config.processes != "auto" and config.processes not in range(1, PROCESSES_MAX + 1):
+        raise ConfigError(f"processes is {config.processes!r}; it must be 1 to {PROCESSES_MAX}, or auto")
     if not 1 <= config.shards <= SHARDS_MAX:
         raise ConfigError(f"shards is {config.shards}; it must be 1 to {SHARDS_MAX}")
     if not 1 <= config.replicas <= 7:
@@ -301,6 +320,26 @@ def _validate_security(config: NodeConfig) -> None:
     if not is_loopback(host) and not config.peer_tls_cert:
         raise ConfigError(f"peer_listen is {config.peer_listen}, which other machines reach, without TLS: set peer_tls_cert, "
                           "peer_tls_key and peer_tls_ca, listen on loopback, or say allow_insecure")
+
+
+def check_ports(config: NodeConfig, processes: int) -> None:
+    """Raises ConfigError unless each of so many processes has ports of its own."""
+    used = {split_address(name, address): name for name in ("metrics_listen", "probe_listen") if (address := getattr(config, name))}
+    for name in ("listen", "peer_listen"):
+        host, first = split_address(name, getattr(config, name))
+        ports = range(first, first + PORT_STEP * processes, PORT_STEP)
+        if not first or ports[-1] > 65535:
+            raise ConfigError(f"{name} has port {first}; with {processes} processes, {PORT_STEP} ports apart, it must be 1 to "
+                              f"{65535 - ports[-1] + first}")
+        for number, port in enumerate(ports):
+            if (other := used.setdefault((host, port), name)) != name:
+                raise ConfigError(f"{name} needs port {port} for process {number}, and so does {other}; change one of them")
+
+
+def local_address(address: str) -> str:
+    """Returns where this machine reaches something that listens at an address."""
+    host, _, port = address.rpartition(":")
+    return {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}.get(host, host) + ":" + port  # noqa: S104
 
 
 def own_of(config: NodeConfig) -> Peer:

@@ -21,6 +21,7 @@ from typing import Any
 from spillway.broker.config import NodeConfig
 from spillway.broker.core import features
 from spillway.broker.errors import DataDirError
+from spillway.contract.limits import SHARDS_MAX
 
 FILE = "node.json"
 RESTORING = "restoring"  # locked while a restore is at work
@@ -106,7 +107,7 @@ def restoring(config: NodeConfig) -> Iterator[Restoring]:
         try:
             _write(path / FILE, json.dumps({**_settings(config), "format": filled.level}, indent=1))
             (path / RESTORING).unlink()
-            _sync_folder(path.absolute().parent)
+            sync_folder(path.absolute().parent)
         except OSError as e:
             raise DataDirError(f"data_dir {path} cannot be written: {e.strerror}") from None
 
@@ -121,22 +122,40 @@ def _check_restorable(path: Path) -> None:
 
 
 def _settings(config: NodeConfig) -> dict[str, Any]:
-    """Returns what `node.json` says at first. Only the format can change later."""
+    """Returns what `node.json` says at first. Only the format can change later, and `layout` adds to it."""
     return {"format": features.LEVEL_MIN, "node_id": config.node_id, "cluster": config.cluster, "shards": config.shards,
             "replicas": config.replicas}
 
 
+def shards_in(config: NodeConfig) -> int:
+    """Returns the number of shards that the data directory was made for; 0 if it does not say."""
+    try:
+        shards = read(Path(config.data_dir))["shards"]
+    except (OSError, ValueError, RecursionError, LookupError, TypeError):  # `claim` says what is wrong
+        return 0
+    return shards if isinstance(shards, int) and 1 <= shards <= SHARDS_MAX else 0
+
+
+def read(path: Path) -> dict[str, Any]:
+    """Returns what `node.json` says in a claimed directory."""
+    found: dict[str, Any] = json.loads((path / FILE).read_text())
+    return found
+
+
+def note(path: Path, **changes: int | None) -> None:
+    """Changes `node.json` in a claimed directory, durably. None removes a field. Raises OSError."""
+    _write(path / FILE, json.dumps({name: value for name, value in (read(path) | changes).items() if value is not None}, indent=1))
+
+
 def format_of(path: Path) -> int:
     """Returns the feature level of the data in a claimed directory."""
-    return int(json.loads((path / FILE).read_text())["format"])
+    return int(read(path)["format"])
 
 
 def raise_format(path: Path, level: int) -> None:
     """Notes the feature level of what is about to be written into a claimed directory. Raises OSError."""
-    file = path / FILE
-    found = json.loads(file.read_text())
-    if found["format"] < level:
-        _write(file, json.dumps({**found, "format": level}, indent=1))
+    if format_of(path) < level:
+        note(path, format=level)
 
 
 def _temporary(file: Path) -> Path:
@@ -151,10 +170,11 @@ def _write(file: Path, text: str) -> None:
         f.flush()
         os.fsync(f.fileno())
     temporary.replace(file)
-    _sync_folder(file.parent)
+    sync_folder(file.parent)
 
 
-def _sync_folder(folder: Path) -> None:
+def sync_folder(folder: Path) -> None:
+    """Makes the names in a folder durable. Raises OSError."""
     fd = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(fd)

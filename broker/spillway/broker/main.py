@@ -1,7 +1,6 @@
 """`spillway serve`, `dev`, `config` and `restore`: entry points of the broker."""
 from __future__ import annotations
 
-import asyncio
 import gc
 import logging
 import resource
@@ -12,10 +11,11 @@ from pathlib import Path
 
 import msgspec
 from spillway.broker import WHY_INTERPRETED
-from spillway.broker.config import NodeConfig, load, parser, settings
+from spillway.broker.config import NodeConfig, complete, given, load, parser, settings
+from spillway.broker.cores import processes_of
 from spillway.broker.errors import BrokerError
 from spillway.broker.exit_codes import EXIT_CONFIG, EXIT_DATA
-from spillway.broker.native_log import sort_out
+from spillway.broker.native_log import ask_for_reasons, sort_out
 from spillway.broker.restore import check, restore_into
 from spillway.cluster.errors import ClusterError
 from spillway.contract.backup import BackupInvalid, read_manifest
@@ -39,12 +39,14 @@ def allow_files() -> None:
 
 def serve(argv: list[str]) -> int:
     """Runs a node until SIGTERM or SIGINT. Returns the exit code."""
+    flags = vars(parser().parse_args(argv))
     try:
-        config = load(argv)
+        values, sources = given(flags)
+        config = complete(values, sources)
     except BrokerError as error:
         print(f"spillway serve: {error}", file=sys.stderr)
         return EXIT_CONFIG
-    return _run(config)
+    return _run(config, finds_shards="shards" not in values)
 
 
 def dev(argv: list[str]) -> int:
@@ -67,11 +69,18 @@ def dev(argv: list[str]) -> int:
         return _run(config)
 
 
-def _run(config: NodeConfig) -> int:
+def _run(config: NodeConfig, finds_shards: bool = False) -> int:
     """Runs a node until SIGTERM or SIGINT. Returns the exit code."""
-    if config.tls_cert or config.peer_tls_cert:
-        sort_out()
-    from spillway.broker.app import serve_until_stopped  # loads gRPC, which reads its log level then: `sort_out` must come first
+    has_tls = bool(config.tls_cert or config.peer_tls_cert)
+    if has_tls:
+        ask_for_reasons()
+    from spillway.broker import lifecycle  # loads gRPC, which reads its log level then
+
+    def begin(process: int | None) -> None:
+        if has_tls:
+            sort_out()
+        logging.getLogger().handlers.clear()
+        logs.configure(config.log_level, config.log_format, config.node_id, process=process)
 
     logs.configure(config.log_level, config.log_format, config.node_id)
     log.info("this node runs %s", f"interpreted, and so slower: {WHY_INTERPRETED}" if WHY_INTERPRETED else "compiled")
@@ -81,12 +90,10 @@ def _run(config: NodeConfig) -> int:
     gc.set_threshold(20_000, 10, 1000)
     allow_files()
     gc.freeze()
-    try:
-        import uvloop
-
-        return uvloop.run(serve_until_stopped(config))
-    except ImportError:
-        return asyncio.run(serve_until_stopped(config))
+    if (processes := processes_of(config)) > 1:
+        return lifecycle.run_supervised(config, finds_shards, processes, begin)
+    begin(None)
+    return lifecycle.run_alone(config, finds_shards)
 
 
 def show_config(argv: list[str]) -> int:

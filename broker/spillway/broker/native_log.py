@@ -46,10 +46,14 @@ def explained(line: str) -> str:
     return f"a TLS handshake that failed: {reason.lower().replace('_', ' ')}"
 
 
+def ask_for_reasons() -> None:
+    """Makes gRPC write why it refuses connections. Call this before gRPC is loaded."""
+    os.environ["GRPC_VERBOSITY"] = "INFO"  # the level of those lines, whatever the command line has set
+
+
 def sort_out() -> None:
     """Takes over what native code writes to standard error from now on. Python's own `sys.stderr` still goes where it went before. Call
-    this before gRPC is loaded."""
-    os.environ["GRPC_VERBOSITY"] = "INFO"  # the level of those lines, whatever the command line has set
+    this in each process before it uses gRPC."""
     real = os.dup(2)
     reads, writes = os.pipe()
     os.set_blocking(writes, False)  # a full pipe loses lines: a writer that waited while it holds the GIL would stop the reader, too

@@ -12,13 +12,18 @@ what the loop reports twice a second (`Probes.beat`). The names:
                has started it is always SERVING. Never depends on quorum, other nodes, destinations or queues.
 
 The empty name means readiness. All other names are NOT_FOUND. Watch is UNIMPLEMENTED, as each watcher would hold a thread.
+
+A node of several processes has started, and is ready, when all of them are. It is always alive, as it replaces a process that hangs itself.
 """
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import logging
+import math
+import mmap
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from types import TracebackType
 from typing import Protocol
@@ -58,49 +63,92 @@ class Subject(Protocol):
         """Returns when the Raft host's last turn began, in seconds of `time.monotonic`; None while the host does not run."""
 
 
+class _Board(ctypes.Structure):
+    """Holds how a process is, in memory that its supervisor shares. Times are NaN until they are known."""
+
+    _fields_ = [("beaten", ctypes.c_double), ("turned", ctypes.c_double), ("restarts", ctypes.c_int), ("started", ctypes.c_bool),
+                ("ready", ctypes.c_bool)]
+
+
 class Probes:
-    """Holds the answers to probes. The node's loop writes them and the threads of ProbeServer read them, so each field is replaced as a
-    whole."""
+    """Holds the answers to probes for one process. Its loop writes them, and other threads and processes read them."""
 
     def __init__(self, monotonic: Callable[[], float] = time.monotonic) -> None:
         self._monotonic = monotonic
-        self._beaten: float | None = None
-        self._turned: float | None = None
-        self._started = False
+        self._board = _Board.from_buffer(mmap.mmap(-1, ctypes.sizeof(_Board)))
         self._unready = "it is starting"
+        self.reset()
+
+    def reset(self, started: bool = False) -> None:
+        """Forgets what the process has reported."""
+        self._board.beaten = self._board.turned = math.nan
+        self._board.started, self._board.ready = started, False
+
+    def ended(self) -> None:
+        """Notes that the process has ended."""
+        self._board.restarts += 1
+        self.reset()
+
+    @property
+    def restarts(self) -> int:
+        """How often the process has ended."""
+        return int(self._board.restarts)
 
     def beat(self, subject: Subject) -> None:
-        """Notes how the node is. Called by its loop."""
-        self._turned = subject.turned()
-        self._started = self._started or subject.started()
+        """Notes how the process is. Called by its loop."""
+        board, turned = self._board, subject.turned()
+        board.turned = math.nan if turned is None else turned
+        board.started = board.started or subject.started()
         if (why := subject.unready()) != self._unready:
-            self._unready = why
+            self._unready, board.ready = why, not why
             log.info("not ready: %s", why) if why else log.info("ready")
-        self._beaten = self._monotonic()
+        board.beaten = self._monotonic()
 
-    async def watch(self, subject: Subject) -> None:
+    async def watch(self, subject: Subject, pause: Callable[[float], Awaitable[None]] = asyncio.sleep) -> None:
         """Calls `beat` regularly, until cancelled."""
         while True:
             self.beat(subject)
-            await asyncio.sleep(BEAT_SECONDS)
+            await pause(BEAT_SECONDS)
 
     def serving(self, name: str) -> bool | None:
         """Returns whether a probe passes; None for an unknown name."""
-        now = self._monotonic()
-        beaten, turned = self._beaten, self._turned
+        now, board = self._monotonic(), self._board
         if name == STARTUP:
-            return self._started
+            return bool(board.started)
         if name in (READINESS, ""):
-            return self._started and not self._unready and beaten is not None and now - beaten < STALE_SECONDS
+            return bool(board.started and board.ready and now - board.beaten < STALE_SECONDS)
         if name == LIVENESS:
-            return not self._started or all(moment is None or now - moment < STUCK_SECONDS for moment in (beaten, turned))
+            return not (board.started and any(now - moment >= STUCK_SECONDS for moment in (board.beaten, board.turned)))
         return None
+
+
+class NodeProbes:
+    """Holds the answers to probes for a node of several processes. Make it before they are forked."""
+
+    def __init__(self, processes_max: int) -> None:
+        self.of = [Probes() for _ in range(processes_max)]
+        self._count = ctypes.c_int.from_buffer(mmap.mmap(-1, ctypes.sizeof(ctypes.c_int)))
+        self._count.value = 1
+
+    def divides(self) -> None:
+        """Counts the node as started while its stores are divided. That may take longer than a startup probe waits."""
+        self.of[0].reset(started=True)
+
+    def begin(self, count: int) -> None:
+        """Notes that so many processes start now."""
+        self._count.value = count
+        self.of[0].reset()
+
+    def serving(self, name: str) -> bool | None:
+        """See Probes."""
+        answers = [one.serving(name) for one in self.of[:self._count.value]]
+        return None if None in answers else name == LIVENESS or all(answers)
 
 
 class ProbeServer:
     """Answers probes from its construction to the end of its `with` block."""
 
-    def __init__(self, probes: Probes, address: str) -> None:
+    def __init__(self, probes: Probes | NodeProbes, address: str) -> None:
         """Listens at `host:port`. Raises ConfigError if it cannot."""
         check_free("probe_listen", address)
         self._probes = probes

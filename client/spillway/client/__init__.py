@@ -70,6 +70,7 @@ if TYPE_CHECKING:
         Peek,
         PeekedMessage,
         Problem,
+        ProcessReport,
         Purged,
         Receipt,
         Record,
@@ -109,8 +110,8 @@ _HOMES = {
     "spillway.client.model": (
         "BackupProgress ClusterStatus DeadLetter Destination DestinationOrder DestinationReport DestinationStats DestinationsReport "
         "Explanation Failure FailureKind FoundMessage Gap Gate GateCause GivenUp GroupReport HttpTarget MessageFate NodeReport NodeState "
-        "Peek PeekedMessage Problem Purged Receipt Record RedriveProgress ReplicaReport Retried Route RouteTarget StallCause StuckQueue "
-        "TenantStats Token TokenScope TopTenants WaitingQueue WayOut WayOutKind"),
+        "Peek PeekedMessage Problem ProcessReport Purged Receipt Record RedriveProgress ReplicaReport Retried Route RouteTarget "
+        "StallCause StuckQueue TenantStats Token TokenScope TopTenants WaitingQueue WayOut WayOutKind"),
     "spillway.client.outcomes": "Down Outcome Reject Release Retry Throttled",
     "spillway.client.policy": "AdaptiveLimit DeliveryPolicy Limit NackPolicy Retention TenantPolicy",
     "spillway.client.producer": "Producer",
@@ -186,6 +187,7 @@ __all__ = [
     "PeekedMessage",
     "PermissionDenied",
     "Problem",
+    "ProcessReport",
     "Producer",
     "Purged",
     "Receipt",

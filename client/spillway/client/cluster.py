@@ -11,7 +11,7 @@ from spillway.client.backup import BackupWriter, ChunkReader
 from spillway.client.calls import TIMEOUT_SECONDS, Calls
 from spillway.client.connection import Channels
 from spillway.client.errors import DestinationNotFound, NodeNotFound, Unavailable
-from spillway.client.model import BackupProgress, ClusterStatus, GroupReport, NodeReport, NodeState, Problem, ReplicaReport
+from spillway.client.model import BackupProgress, ClusterStatus, GroupReport, NodeReport, NodeState, Problem, ProcessReport, ReplicaReport
 from spillway.client.retry import Backoff
 from spillway.client.topology import Router
 from spillway.contract.backup import Manifest
@@ -98,7 +98,8 @@ def status_from_pb(response: pb.GetClusterStatusResponse) -> ClusterStatus:
         tuple(NodeReport(n.node.id, n.node.address, n.node.zone, n.node.host,
                          NodeState(n.node.state) if n.node.state in _STATES else NodeState.UNSPECIFIED,
                          n.reachable, n.version, n.replicas, n.leads, n.feature_max, n.disk_free_bytes, n.streams,
-                         n.streams_max) for n in response.nodes),
+                         n.streams_max, tuple(ProcessReport(p.id, p.address, p.reachable, p.pid, p.replicas, p.leads, p.streams)
+                                              for p in n.processes)) for n in response.nodes),
         tuple(GroupReport(g.group, g.leader, g.term, tuple(g.wanted), tuple(g.voters), tuple(g.learners),
                           tuple(ReplicaReport(r.node, r.applied_index, r.lag, r.role) for r in g.replicas), g.moving)
               for g in response.groups),

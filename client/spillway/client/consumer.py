@@ -29,7 +29,7 @@ from spillway.client.leases import LeasedMessage, LeasedRun, Settlement
 from spillway.client.outcomes import ACK, EXTEND
 from spillway.client.settlements import Settler
 from spillway.client.topology import Router, Topology
-from spillway.contract.credits import CreditSplitter
+from spillway.contract.credits import HINTS_FROM, CreditSplitter
 from spillway.contract.ids import unique_id
 from spillway.contract.limits import (
     CREDIT_BYTES_MAX,
@@ -214,6 +214,7 @@ class Consumer:
                                  credit=pb.Credit(messages=max(messages, 0), bytes=max(bytes, 0)),
                                  run_messages_max=self._run_messages_max, local_only=local_only, session=self.session,
                                  stream=opening.number, streams_open=opening.delivering,
+                                 hints=local_only and len(self._router.watch.current.nodes) >= HINTS_FROM,
                                  held=[pb.HeldLease(shard=r.shard, fencing_token=r.fencing_token) for r in opening.held])
         if self._lease_seconds is not None:
             subscribe.lease_duration.FromMilliseconds(round(self._lease_seconds * 1000))
@@ -338,6 +339,9 @@ class Consumer:
 
     def told(self, stream: LeaseStream, response: pb.LeaseResponse) -> None:
         """Handles what a node says besides its deliveries."""
+        if response.HasField("dry"):
+            self.credits.hinted(stream, response.dry, self._loop.time())
+            self.replan()
         if response.wanted:
             for run in self._holdings.spare(stream, response.wanted):
                 run.release()

@@ -92,6 +92,9 @@ class Credits(Protocol[Node]):
     def prefer(self, nodes: Iterable[Node]) -> None:
         """Gives credit to these nodes only, because the others have no messages."""
 
+    def hinted(self, node: Node, dry: bool, now: float) -> None:
+        """Notes that a node has no work, or has some again."""
+
     def delivered(self, node: Node, messages: int, bytes: int, now: float) -> None:
         """Notes what a node delivered."""
 

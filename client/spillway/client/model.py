@@ -443,6 +443,19 @@ class NodeState(enum.IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
+class ProcessReport:
+    """Tells how one process of a node is doing. The numbers are 0 if it did not answer."""
+
+    id: str  # n1, n1/1, n1/2, ...
+    address: str  # host:port for clients
+    reachable: bool
+    pid: int
+    replicas: int
+    leads: int
+    streams: int
+
+
+@dataclass(frozen=True, slots=True)
 class NodeReport:
     """Tells how one node is doing."""
 
@@ -459,6 +472,7 @@ class NodeReport:
     disk_free_bytes: int = 0  # free space where its data is; 0 if it did not answer
     streams: int = 0  # how many streams clients have open there
     streams_max: int = 0  # how many it accepts; 0 if it did not answer
+    processes: tuple[ProcessReport, ...] = ()  # none if it did not answer, or is of a version before 0.4.0
 
 
 @dataclass(frozen=True, slots=True)

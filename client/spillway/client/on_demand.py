@@ -67,6 +67,9 @@ class _NoCredits(Credits[LeaseStream]):
     def prefer(self, nodes: Iterable[LeaseStream]) -> None:
         pass
 
+    def hinted(self, node: LeaseStream, dry: bool, now: float) -> None:
+        pass
+
     def delivered(self, node: LeaseStream, messages: int, bytes: int, now: float) -> None:
         pass
 

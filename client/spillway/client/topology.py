@@ -15,6 +15,7 @@ from spillway.client.connection import Channels, Health
 from spillway.client.errors import InternalError, SpillwayError, Unavailable, from_rpc_error, said
 from spillway.client.retry import Backoff, is_final
 from spillway.contract.limits import SHARDS_MAX
+from spillway.contract.processes import node_of
 from spillway.v1 import cluster_service_pb2 as pb
 from spillway.v1 import cluster_service_pb2_grpc as rpc
 
@@ -160,6 +161,8 @@ class TopologyWatch:
 
     async def _ask(self, suspect: str, alive: bool) -> None:
         others = [a for a in self.addresses if a != suspect and self._health.is_up(a)]
+        nodes = {address: node_of(process) for process, address in self.current.nodes.items()}
+        others.sort(key=lambda a: suspect in nodes and nodes.get(a) == nodes[suspect])  # processes of one node tend to fail together
         for address in others[:3]:
             stub = rpc.ClusterServiceStub(self._channels.get(address, "control"))
             try:

@@ -14,9 +14,11 @@ are as even as that allows.
 """
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from heapq import heappop, heappush
 from typing import NamedTuple
 
@@ -44,12 +46,12 @@ class _Move(NamedTuple):
 
 
 def place(nodes: Iterable[Site | str], shards: int, replicas: int,
-          previous: Mapping[int, Sequence[str]] | None = None) -> dict[int, list[str]]:
+          previous: Mapping[int, Sequence[str]] | None = None, processes: int = 1) -> dict[int, list[str]]:
     """Returns the node ids of each shard's replicas, the preferred leader first. Shards are numbered from 1.
 
     A shard gets `replicas` different nodes, or all nodes if there are fewer. Two of its replicas share a zone only if there are too few
     zones. As far as zones allow, any two nodes differ by at most one replica, and by at most one preferred leader. The order of `nodes`
-    does not matter.
+    does not matter. For nodes of several `processes`, those differences hold between their processes of the same number instead.
 
     `previous` is the present placement: replicas and leaders stay unless one of these rules moves them. Raises ValueError if there are no
     nodes, shards or replicas, or if two nodes have one id."""
@@ -63,24 +65,37 @@ def place(nodes: Iterable[Site | str], shards: int, replicas: int,
     distances = _distances(list(numbers), shards)
     domains = [(site.zone or f"\0{site.node_id}", site.host or f"\0{site.node_id}") for site in sites]
     kept = [[numbers[node] for node in (previous or {}).get(shard, ()) if node in numbers] for shard in range(1, shards + 1)]
-    chosen = _Choice(distances, [list(range(len(sites)))] * shards, domains, kept, min(replicas, len(sites)))
+    placed: dict[int, list[str]] = {}
+    for process in range(min(processes, shards)):
+        some = slice(process, None, processes)
+        homes = _place(sites, distances[some], domains, kept[some], replicas)
+        placed.update(zip(range(1, shards + 1)[some], homes, strict=True))
+    return dict(sorted(placed.items()))
+
+
+def _place(sites: list[Site], distances: list[list[int]], domains: list[tuple[str, str]], kept: list[list[int]],
+           replicas: int) -> list[list[str]]:
+    """Returns the node ids for each of some shards. See _Choice for the arguments."""
+    chosen = _Choice(distances, [list(range(len(sites)))] * len(distances), domains, kept, min(replicas, len(sites)))
     chosen.balance()
 
     leaders = _Choice(distances, chosen.taken, [("", "")] * len(sites), [nodes[:1] for nodes in kept], 1)
     leaders.balance()
 
-    return {shard + 1: [sites[n].node_id for n in sorted(taken, key=lambda n: (n != leader, distances[shard][n]))]
-            for shard, (taken, (leader,)) in enumerate(zip(chosen.taken, leaders.taken, strict=True))}
+    return [[sites[n].node_id for n in sorted(taken, key=lambda n: (n != leader, distances[shard][n]))]
+            for shard, (taken, (leader,)) in enumerate(zip(chosen.taken, leaders.taken, strict=True))]
 
 
 def _distances(node_ids: Sequence[str], shards: int) -> list[list[int]]:
     """Returns, as [shard][node], how far it is on the ring from the shard's point to the node's next one."""
-    points = [sorted(xxh3_64_intdigest(f"{node_id}#{i}".encode()) for i in range(VIRTUAL_NODES)) for node_id in node_ids]
-    found = []
-    for shard in range(1, shards + 1):
-        start = xxh3_64_intdigest(f"shard {shard}".encode())
-        found.append([(own[bisect_left(own, start) % VIRTUAL_NODES] - start) % _RING for own in points])
-    return found
+    return list(map(list, zip(*(_distances_to(node_id, shards) for node_id in node_ids), strict=True)))
+
+
+@lru_cache(maxsize=256)
+def _distances_to(node_id: str, shards: int) -> Sequence[int]:
+    points = sorted(xxh3_64_intdigest(f"{node_id}#{i}".encode()) for i in range(VIRTUAL_NODES))
+    starts = (xxh3_64_intdigest(f"shard {shard}".encode()) for shard in range(1, shards + 1))
+    return array("Q", [(points[bisect_left(points, start) % VIRTUAL_NODES] - start) % _RING for start in starts])
 
 
 class _Choice:

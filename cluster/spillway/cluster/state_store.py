@@ -151,6 +151,10 @@ class StateStore:
         """Frees the memory of write buffers. Call it in quiet times, in any thread. Raises StorageFailed."""
         self._switch()
 
+    def compact(self, begin: bytes, end: bytes) -> None:
+        """Frees the disk space of deleted rows in a range of full keys, and blocks meanwhile. Call it right after a sync."""
+        self.db.compact_range(begin, end)
+
     def close(self) -> None:
         """Closes the database. End all scans before: RocksDB stays open as long as one of its iterators exists."""
         self._exports.close()
@@ -432,6 +436,11 @@ class GroupRows:
     def __repr__(self) -> str:
         return (f"<rows of group {self._group_id}: applied {self.applied_index} of term {self.applied_term}, durable "
                 f"{self.durable_index}, generation {self.generation}>")
+
+
+def ranges_of(group_id: int) -> list[tuple[bytes, bytes]]:
+    """Returns the ranges of full keys in which a replica has its meta row, and its other rows."""
+    return [(_META_KEY.pack(kind, group_id), _META_KEY.pack(kind, group_id + 1)) for kind in (b"M", b"R")]
 
 
 def _options(write_buffer_bytes: int) -> Options:

@@ -7,6 +7,8 @@ their parts, by these rules:
 - Credit that comes back with a settlement goes first to nodes that have used theirs up, no matter which node delivered the message.
 - If a node has used up its credit while another's lies idle, the idle credit is withdrawn and moves. If there are fewer messages of credit
   than nodes, the credit goes round, so that no node waits much longer than CYCLE_SECONDS.
+- With many nodes that would take too long, and leave each too little. So they say when they are *dry*: without work. Dry nodes keep a small
+  reserve, for a first message, and lose even that if another node has work and no credit. The rules above then apply to the others.
 
 Both ends count bytes as the size of the serialized `spillway.v1.Message`. A node may overdraw its bytes by one message, because a large one
 must not get stuck. The next credit pays that back first.
@@ -33,6 +35,7 @@ REST_KEPT = 4  # a longer rest is halved after this many times its length withou
 DWELL_SECONDS_MAX = 0.010  # credit that a node has not used for this long is idle
 DWELL_SECONDS_MIN = 0.002
 _ALL = 1 << 63  # more credit than there can be
+HINTS_FROM = 5  # nodes or processes; from this many on, consumers ask them to say when they are dry
 SPARE_FACTOR = 4  # from this many messages of credit per node on, an idle node keeps one
 
 Node = TypeVar("Node")
@@ -49,13 +52,15 @@ class Change(NamedTuple, Generic[Node]):
 class _Account:
     """Holds one node's balance."""
 
-    __slots__ = ("bytes", "bytes_turn", "crossed", "eligible", "hungry_since", "messages", "rest", "resting_bytes", "resting_messages",
-                 "resting_until", "stirred", "turn", "withdrawn")
+    __slots__ = ("bytes", "bytes_turn", "crossed", "dry", "eligible", "hungry_since", "messages", "reserved", "rest", "resting_bytes",
+                 "resting_messages", "resting_until", "stirred", "turn", "withdrawn")
 
     def __init__(self, now: float, turn: int) -> None:
         self.messages = 0  # unused at the node
         self.bytes = 0
         self.eligible = True
+        self.dry = False
+        self.reserved = True  # whether it keeps a reserve while it is dry
         self.hungry_since: float | None = now
         self.stirred = now  # when it last delivered, or last got credit
         self.turn = turn  # grows with each gift of messages; the node with the lowest one is next
@@ -102,6 +107,13 @@ class CreditSplitter(Generic[Node]):
         wanted = set(nodes)
         for node, account in self._accounts.items():
             account.eligible = node in wanted
+
+    def hinted(self, node: Node, dry: bool, now: float) -> None:
+        """Notes that a node has no work, or has some again."""
+        account = self._accounts.get(node)
+        if account is not None:
+            account.dry, account.reserved = dry, True
+            account.hungry_since, account.stirred = None, now
 
     def delivered(self, node: Node, messages: int, bytes: int, now: float) -> None:
         """Notes what a node delivered."""
@@ -169,7 +181,9 @@ class CreditSplitter(Generic[Node]):
         self._repay()
         self._reclaim(now)
 
-        eligible = [a for a in self._accounts.values() if a.eligible]
+        eligible = [a for a in self._accounts.values() if a.eligible and not a.dry]
+        if dry := [a for a in self._accounts.values() if a.dry]:
+            self._keep_reserves(dry, eligible, now)
         if not eligible or self.messages_max <= 0 or self.bytes_max <= 0:
             return self._changes(before)
         self._give_messages(eligible, now)
@@ -196,7 +210,7 @@ class CreditSplitter(Generic[Node]):
         """Returns when to call `plan` even if nothing happens until then, or None if there is no need."""
         times = [a.resting_until for a in self._accounts.values() if a.resting_messages or a.resting_bytes]
         if not times:
-            eligible = [a for a in self._accounts.values() if a.eligible]
+            eligible = [a for a in self._accounts.values() if a.eligible and not a.dry]
             floor = self._floor(len(eligible))
             dwell = self._dwell(len(eligible))
             hungry = [a.hungry_since + dwell for a in eligible if a.hungry_since is not None]
@@ -204,6 +218,8 @@ class CreditSplitter(Generic[Node]):
             donors = [a.stirred + dwell for a in self._accounts.values() if _spare(a, floor, floor_bytes)]
             if hungry and donors:
                 times = [max(min(hungry), min(donors))]
+            elif hungry and any(a.dry and (a.messages > 0 or a.bytes > 0) for a in self._accounts.values()):
+                times = [min(hungry) + CYCLE_SECONDS]
         return max(now, min(times)) if times else None
 
     def _dwell(self, nodes: int) -> float:
@@ -229,7 +245,7 @@ class CreditSplitter(Generic[Node]):
         """Withdraws what exceeds the total, first from the nodes that have most. That happens when the total shrinks, or when a stream ends
         that has overdrawn. Withdraws everything if the total is 0."""
         lacking = -self.free_messages if self.messages_max > 0 else _ALL
-        for account in sorted(self._accounts.values(), key=lambda a: -a.messages):
+        for account in sorted(self._accounts.values(), key=lambda a: -a.messages) if lacking > 0 else ():
             if lacking <= 0 or account.messages <= 0:
                 break
             amount = min(lacking, account.messages)
@@ -237,13 +253,30 @@ class CreditSplitter(Generic[Node]):
             account.withdrawn = now
             lacking -= amount
         lacking = -self.free_bytes if self.bytes_max > 0 else _ALL
-        for account in sorted(self._accounts.values(), key=lambda a: -a.bytes):
+        for account in sorted(self._accounts.values(), key=lambda a: -a.bytes) if lacking > 0 else ():
             if lacking <= 0 or account.bytes <= 0:
                 break
             amount = min(lacking, account.bytes)
             account.bytes -= amount
             account.withdrawn = now
             lacking -= amount
+
+    def _keep_reserves(self, dry: list[_Account], eligible: list[_Account], now: float) -> None:
+        """Brings dry nodes back to their reserve once they have less than half or more than twice of it. All reserves together are half
+        of the total. They stay away once they were needed elsewhere, or a busy consumer would move them back and forth."""
+        needed = any(a.hungry_since is not None and a.hungry_since + CYCLE_SECONDS <= now for a in eligible)
+        reserve = self.messages_max // (2 * len(self._accounts)), self.bytes_max // (2 * len(self._accounts))
+        free_messages, free_bytes = self.free_messages, self.free_bytes
+        for account in dry:
+            account.reserved &= not needed
+            messages, bytes_ = reserve if account.reserved and account.eligible and all(reserve) else (0, 0)
+            if account.messages > 2 * messages or account.bytes > 2 * bytes_:
+                _rest(account, max(0, account.messages - messages), max(0, account.bytes - bytes_), now)
+            elif messages and (2 * account.messages <= messages or 2 * account.bytes <= bytes_):
+                more = max(0, min(messages - account.messages, free_messages))
+                more_bytes = max(0, min(bytes_ - account.bytes, free_bytes))
+                account.messages, free_messages = account.messages + more, free_messages - more
+                account.bytes, free_bytes = account.bytes + more_bytes, free_bytes - more_bytes
 
     def _floor_bytes(self, eligible: list[_Account]) -> int:
         """Returns how many bytes of credit an idle node keeps: all, unless some other node has messages of credit but no bytes."""
@@ -282,7 +315,7 @@ class CreditSplitter(Generic[Node]):
     def _withdraw(self, eligible: list[_Account], now: float) -> None:
         """Withdraws idle credit if another node has had none for a while. Waits until the last withdrawal has rested, to see what it brings
         before it takes more."""
-        if any(a.resting_messages or a.resting_bytes for a in self._accounts.values()):
+        if any(a.resting_messages or a.resting_bytes for a in self._accounts.values() if not a.dry):
             return
         dwell = self._dwell(len(eligible))
         if not any(a.hungry_since is not None and a.hungry_since + dwell <= now for a in eligible):
@@ -302,21 +335,25 @@ class CreditSplitter(Generic[Node]):
                 bytes_ = account.bytes if messages == account.messages else (account.bytes + 1) // 2
             else:
                 messages, bytes_ = max(account.messages, 0), account.bytes
-            bytes_ = max(bytes_, 0)
-
-            account.messages -= messages
-            account.bytes -= bytes_
-            account.resting_messages = messages
-            account.resting_bytes = bytes_
-            account.resting_until = now + account.rest
-            account.withdrawn = now
-            account.stirred = now
+            _rest(account, messages, max(bytes_, 0), now)
             if account.messages <= 0 and account.hungry_since is None:
                 account.hungry_since = now
 
 
+def _rest(account: _Account, messages: int, bytes: int, now: float) -> None:
+    """Withdraws credit from a node, and lets it rest."""
+    account.messages -= messages
+    account.bytes -= bytes
+    account.resting_messages += messages
+    account.resting_bytes += bytes
+    account.resting_until = now + account.rest
+    account.withdrawn = account.stirred = now
+
+
 def _spare(account: _Account, floor: int, floor_bytes: int) -> bool:
     """Returns whether a node has credit that another may need more: messages or bytes above the floors, or bytes without messages."""
+    if account.dry:
+        return False
     if not account.eligible:
         return account.messages > 0 or account.bytes > 0
     return account.bytes > 0 and (account.messages > floor or account.messages <= 0 or account.bytes > floor_bytes)
@@ -337,4 +374,4 @@ def _poured(levels: list[int], amount: int) -> list[int]:
     return [level + each + (1 if i < rest else 0) - levels[i] for i in range(count)] + [0] * (len(levels) - count)
 
 
-__all__ = ["CYCLE_SECONDS", "REST_SECONDS", "Change", "CreditSplitter"]
+__all__ = ["CYCLE_SECONDS", "HINTS_FROM", "REST_SECONDS", "Change", "CreditSplitter"]

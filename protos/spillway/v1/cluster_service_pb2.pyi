@@ -75,7 +75,9 @@ class Topology(_message.Message):
     """
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Node]:
-        """All nodes."""
+        """All nodes. One with several processes is listed once for each, as n1, n1/1, n1/2 and so on.
+        `shards` uses the same ids, so a client can treat every process as a node.
+        """
 
     @_builtins.property
     def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___Shard]:
@@ -107,7 +109,7 @@ Global___Topology: _TypeAlias = Topology  # noqa: Y015
 
 @_typing.final
 class Node(_message.Message):
-    """Describes one broker process."""
+    """Describes a node, or one of its processes."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -269,12 +271,17 @@ class GetNodeStatusRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    PROCESS_ONLY_FIELD_NUMBER: _builtins.int
+    process_only: _builtins.bool
+    """Answer only for the process that takes the call, and not for all processes of its node."""
     def __init__(
         self,
+        *,
+        process_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["process_only", b"process_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -296,6 +303,7 @@ class GetNodeStatusResponse(_message.Message):
     DISK_FREE_BYTES_MIN_FIELD_NUMBER: _builtins.int
     STREAMS_FIELD_NUMBER: _builtins.int
     STREAMS_MAX_FIELD_NUMBER: _builtins.int
+    PROCESSES_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """The node's id."""
     version: _builtins.str
@@ -322,6 +330,12 @@ class GetNodeStatusResponse(_message.Message):
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupStatus]:
         """The node's replicas, by group. Group 0 is the meta group."""
 
+    @_builtins.property
+    def processes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProcessReport]:
+        """The node's processes. `streams` is that of the one with the most. Empty if the node is of an
+        older version.
+        """
+
     def __init__(
         self,
         *,
@@ -335,14 +349,61 @@ class GetNodeStatusResponse(_message.Message):
         disk_free_bytes_min: _builtins.int = ...,
         streams: _builtins.int = ...,
         streams_max: _builtins.int = ...,
+        processes: _abc.Iterable[Global___ProcessReport] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_free_bytes", b"disk_free_bytes", "disk_free_bytes_min", b"disk_free_bytes_min", "feature_level", b"feature_level", "feature_max", b"feature_max", "feature_min", b"feature_min", "groups", b"groups", "node", b"node", "streams", b"streams", "streams_max", b"streams_max", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_free_bytes", b"disk_free_bytes", "disk_free_bytes_min", b"disk_free_bytes_min", "feature_level", b"feature_level", "feature_max", b"feature_max", "feature_min", b"feature_min", "groups", b"groups", "node", b"node", "processes", b"processes", "streams", b"streams", "streams_max", b"streams_max", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetNodeStatusResponse: _TypeAlias = GetNodeStatusResponse  # noqa: Y015
+
+@_typing.final
+class ProcessReport(_message.Message):
+    """Describes one process of a node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    REACHABLE_FIELD_NUMBER: _builtins.int
+    PID_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    LEADS_FIELD_NUMBER: _builtins.int
+    STREAMS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The process's id, as in the topology."""
+    address: _builtins.str
+    """Where clients reach it, host:port."""
+    reachable: _builtins.bool
+    """The process answered. If not, the fields below are 0."""
+    pid: _builtins.int
+    """Its id in the operating system, which changes when it is started again."""
+    replicas: _builtins.int
+    """Number of shards that have a replica in it."""
+    leads: _builtins.int
+    """Number of shards that it leads."""
+    streams: _builtins.int
+    """Open Produce, Lease and Ack streams of clients."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        address: _builtins.str = ...,
+        reachable: _builtins.bool = ...,
+        pid: _builtins.int = ...,
+        replicas: _builtins.int = ...,
+        leads: _builtins.int = ...,
+        streams: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "id", b"id", "leads", b"leads", "pid", b"pid", "reachable", b"reachable", "replicas", b"replicas", "streams", b"streams"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProcessReport: _TypeAlias = ProcessReport  # noqa: Y015
 
 @_typing.final
 class GroupStatus(_message.Message):
@@ -494,6 +555,7 @@ class NodeReport(_message.Message):
     DISK_FREE_BYTES_FIELD_NUMBER: _builtins.int
     STREAMS_FIELD_NUMBER: _builtins.int
     STREAMS_MAX_FIELD_NUMBER: _builtins.int
+    PROCESSES_FIELD_NUMBER: _builtins.int
     reachable: _builtins.bool
     """The node answered."""
     version: _builtins.str
@@ -514,6 +576,10 @@ class NodeReport(_message.Message):
     def node(self) -> Global___Node:
         """The node, as in the topology."""
 
+    @_builtins.property
+    def processes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProcessReport]:
+        """As in GetNodeStatusResponse; empty if the node did not answer."""
+
     def __init__(
         self,
         *,
@@ -526,10 +592,11 @@ class NodeReport(_message.Message):
         disk_free_bytes: _builtins.int = ...,
         streams: _builtins.int = ...,
         streams_max: _builtins.int = ...,
+        processes: _abc.Iterable[Global___ProcessReport] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_free_bytes", b"disk_free_bytes", "feature_max", b"feature_max", "leads", b"leads", "node", b"node", "reachable", b"reachable", "replicas", b"replicas", "streams", b"streams", "streams_max", b"streams_max", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_free_bytes", b"disk_free_bytes", "feature_max", b"feature_max", "leads", b"leads", "node", b"node", "processes", b"processes", "reachable", b"reachable", "replicas", b"replicas", "streams", b"streams", "streams_max", b"streams_max", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

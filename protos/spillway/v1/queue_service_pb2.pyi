@@ -365,6 +365,7 @@ class Subscribe(_message.Message):
     ON_DEMAND_FIELD_NUMBER: _builtins.int
     HTTP_ONLY_FIELD_NUMBER: _builtins.int
     RELEASE_AFTER_FIELD_NUMBER: _builtins.int
+    HINTS_FIELD_NUMBER: _builtins.int
     consumer: _builtins.str
     """The consumer's name, for people and for Explain; up to 255 bytes."""
     run_messages_max: _builtins.int
@@ -391,6 +392,10 @@ class Subscribe(_message.Message):
     """
     http_only: _builtins.bool
     """With `on_demand`: takes only destinations that have an HTTP target."""
+    hints: _builtins.bool
+    """With `local_only`: the node says when it has no work for this stream, and when it has some
+    again (`LeaseResponse.dry`). Use it to split credit over many nodes.
+    """
     @_builtins.property
     def destinations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Destination names, or patterns in which '*' stands for any run of characters. 1 to 256 of them,
@@ -443,10 +448,11 @@ class Subscribe(_message.Message):
         on_demand: _builtins.bool = ...,
         http_only: _builtins.bool = ...,
         release_after: _duration_pb2.Duration | None = ...,
+        hints: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credit", b"credit", "lease_duration", b"lease_duration", "release_after", b"release_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consumer", b"consumer", "credit", b"credit", "destinations", b"destinations", "held", b"held", "http_only", b"http_only", "lease_duration", b"lease_duration", "local_only", b"local_only", "on_demand", b"on_demand", "release_after", b"release_after", "run_messages_max", b"run_messages_max", "session", b"session", "stream", b"stream", "streams_open", b"streams_open"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consumer", b"consumer", "credit", b"credit", "destinations", b"destinations", "held", b"held", "hints", b"hints", "http_only", b"http_only", "lease_duration", b"lease_duration", "local_only", b"local_only", "on_demand", b"on_demand", "release_after", b"release_after", "run_messages_max", b"run_messages_max", "session", b"session", "stream", b"stream", "streams_open", b"streams_open"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -519,6 +525,7 @@ class LeaseResponse(_message.Message):
     UNUSED_FIELD_NUMBER: _builtins.int
     ON_DEMAND_FIELD_NUMBER: _builtins.int
     WANTED_FIELD_NUMBER: _builtins.int
+    DRY_FIELD_NUMBER: _builtins.int
     draining: _builtins.bool
     """The node is stopping and gives no more leases over this stream. Settle what you hold, and
     subscribe at another node.
@@ -528,6 +535,10 @@ class LeaseResponse(_message.Message):
     wanted: _builtins.int
     """How many leases other consumers, which have no work, would begin at once. Give back up to that
     many of those that you have not begun, with RELEASE.
+    """
+    dry: _builtins.bool
+    """With `hints`, set when it changes. True: nothing is ready here, so this stream needs no credit.
+    False: something waits. Nodes before 0.4.0 never set it.
     """
     @_builtins.property
     def runs(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeasedRun]:
@@ -554,12 +565,15 @@ class LeaseResponse(_message.Message):
         unused: _abc.Iterable[Global___DestinationDemand] | None = ...,
         on_demand: _builtins.bool = ...,
         wanted: _builtins.int = ...,
+        dry: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_dry", b"_dry", "dry", b"dry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["draining", b"draining", "on_demand", b"on_demand", "ready", b"ready", "runs", b"runs", "unused", b"unused", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_dry", b"_dry", "draining", b"draining", "dry", b"dry", "on_demand", b"on_demand", "ready", b"ready", "runs", b"runs", "unused", b"unused", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__dry: _TypeAlias = _typing.Literal["dry"]  # noqa: Y015
+    _WhichOneofArgType__dry: _TypeAlias = _typing.Literal["_dry", b"_dry"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__dry) -> _WhichOneofReturnType__dry | None: ...
 
 Global___LeaseResponse: _TypeAlias = LeaseResponse  # noqa: Y015
 

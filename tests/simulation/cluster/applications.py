@@ -589,7 +589,7 @@ class OperatingApplication(_Application, clients.Operator):
 
     def _node(self, address: str) -> tuple[str, int]:
         """Returns a node and how often it was started. The pair changes when the node restarts."""
-        return address, self.world.nodes[address.partition(":")[0]].life
+        return address, sum(node.life for node in self.world.nodes[address.partition(":")[0]].family)
 
     @staticmethod
     async def _paused(admin: Admin, name: str) -> bool:

@@ -24,6 +24,8 @@ class Faults:
 
     def begin(self) -> None:
         """Begins to cause faults."""
+        if self.world.options.processes > 1:
+            self._next("regroup", 0.2)
         for kind, rate in self.world.options.faults.items():
             self._next(kind, rate)
         if self._hangs:
@@ -31,7 +33,7 @@ class Faults:
 
     def _hang(self) -> None:
         """Makes a node hang. It goes on some time later, or when the faults end."""
-        node = self.world.nodes[self._chance.choice(self.world.names)]
+        node = self.world.nodes[self._chance.choice(list(self.world.nodes))]
         if node.started and not self.world.calm:
             self.world.counts["fault: hang"] += 1
             node.hang()
@@ -49,12 +51,12 @@ class Faults:
         self.world.trace("fault", who, kind)
 
     def _node(self) -> SimNode:
-        return self.world.nodes[self.rnd.choice(self.world.names)]
+        return self.world.nodes[self.rnd.choice(list(self.world.nodes))]
 
     def _pair(self) -> tuple[str, str] | None:
-        if len(self.world.names) < 2:
+        if len(self.world.nodes) < 2:
             return None
-        a, b = self.rnd.sample(self.world.names, 2)
+        a, b = self.rnd.sample(list(self.world.nodes), 2)
         return a, b
 
     def _block(self, a: str, b: str) -> None:
@@ -87,7 +89,7 @@ class Faults:
     def _alone(self) -> bool:
         """Separates a node from all others."""
         node = self._node().name
-        others = [n for n in self.world.names if n != node]
+        others = [n for n in self.world.nodes if n != node]
         if not others:
             return False
         self._note("alone", node)
@@ -176,7 +178,7 @@ class Faults:
     def _kill_all(self) -> bool:
         """Kills all nodes at once."""
         self._note("kill all", "")
-        for node in self.world.nodes.values():
+        for node in list(self.world.nodes.values()):
             if node.alive:
                 node.stop()
                 self._restart_later(node)
@@ -206,6 +208,12 @@ class Faults:
                 node.recover()
         self.world.later(self.rnd.uniform(6.0, 8.0), again)
         return True
+
+    def _regroup(self) -> bool:
+        """Restarts a node with another number of processes."""
+        node = self.world.nodes[self.rnd.choice(self.world.names)]
+        self._note("regroup", node.name)
+        return node.regroup(self.rnd.randint(1, self.world.options.processes))
 
     def _transfer(self) -> bool:
         """Moves leaderships away from a node."""
@@ -305,8 +313,9 @@ class Faults:
         world = self.world
         world.lags.clear()
         world.rpc.blocked.clear()
-        for i, a in enumerate(world.names):
-            for b in world.names[i + 1:]:
+        names = list(world.nodes)
+        for i, a in enumerate(names):
+            for b in names[i + 1:]:
                 world.network.disconnect(a, b)
                 world.network.unblock(a, b)
         for link in list(world.rpc.links.values()):
@@ -320,7 +329,7 @@ class Faults:
                 for node in self.rnd.sample(list(world.nodes.values()), (len(world.names) - 1) // 2):
                     if self._can_do_without([*away, node]):
                         away.append(node)
-        for node in world.nodes.values():
+        for node in list(world.nodes.values()):
             node.io_factor = 1.0
             self._freed(node)()
             node.disk.fails = node.state_disk.fails = False
@@ -332,18 +341,18 @@ class Faults:
                 node.stop()
         world.counts["nodes left behind"] += len(away)
         world.counts["nodes left hanging"] += sum(node.hangs for node in away)
-        for node in world.nodes.values():
+        for node in list(world.nodes.values()):
             if node not in away:
                 node.recover()
         return away
 
     def _can_do_without(self, nodes: list[SimNode]) -> bool:
         """Returns whether every group keeps a majority without these nodes."""
-        return all(2 * sum(node.name in group for node in nodes) < len(group) for group in self.world.voters())
+        return all(2 * sum(node.node_id in group for node in nodes) < len(group) for group in self.world.voters())
 
     def replace_damaged(self) -> None:
         """Replaces disks with damage that no node has read yet, as an operator's scrub would find it."""
-        for node in self.world.nodes.values():
+        for node in list(self.world.nodes.values()):
             if node.started and node.damaged and self.world.may_wipe(node):
                 node.stop()
                 node.recover()

@@ -1,6 +1,7 @@
 """Runs one node of a simulated cluster: what survives its process, and its process while it lives.
 
-Everything is the real product, except what `app` puts underneath it: sockets, RocksDB's files, and clocks.
+Everything is the real product, except what `app` puts underneath it: sockets, RocksDB's files, and clocks. A node of several
+processes has one SimNode for each, and faults hit them one by one.
 """
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
 from spillway.broker.config import NodeConfig
-from spillway.broker.core.features import LEVEL_MIN
+from spillway.broker.core.features import LEVEL_MIN, PROCESSES
 from spillway.broker.core.shard import queues as queues_module
 from spillway.broker.runtime import disk, lease_proxy, links, pacing, upkeep
 from spillway.broker.runtime import shard as shard_module
@@ -22,9 +23,10 @@ from spillway.broker.runtime.node import Node
 from spillway.broker.runtime.shard import ShardRuntime
 from spillway.broker.services import produce
 from spillway.broker.services import queue as queue_module
+from spillway.broker.services.process import ProcessService
 from spillway.broker.services.share import ShareService
 from spillway.broker.serving import admin_service, cluster_service, member_service, queue_service
-from spillway.cluster import snapshots, state_store
+from spillway.cluster import regroup, snapshots, state_store
 from spillway.cluster.errors import StorageFailed, StoreRefused
 from spillway.cluster.machine import Role
 from spillway.cluster.raft import disk as log_disk
@@ -36,7 +38,9 @@ from spillway.cluster.state_store import StateStore
 from spillway.cluster.transport.base import Handlers
 from spillway.cluster.transport.grpc import SILENCE_SECONDS
 from spillway.cluster.transport.memory import MemoryTransport
+from spillway.contract import processes
 from spillway.peer.v1.member_service_pb2_grpc import add_MemberServiceServicer_to_server
+from spillway.peer.v1.process_service_pb2_grpc import add_ProcessServiceServicer_to_server
 from spillway.peer.v1.share_service_pb2_grpc import add_ShareServiceServicer_to_server
 from spillway.v1.cluster_service_pb2_grpc import add_ClusterServiceServicer_to_server
 
@@ -88,6 +92,16 @@ class SimPath:
         return self._name
 
 
+class SimFolder:
+    """The folder with the stores of a process."""
+
+    def __init__(self, node: SimNode) -> None:
+        self._node = node
+
+    def __truediv__(self, store: str) -> SimPath:
+        return SimPath(self._node.disk if store == "log" else self._node.state_disk, f"{self._node.name}/{store}")
+
+
 class SimMark:
     """A SyncMark on a simulated disk."""
 
@@ -126,7 +140,7 @@ class SpyTransport(MemoryTransport):
     def send(self, peer: str, epoch: int, frame: bytes) -> None:
         """See PeerTransport."""
         if PROCESS.get() is self.node.process and self.node.process.alive:
-            self.node.world.unsynced.frame(self.node, peer, frame)  # type: ignore[arg-type]
+            self.node.world.unsynced.frame(self.node, processes.node_of(peer), frame)  # type: ignore[arg-type]
             super().send(peer, epoch, frame)
 
     def start(self, handlers: Handlers) -> None:
@@ -160,6 +174,8 @@ class SimNode:
     def __init__(self, world: World, name: str) -> None:
         self.world = world
         self.name = name
+        self.node_id = processes.node_of(name)
+        self.part = processes.ONLY
         self.rnd = random.Random(world.rnd.getrandbits(64))
         self.life = 0
         self.alive = False
@@ -171,10 +187,52 @@ class SimNode:
         self.free_bytes = FREE_BYTES
         self.stores = 0
         self.disks = 1
-        self.wipe()
+        self.new_disks()
+
+    @property
+    def family(self) -> list[SimNode]:
+        """Returns all processes of this node."""
+        return [self.world.nodes[processes.process_id(self.node_id, number)] for number in range(self.part.of)]
 
     def wipe(self) -> None:
-        """Replaces the disks by empty ones."""
+        """Replaces the node's disks by empty ones. It then has one process."""
+        first, *others = self.family
+        for one in (first, *others):
+            one.stop()
+        for one in others:
+            self.world.retired[one.name] = self.world.nodes.pop(one.name)
+        first.part = processes.ONLY
+        first.new_disks()
+        if first is not self:
+            self.world.later(0.5, first.recover)
+
+    def regroup(self, count: int) -> bool:
+        """Cuts the node's power, and starts it with another number of processes. Returns False if that is not possible now."""
+        world, family = self.world, self.family
+        if count == len(family) or self.level < PROCESSES or any(one.damaged for one in family):
+            return False
+
+        for one in family:
+            one.stop()
+            one.disk.full = one.state_disk.full = False
+        for number in range(len(family), count):
+            name = processes.process_id(self.node_id, number)
+            new = world.nodes[name] = world.retired.pop(name, None) or SimNode(world, name)
+            new.new_disks()
+            new.level = self.level
+            family.append(new)
+        regroup.regroup([SimFolder(one) for one in family], self.part.of, count, "sim", self.node_id, world.options.shards)
+
+        for number, one in enumerate(family):
+            if number < count:
+                one.part = processes.Process(number, count)
+                one.start()
+            else:
+                world.retired[one.name] = world.nodes.pop(one.name)
+        return True
+
+    def new_disks(self) -> None:
+        """Gives this process empty disks."""
         self.disk, self.state_disk = rocks.Disk(), rocks.Disk()
         self.level = LEVEL_MIN
         self.disks += 1
@@ -193,7 +251,7 @@ class SimNode:
 
     def start(self) -> None:
         """Starts a new process."""
-        if self.alive:
+        if self.alive or self.name in self.world.retired:
             return
         self.life += 1
         self.alive = True
@@ -218,9 +276,11 @@ class SimNode:
         self.stores += 1
         try:
             log: Any = RocksDisk(SimPath(self.disk, f"{self.name}/log"))  # type: ignore[arg-type]
-            store = JournalStore(log, "sim", self.name, lambda: f"{self.name}-{self.stores}")
+            store = JournalStore(log, "sim", self.node_id, lambda: f"{self.name}-{self.stores}")
             self.store = StateStore(SimPath(self.state_disk, f"{self.name}/state"))  # type: ignore[arg-type]
             self._compose(store)
+            await self.node.inform()
+            self._serve()
             self.node.start()
             running = world.loop.create_task(self.host.run())
             running.add_done_callback(self.node.context.task_done)
@@ -234,16 +294,16 @@ class SimNode:
     def _compose(self, store: JournalStore) -> None:
         """Builds the node as `app.App` does."""
         world, options = self.world, self.world.options
-        config = NodeConfig(node_id=self.name, cluster="sim", data_dir=f"/{self.name}", shards=options.shards,
-                            replicas=options.replicas, replace_after_seconds=REPLACE_SECONDS, listen=f"{self.name}:1",
-                            peer_listen=f"p-{self.name}:1",
+        config = NodeConfig(node_id=self.node_id, cluster="sim", data_dir=f"/{self.name}", shards=options.shards,
+                            replicas=options.replicas, replace_after_seconds=REPLACE_SECONDS, listen=f"{self.node_id}:1",
+                            peer_listen=f"p-{self.node_id}:1",
                             peers=[f"{n}=p-{n}:1/{n}:1" for n in world.names] if len(world.names) > 1 else [])
-        self.transport = SpyTransport(world.network, self.name, lambda: self.host.hello(),
-                                      lambda group, peer, position: self.host.export(group, peer, position))
+        self.transport = SpyTransport(world.network, self.node_id, lambda: self.host.hello(),
+                                      lambda group, peer, position: self.host.export(group, peer, position), self.part)
         self.transport.node = self
         clock = SimClock(self)
-        self.host = RaftHost(self.name, sorted(world.names), store, self.transport, self.store, limits=options.limits,
-                             fatal=self._fatal, clock=clock, chance=self.rnd.random)
+        self.host = RaftHost(self.node_id, sorted(world.names), store, self.transport, self.store, limits=options.limits,
+                             fatal=self._fatal, clock=clock, chance=self.rnd.random, process=self.part)
         self._machines: dict[int, Machine] = {}
         add_group = self.host.add_group
 
@@ -254,8 +314,13 @@ class SimNode:
         node = self.node = Node(config, self.store, self.host, world.placement, clock, self.rnd.random)
         node.meta.level_min = self.level
         node.levels.keep = self._keep_level
+
+    def _serve(self) -> None:
+        """Opens the ports."""
+        world, options, node = self.world, self.world.options, self.node
+        address = processes.address_of(f"{self.node_id}:1", self.part.number)
         self.queue = queue_service(node)
-        server, peers = Server(world.rpc, self.process, f"{self.name}:1"), Server(world.rpc, self.process, f"p-{self.name}:1")
+        server, peers = Server(world.rpc, self.process, address), Server(world.rpc, self.process, f"p-{address}")
         server.add_generic_rpc_handlers((self.queue.handler(),))
         admin_service(node).add_to(server)
         add_ClusterServiceServicer_to_server(cluster_service(node), server)
@@ -263,6 +328,7 @@ class SimNode:
         admin_service(node, peer=True).add_to(peers)
         add_ClusterServiceServicer_to_server(cluster_service(node, peer=True), peers)
         add_ShareServiceServicer_to_server(ShareService(node.reports), peers)
+        add_ProcessServiceServicer_to_server(ProcessService(node.siblings), peers)
         add_MemberServiceServicer_to_server(member_service(node), peers)
         if options.changes:
             node.balance.run = _follow(node.members)  # type: ignore[method-assign]  # the world's operator changes the groups
@@ -351,7 +417,7 @@ class SimNode:
         """Starts the node again. A damaged disk is replaced as soon as the others can do without this node."""
         if self.hangs:
             self._go_on()
-        if self.alive:
+        if self.alive or self.name in self.world.retired:
             return
         if self.damaged:
             if not self.world.may_wipe(self):
@@ -397,7 +463,7 @@ class SimNode:
             find()
 
     def _left_by_nodes(self) -> None:
-        for other in self.world.names:
+        for other in self.world.nodes:
             for link in self.world.rpc.between(self.name, other):
                 link.reset()
 
@@ -439,7 +505,7 @@ def _follow(members: Members) -> Any:
 def underneath(world: World) -> Iterator[None]:
     """Replaces what nodes use of the system while a world runs."""
     def opened(path: str, options: Any, families: Any) -> rocks.Rdict:
-        node, _, which = path.partition("/")
+        node, _, which = path.rpartition("/")
         sim = world.nodes[node]
         return rocks.Rdict(sim.disk if which == "log" else sim.state_disk)
 
@@ -459,6 +525,7 @@ def underneath(world: World) -> Iterator[None]:
         for module in (state_store, log_disk, snapshots):
             stack.enter_context(patch.object(module, "WriteBatch", rocks.WriteBatch))
             stack.enter_context(patch.object(module, "ReadOptions", rocks.ReadOptions))
+        stack.enter_context(patch.object(regroup, "WriteBatch", rocks.WriteBatch))
         stack.enter_context(patch.object(log_disk, "SyncMark", SimMark))
         stack.enter_context(patch.object(state_store, "_options", lambda size: None))
         stack.enter_context(patch.object(disk, "shutil", Shutil))

@@ -322,9 +322,9 @@ class Call:
         self.link.calls[self] = None
 
     async def _serve(self, handler: Any) -> None:
-        context = ServerContext(self)
         parse = handler.request_deserializer or (lambda data: data)
         serialize = handler.response_serializer or (lambda answer: answer)
+        context = ServerContext(self, serialize)
         try:
             first: Any
             if handler.request_streaming:
@@ -336,11 +336,11 @@ class Call:
             made = method(first, context)
             if hasattr(made, "__aiter__"):
                 async for answer in made:
-                    await context.write(serialize(answer))
+                    await context.write(answer)
             else:
                 answer = await made
                 if not handler.response_streaming:
-                    await context.write(serialize(answer))
+                    await context.write(answer)
             self._finish(grpc.StatusCode.OK, "", context.trailing)
         except Aborted as status:
             self._finish(status.code, status.details, status.trailing)
@@ -404,17 +404,18 @@ class _Requests:
 class ServerContext:
     """What a handler knows of its call."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: Call, serialize: Any) -> None:
         self._call = call
+        self._serialize = serialize
         self.trailing: Any = None
 
     def set_trailing_metadata(self, trailing_metadata: Any) -> None:
         """See grpc.aio."""
         self.trailing = grpc.aio.Metadata(*trailing_metadata)
 
-    async def write(self, data: bytes) -> None:
+    async def write(self, answer: Any) -> None:
         """See grpc.aio."""
-        await self._call.answer(data)
+        await self._call.answer(self._serialize(answer))
 
     async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Any = ()) -> None:
         """See grpc.aio."""

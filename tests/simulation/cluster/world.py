@@ -10,17 +10,20 @@ import random
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 from google.protobuf.duration_pb2 import Duration
+from spillway.broker.core.features import PROCESSES
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.scopes import destination_of
 from spillway.broker.runtime import pacing
 from spillway.broker.services import produce
 from spillway.cluster.placement import place
-from spillway.cluster.raft.configuration import Configuration
+from spillway.cluster.raft.configuration import VOTERS_MAX, Configuration
 from spillway.cluster.raft.progress import Limits
 from spillway.contract.hashing import PART, queue_key
+from spillway.contract.processes import process_id
 from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, LeasedRun
@@ -115,6 +118,20 @@ class Options:
     ttl: float = 0.0
     """Share of the records with a time to live of their own."""
 
+    processes: int = 1
+    """How many processes a node may have. Each draws its own number, and changes it now and then."""
+
+    def with_processes(self, seed: int) -> Options:
+        """Gives nodes several processes in a quarter of the seeds."""
+        if self.changes or random.Random(f"processes {seed}").random() < 2 / 3:
+            return self
+        return replace(self, processes=3, shards=self.shards + 2)
+
+    def with_nodes(self, nodes: int) -> Options:
+        """Makes the cluster this large, with a shard for every other node, and more faults as there are more to hit."""
+        faults = {kind: 3 * rate for kind, rate in self.faults.items() if kind != "kill_all"}
+        return replace(self, nodes=nodes, shards=(nodes + 1) // 2, changes=0.0, processes=1, faults=faults)
+
     def with_ids(self, seed: int) -> Options:
         """Adds dedup ids and times to live in a third of the seeds."""
         rnd = random.Random(f"records {seed}")
@@ -164,10 +181,12 @@ class Options:
 class World:
     """Runs one seed."""
 
-    def __init__(self, seed: int, options: Options | None = None, show: Callable[[str], None] | None = None) -> None:
+    def __init__(self, seed: int, options: Options | None = None, show: Callable[[str], None] | None = None, nodes: int = 0) -> None:
         self.seed = seed
         self.rnd = random.Random(seed)
-        self.options = options or Options.draw(self.rnd).with_members(seed).with_applications(seed).with_ids(seed)
+        self.options = options or Options.draw(self.rnd).with_members(seed).with_applications(seed).with_ids(seed).with_processes(seed)
+        if nodes:
+            self.options = self.options.with_nodes(nodes)
         self.counts: Counter[str] = Counter()
         self._hash = hashlib.blake2b(digest_size=16)
         self._show = show
@@ -184,7 +203,8 @@ class World:
         self.committed, self.unsynced = CommittedStays(), NothingUnsynced()
         self.elected, self.stale = ElectedByMajority(), NothingStale()
         self.configurations = OneChangeAtATime()
-        self.nodes = {n: SimNode(self, n) for n in self.names}
+        self.nodes = {n: SimNode(self, n) for n in self.names}  # by the id of the process
+        self.retired: dict[str, SimNode] = {}  # processes that their node no longer has
         self.faults = Faults(self)
         self.members = Members(self, list(self.observers), voters_min=3)
         self.purged: set[str] = set()
@@ -196,6 +216,10 @@ class World:
         sent again."""
         self.given: dict[tuple[int, int], str] = {}  # (shard, fencing token) -> consumer that got the lease
         self._plan()
+
+    def replica(self, node_id: str, group: int) -> SimNode:
+        """Returns the process in which a node has its replica of a group."""
+        return self.nodes[process_id(node_id, group % self.nodes[node_id].part.of)]
 
     def founders_of(self, group: int) -> list[str]:
         """Returns the first voters of a group."""
@@ -233,7 +257,7 @@ class World:
             self.targets["all"] = names
             self.routes.append(admin.Route(source="all", targets=[admin.RouteTarget(destination=n) for n in names]))
         sources = names + list(self.targets)
-        tenants, keys = rnd.choice((1, 3)), rnd.choice((1, 2, 5))
+        tenants, keys = rnd.choice((1, 3)), rnd.choice((1, 2, 5)) * max(1, options.shards // 5)
         queues = [(d, f"t{t}", f"k{k}") for d in sources for t in range(tenants) for k in range(keys)]
         self.operator = (OperatingApplication if options.applications else Operator)(self, "operator")
         self.drainer = (DrainingApplication if options.applications else Drainer)(self, "drainer")
@@ -304,14 +328,15 @@ class World:
 
     def may_wipe(self, node: SimNode) -> bool:
         """Returns whether the others can bring a node with empty disks up to date."""
-        return len(self.names) > 1 and all(self.remembers(n) for n in self.nodes.values() if n is not node)
+        return len(self.names) > 1 and all(self.remembers(n) for n in self.nodes.values() if n.node_id != node.node_id)
 
     def remembers(self, node: SimNode) -> bool:
         """Returns whether a node remembers everything that others rely on: it takes part, and so do its replicas in all groups in which it
         votes. A node that lost its disk may be an ordinary member again before it has all of its replicas back."""
         def votes(shard: int) -> bool:
             configuration = self.configurations.last(shard)[1]
-            return node.name in (configuration.voters if configuration is not None else self.founders_of(shard))
+            voters = (configuration.voters if configuration is not None else self.founders_of(shard))
+            return node.part.has(shard) and node.node_id in voters
         return node.whole and all(
             (group := node.host.groups.get(shard)) is not None and group.recovery is None for shard in self.observers if votes(shard))
 
@@ -322,10 +347,12 @@ class World:
 
     def voters(self) -> list[list[str]]:
         """Returns the voters of all groups, for every configuration that may count."""
-        found = [self.names, *(nodes for shard, nodes in self.placement.items() if self.configurations.last(shard)[1] is None)]
+        meta = self.configurations.last(0)[1]
+        found = [list(meta.voters) if meta else sorted(self.names)[:VOTERS_MAX],
+                 *(nodes for shard, nodes in self.placement.items() if self.configurations.last(shard)[1] is None)]
         for node in self.nodes.values():
-            if node.life:
-                found += [list(c.voters) for group in node.host.groups.values() if group.number
+            if hasattr(node, "host"):
+                found += [list(c.voters) for group in node.host.groups.values()
                           for i, c in group.journal._configurations if c.voters and i >= self.configurations.last(group.number)[0]]
         return found
 
@@ -410,8 +437,12 @@ class World:
             await self.operator.create(self.destinations, self.routes)
             ready[0] = True
         self.operator.start(prepare())
-        if not self._run_until(FORM_SECONDS, lambda: ready[0]):
+        if not self._run_until(FORM_SECONDS, lambda: ready[0] and (len(self.names) <= VOTERS_MAX or self._all_admitted())):
             raise Violation("progress", f"no cluster after {FORM_SECONDS:.0f} s")
+        if self.options.processes > 1:
+            self._run_until(FORM_SECONDS, lambda: all(node.level >= PROCESSES for node in self.nodes.values()))
+            for name in self.names:
+                self.later(0, partial(self.nodes[name].regroup, self.rnd.randint(1, self.options.processes)))
         for client in (*self.producers, *self.consumers):
             client.start(client.run())
         if self.options.operator:
@@ -424,6 +455,10 @@ class World:
         self._run_until(self.options.seconds)
         self._heal()
         self._final()
+
+    def _all_admitted(self) -> bool:
+        """Returns whether every node is in the meta group, which only seven have founded."""
+        return all(node.started and node.node.meta.directory.members for node in self.nodes.values())
 
     def _at_rest(self) -> bool:
         self._reconcile()
@@ -496,7 +531,7 @@ class World:
             configuration = self.configurations.last(shard)[1] or Configuration.of(self.founders_of(shard))
             if {*configuration.voters} != {*home.nodes} or configuration.learners:
                 return False
-            if any((shard in n.node.shards) != (n.name in home.nodes) for n in self.nodes.values()):
+            if any((shard in n.node.shards) != (n.node_id in home.nodes and n.part.has(shard)) for n in self.nodes.values()):
                 return False
         return True
 

@@ -82,8 +82,8 @@ class ElectedByMajority:
             if group.engine.state != RAFT_LEADER or (node.name, number, term) in self._known:
                 continue
             self._known.add((node.name, number, term))
-            others = [node.world.nodes[name] for name in group.journal.configuration.voters]
-            refused = [other.name for other in others if self._voted_otherwise(other, number, term, node.name)]
+            others = [node.world.replica(name, number) for name in group.journal.configuration.voters]
+            refused = [other.name for other in others if self._voted_otherwise(other, number, term, group.node_id)]
             if 2 * (len(others) - len(refused)) <= len(others):
                 raise Violation(f"{node.name} leads group {number} in term {term}; {refused} did not vote for it")
 

@@ -392,6 +392,10 @@ class World:
         self.nodes = {n: self.node_class(self, n) for n in self.names}
         self.operator = Operator(self, list(range(self.options.groups)), voters_min=1)
 
+    def replica(self, node_id: str, group: int) -> SimNode:
+        """Returns the node, which has one process for all groups."""
+        return self.nodes[node_id]
+
     def founders_of(self, group: int) -> list[str]:
         """Returns the first voters of a group."""
         return self.founders

@@ -18,7 +18,9 @@ from spillway.broker.runtime.consumers import Sink
 from spillway.broker.runtime.node import Node
 from spillway.broker.serving import admin_service, queue_service
 from spillway.cluster.machine import GroupMachine, Role
+from spillway.cluster.raft.outgoing import Sent
 from spillway.cluster.state_store import StateStore
+from spillway.contract.processes import ONLY
 from spillway.contract.telemetry.metrics import Histogram
 from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import (
@@ -44,7 +46,10 @@ class Host:
         self.leader: str | None = None  # leader of the groups that this node does not lead
         self.watchers: list[Callable[[int, str | None, int], None]] = []
         self.cluster_id = ""
-        self.recovering = False
+        self.recovering = self.idle = False
+        self.process = ONLY
+        self.busy_at = 0.0
+        self.frames_sent = self.pulses_sent = Sent()
         self.present: set[str] = set()
         self.snapshot_bytes_sent = self.snapshot_bytes_received = 0
         self.store = SimpleNamespace(syncs=Histogram())
@@ -100,6 +105,7 @@ class Host:
 
     def turn(self) -> None:
         """Runs one turn: picks, proposes, commits and applies."""
+        self.busy_at += 1
         self.before_collect()
         for number, machine in self.machines.items():
             while (command := machine.collect()) is not None:

@@ -75,7 +75,6 @@ async def test_what_the_leader_made_is_known_here_before_the_answer(monkeypatch:
     be refused as outdated. It also answers if the leader runs an older version that does not say how far to wait, and if no news arrives
     for a while."""
     monkeypatch.setattr(meta_leader, "BEHIND_SECONDS", 0.3)
-    at = SimpleNamespace(applied_index=6)
 
     class Storing(Leader):
         def DeleteRoute(self, request: DeleteRouteRequest, timeout: float) -> Asked:
@@ -84,7 +83,9 @@ async def test_what_the_leader_made_is_known_here_before_the_answer(monkeypatch:
                 return DeleteRouteResponse()
             return Asked(answer(), *told)
 
-    asked = Routes(follower({}, Storing(set(), print), at))
+    leader = follower({}, Storing(set(), print))
+    at, asked = leader.meta, Routes(leader)
+    at.applied_index = 6
     assert await asked.DeleteRoute(DeleteRouteRequest(source="d"), None) == DeleteRouteResponse()
     assert at.applied_index == index
 

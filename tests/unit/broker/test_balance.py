@@ -18,12 +18,14 @@ from spillway.broker.errors import NotFound, RequestError, Unavailable
 from spillway.broker.runtime import balance, placement
 from spillway.broker.runtime.balance import ASK_SECONDS, Balance
 from spillway.broker.runtime.joining import Joining, check_addresses, check_departure, check_newcomer
+from spillway.broker.runtime.lull import Lull
 from spillway.broker.runtime.placement import MOVES_MAX, Placement
 from spillway.broker.runtime.presence import Presence
 from spillway.broker.runtime.shards import Shards
 from spillway.broker.serving import cluster_service, member_service
 from spillway.cluster.placement import place
 from spillway.cluster.raft.configuration import Change, ChangeKind, Configuration
+from spillway.contract.processes import ONLY
 from spillway.peer.v1.member_service_pb2 import ClusterMember, JoinRequest, JoinResponse
 from spillway.peer.v1.member_service_pb2_grpc import MemberServiceServicer, add_MemberServiceServicer_to_server
 from spillway.v1 import cluster_service_pb2 as pb
@@ -316,7 +318,7 @@ class Parts:
         levels: Any = SimpleNamespace(require_members=lambda: None)
         leaders: Any = SimpleNamespace(of=self.leaders.get)
         unused: Any = None
-        self.placement = Placement(context, {}, self.meta, host, directory.members, self.presence, self.shards,  # type: ignore[arg-type]
+        self.placement = Placement(context, {}, self.meta, host, SimpleNamespace(counts={}), self.presence, self.shards,  # type: ignore[arg-type]
                                    self, unused)  # type: ignore[arg-type]
         self.joining = Joining(context, self.meta, host, unused, self.presence, levels, self.placement, leaders, unused,  # type: ignore[arg-type]
                                self)  # type: ignore[arg-type]
@@ -420,12 +422,12 @@ def asking(monkeypatch: pytest.MonkeyPatch, **parts: Any) -> tuple[Balance, list
             if name in parts:
                 await parts[name]()
         return part
-    context: Any = SimpleNamespace(clock=SimpleNamespace(monotonic=lambda: float(next(times))))
+    context: Any = SimpleNamespace(clock=SimpleNamespace(monotonic=lambda: float(next(times))), lull=Lull())
     joining: Any = SimpleNamespace(introduce=asks("introduce"), let_go=asks("let_go"))
-    placed: Any = SimpleNamespace(end_replicas=asks("end_replicas"))
+    placed: Any = SimpleNamespace(end_replicas=asks("end_replicas"), admitting=False)
     meta: Any = SimpleNamespace(leading=True, feature=lambda level: True)
     unused: Any = None
-    of = Balance(context, meta, unused, unused, unused, placed, joining, Shards(lambda number: None))
+    of = Balance(context, meta, SimpleNamespace(process=ONLY), unused, unused, placed, joining, Shards(lambda number: None))
 
     async def step() -> None:
         happened.append("step")

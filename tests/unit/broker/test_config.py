@@ -24,7 +24,7 @@ OTHER = {
     "allow_insecure": "true", "connection_streams_max": "1", "connection_messages_per_second": "1", "connection_bytes_in_flight_max": "1",
     "metrics_listen": "127.0.0.1:9464", "metrics_auth": "tokens",
     "otlp_endpoint": "http://127.0.0.1:4318", "trace_sample_ratio": "0.5", "log_format": "json",
-    "probe_listen": "127.0.0.1:7999"}
+    "probe_listen": "127.0.0.1:7999", "processes": "2"}
 LISTS, SWITCHES = ("peers", "join"), ("auto_create", "allow_insecure")
 TEXTS = [name for name, value in msgspec.to_builtins(NodeConfig()).items() if isinstance(value, str)]
 VALUES = {name: text if name in TEXTS else text.split(",") if name in LISTS else text == "true" if name in SWITCHES
@@ -174,11 +174,11 @@ def test_a_node_that_joins_says_where_it_is(flags: list[str], says: str | None) 
 
 
 def test_a_cluster_is_founded_with_as_many_nodes_as_it_may_have() -> None:
-    """A cluster can be founded with up to 14 nodes. Seven of them found the meta group, which then takes in the others."""
-    peers = [f"n{n:02}=p:{n}/c:{n}" for n in range(1, 16)]
-    assert wrong(["--node-id=n01", f"--peers={','.join(peers)}"]) == "flag --peers: peers names 15 nodes; a cluster has up to 14"
-    configs = [load([f"--node-id=n{n:02}", f"--peers={','.join(peers[:14])}"], {}) for n in (1, 7, 8, 14)]
-    seven = [f"n{n:02}" for n in range(1, 8)]
+    """A cluster can be founded with up to 128 nodes. Seven of them found the meta group, which then takes in the others."""
+    peers = [f"n{n:03}=p:{n}/c:{n}" for n in range(1, 130)]
+    assert wrong(["--node-id=n001", f"--peers={','.join(peers)}"]) == "flag --peers: peers names 129 nodes; a cluster has up to 128"
+    configs = [load([f"--node-id=n{n:03}", f"--peers={','.join(peers[:128])}"], {}) for n in (1, 7, 8, 128)]
+    seven = [f"n{n:03}" for n in range(1, 8)]
     assert [meta_founders(config) for config in configs] == [seven, seven, [], []]
     assert meta_founders(load(["--join=a:1"], {})) == []
 

@@ -21,6 +21,7 @@ class Rows:
     """Keeps a group's rows in memory, and notes in order what was stored and reported."""
 
     def __init__(self) -> None:
+        self.applied_index = 0
         self.events: list[Any] = []
         self.rows: dict[bytes, bytes] = {}
 

@@ -156,9 +156,11 @@ class Members(dict[str, Peer]):
     """The members as node n1 knows them."""
 
     own = Peer("n1", "", "")
+    process_id = "n1"
 
     def __init__(self) -> None:
         super().__init__(n1=self.own)
+        self.processes = self
         self.on_change: list[Any] = []
 
     def know(self, **addresses: str) -> None:

@@ -12,6 +12,7 @@ from spillway.broker.core.gates import CLOSED
 from spillway.broker.runtime.node import Node
 from spillway.cluster.machine import Role
 from spillway.cluster.state_store import StateStore
+from spillway.contract.processes import ONLY
 
 SCOPE = b"d\0t"
 FAR = 1 << 44  # ms since 1970, long after any test
@@ -19,6 +20,8 @@ FAR = 1 << 44  # ms since 1970, long after any test
 
 class Host:
     """See RaftHost. It has no groups, as the test decides what is committed."""
+
+    process = ONLY
 
     def __init__(self) -> None:
         self.machines: dict[int, Any] = {}

@@ -57,10 +57,11 @@ class Peer:
 class Members(dict[str, None]):
     """The members as node n1 knows them."""
 
-    own = SimpleNamespace(node_id="n1")
+    process_id = "n1"
 
     def __init__(self, *names: str) -> None:
         super().__init__(dict.fromkeys(names))
+        self.processes = self
         self.on_change: list[Any] = []
 
 

@@ -257,9 +257,11 @@ def test_what_a_newer_version_wrote_is_refused_with_what_to_do() -> None:
             d.Directory().load(iter([(key, msgspec.msgpack.encode(value))]))
 
 
-def test_there_are_as_many_nodes_as_the_meta_group_has_members() -> None:
-    """A cluster has at most fourteen nodes: seven that vote in the meta group, and seven that learn."""
-    directory = founded(*(f"n{i}" for i in range(d.NODES_MAX - 1)))
+@pytest.mark.parametrize(("level", "most"), [(3, 14), (4, 128)])
+def test_there_are_as_many_nodes_as_the_meta_group_has_members(level: int, most: int) -> None:
+    """Below feature level 4, the fifteenth node is refused as older versions do, so that all replicas agree."""
+    directory = founded(*(f"n{i}" for i in range(most - 1)))
+    directory.level = level
     assert apply(directory, 2, d.PutMember("node", 7, member("x"), True, False, 0)) == [d.OK]
     assert apply(directory, 3, d.PutMember("node", 7, member("y"), True, False, 0)) == [d.FULL]
     assert apply(directory, 4, d.PutMember("node", 7, member("x", zone="z"), False, True, 0)) == [d.OK]

@@ -24,7 +24,8 @@ LEVELS = {
     3: Level("0.3.0", "tokens of clients: the meta group's commands 10 and 11, and their rows"),
     4: Level("0.4.0", "operators end backoffs and dead-letter what is stuck: entries of shards of version 3; statuses and content types of "
                       "HTTP targets: the meta group's command 12, and rows of destinations of version 3; destinations are deleted: its "
-                      "command 13; ids of producers come with their origin"),
+                      "command 13; ids of producers come with their origin; nodes of several processes, more than 14 nodes, and "
+                      "pooled reports"),
 }
 LEVEL_MIN, LEVEL_MAX = 1, 4  # at which this version can work
 # The level from which on something may be written:
@@ -33,6 +34,8 @@ TOKENS = 3
 HEADS = 4  # what operators do to the first messages of queues
 DELETION = 4  # of destinations
 PRODUCERS = 4  # the origin of a producer's id
+PROCESSES = 4  # several in a node
+LARGE = 4  # clusters of more than 14 nodes, and pooled reports
 STATUSES = 4  # what HTTP targets say about statuses and content types
 
 

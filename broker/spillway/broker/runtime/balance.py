@@ -20,6 +20,7 @@ from spillway.broker.runtime.shards import Shards
 log = logging.getLogger(__name__)
 
 STEP_SECONDS = 0.25
+IDLE_SECONDS = 10.0  # between looks at the groups of an idle process, as long as no node or home changes
 ASK_SECONDS = 2.0  # between questions about what other nodes have
 
 
@@ -29,6 +30,7 @@ class Balance:
     def __init__(self, context: Context, meta: MetaRuntime, members: Members, presence: Presence, levels: Levels, placement: Placement,
                  joining: Joining, shards: Shards) -> None:
         self._clock = context.clock
+        self._lull = context.lull
         self._meta = meta
         self._members = members
         self._presence = presence
@@ -37,6 +39,7 @@ class Balance:
         self._joining = joining
         self._shards = shards
         self._asked_at = -1e9
+        self._looked = (-1, 0.0)  # (revision of the nodes, time) of the last look at the groups
         self._warned: dict[str, str] = {}  # part of the work -> why it was refused last
 
     async def run(self) -> None:
@@ -45,7 +48,7 @@ class Balance:
         asking: asyncio.Task[None] | None = None
         try:
             while True:
-                await asyncio.sleep(STEP_SECONDS)
+                await self._lull.pause(STEP_SECONDS / 5 if self._placement.admitting else STEP_SECONDS)
                 await self.step()
                 if asking is not None and asking.done():
                     asking.result()  # an unexpected error is a bug, and ends the node
@@ -65,8 +68,11 @@ class Balance:
         self._members.follow()
         if self._shards.stopping:
             return
-        self._placement.make_replicas()
-        self._placement.lead_groups(now)
+        revision, looked_at = self._looked
+        if not self._lull.idle() or revision != self._meta.directory.nodes_revision or now - looked_at >= IDLE_SECONDS:
+            self._looked = self._meta.directory.nodes_revision, now
+            self._placement.make_replicas()
+            self._placement.lead_groups(now)
         if self._meta.leading:
             await self._part("raise the feature level", self._levels.raise_level())
             await self._part("place shards", self._placement.settle(now))
@@ -75,7 +81,8 @@ class Balance:
 
     async def ask(self) -> None:
         """Does everything that needs the answers of other nodes."""
-        await self._part("introduce this node", self._joining.introduce())
+        if self._members.process.first:
+            await self._part("introduce this node", self._joining.introduce())
         await self._part("end replicas", self._placement.end_replicas())
         if self._meta.leading and self._meta.feature(features.MEMBERS):
             await self._part("remove nodes", self._joining.let_go())

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from spillway.broker.config import NodeConfig
 from spillway.broker.core.policy import Policy
+from spillway.broker.runtime.lull import Lull
 from spillway.broker.telemetry.meters import Meters
 from spillway.broker.telemetry.tracing import Tracing
 from spillway.cluster.clock import Clock
@@ -38,6 +39,7 @@ class Context:
     fatal: Callable[[BaseException], None]
     """Ends the node because of an error."""
     instruments: Instruments = field(default_factory=Instruments)
+    lull: Lull = field(default_factory=Lull)
 
     def now_ms(self) -> int:
         """Returns milliseconds since 1970: the time that goes into log entries."""

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from heapq import nlargest
 
 from spillway.broker.core.covered import named, only_for
 from spillway.broker.core.queue import Counters
@@ -16,16 +17,27 @@ from spillway.broker.runtime.shards import Shards
 
 log = logging.getLogger(__name__)
 
+TOLD_PART = 16  # what a node's processes do not tell each other adds up to at most one part in so many of the room
+TOLD_MAX = 256  # destinations that one of them tells of
+
 
 class Crowding:
     """Looks at all replicas of a node, as they share its disk."""
 
-    def __init__(self, context: Context, shards: Shards) -> None:
+    def __init__(self, context: Context, shards: Shards, processes: int = 1) -> None:
+        self._parts = TOLD_PART * processes if processes > 1 else 1
         self._context = context
         self._shards = shards
         self._room = 0
         self.sizes: dict[bytes, int] = {}  # bytes of the messages of each destination that holds too much
         self.changes = 0  # how often the set of these destinations has changed
+
+        self.largest: dict[bytes, int] = {}
+        """Bytes of the largest destinations in this process."""
+        self.elsewhere: dict[bytes, int] = {}
+        """The same in the node's other processes."""
+        self.on_change: Callable[[], None] = lambda: None
+        """Called when `largest` has changed."""
 
     async def look(self, total: int, free: int) -> None:
         """Finds these destinations anew, for a disk of `total` bytes of which `free` are left."""
@@ -35,12 +47,18 @@ class Crowding:
         if config.destination_disk_percent and total - free > room:  # otherwise no destination can hold that much
             states = [runtime.state for runtime in list(self._shards.values())]
             for state in states:  # a destination over the limit exceeds an equal part of it in at least one shard
-                for name in _larger(state.counters.values(), room // len(states)):
-                    found[name] = 0
-                await asyncio.sleep(0)
+                found.update(dict.fromkeys(_larger(state.counters.values(), room // len(states) // self._parts), 0))
+                if len(state.counters) > TOLD_MAX:
+                    await asyncio.sleep(0)
             for name in found:
                 found[name] = sum(state.counters[name].size for state in states if name in state.counters)
-            found = {name: size for name, size in found.items() if size > room and not self._context.policy(name).retention.bytes_max}
+
+        if (largest := {name: found[name] for name in nlargest(TOLD_MAX, found, key=found.__getitem__)}) != self.largest:
+            self.largest = largest
+            self.on_change()
+        for name, size in self.elsewhere.items():
+            found[name] = found.get(name, 0) + size
+        found = {name: size for name, size in found.items() if size > room and not self._context.policy(name).retention.bytes_max}
         for name in found.keys() - self.sizes.keys():
             log.warning("destination=%s takes no more for now: %s", name.decode(), _words(found[name], room))
         for name in self.sizes.keys() - found.keys():

@@ -87,7 +87,7 @@ class Events:
 
     async def look(self) -> None:
         """Sends the events that are due, if this node leads the meta group."""
-        directory, own = self._meta.directory, self._members.own.node_id
+        directory, own = self._meta.directory, self._members.process_id
         if not _is_wanted(directory):
             self._incidents.clear()
             return
@@ -95,7 +95,7 @@ class Events:
             return
 
         request = pb.GetStandingsRequest(memory=self._memory())
-        others = [name for name in self._members if name != own and self._links.in_touch(name)]
+        others = [name for name in self._members.processes if name != own and self._links.in_touch(name)]
         answers = [answer for answer in await asyncio.gather(self._own(request), *(self._ask(name, request) for name in others)) if answer]
         latest = max((answer.memory for answer in answers), key=lambda memory: memory.looks)
         if self._learn(latest):  # the nodes were not asked about the incidents in there; the next look does that

@@ -181,6 +181,11 @@ class Gates:
 
     # Other nodes
 
+    @property
+    def closed_elsewhere(self) -> bool:
+        """Whether any gate is closed here because another node said so."""
+        return bool(self._heard_ms)
+
     def closed_for_others(self) -> list[tuple[bytes, int]]:
         """Returns the gates that other nodes must keep closed, too, and until when. Leaves out a half-open gate for which this node finds
         no probe, so that each node can probe for itself."""

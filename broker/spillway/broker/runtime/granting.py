@@ -13,6 +13,7 @@ from spillway.broker.core.scheduler import Pick, Scheduler
 from spillway.broker.runtime.consumers import LeaseStreams, is_over, stream_of
 from spillway.broker.runtime.context import Context
 from spillway.broker.runtime.gates import GATE, Gates
+from spillway.broker.runtime.hints import Hints
 from spillway.broker.runtime.on_demand import OnDemand
 from spillway.broker.runtime.pacing import Pacing
 from spillway.broker.runtime.shard import ShardRuntime
@@ -48,6 +49,7 @@ class Granting:
         self._behind = False  # the last turn made as many picks as it may
         self._proposing: dict[int, ShardRuntime] = {}  # shards that got something for their next entry in this turn
         self.lease_streams = LeaseStreams()
+        self.hints = Hints()
         self._policies: dict[bytes, Policy] = {}  # those that the scheduler uses
         self.meta_changed = True
         """Whether destinations or operators' gates have changed since the scheduler was last told."""
@@ -70,7 +72,9 @@ class Granting:
             if filling and self._somebody_waits():
                 for shard in filling:
                     shard.foresee()
+            self.hints.look(now)
             self._pick_some(now)
+            self.hints.follow(now)
             self._on_demand.follow(now)
         return list(self._proposing)
 

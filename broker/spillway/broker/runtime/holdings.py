@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from spillway.broker.core.policy import UNBOUNDED, UNLIMITED, Policy
+from spillway.broker.runtime.lull import Lull
 from spillway.broker.runtime.meta import MetaRuntime
 from spillway.broker.runtime.shards import Shards
 
@@ -49,10 +50,10 @@ class Holdings:
             return sum(state.tenant(scope)[1] for state in states)
         return sum(state.counters[scope].size for state in states if scope in state.counters)
 
-    async def watch_ages(self) -> None:
+    async def watch_ages(self, lull: Lull) -> None:
         """Keeps `oldest` up to date."""
         while True:
-            await asyncio.sleep(AGES_SECONDS)
+            await lull.pause(AGES_SECONDS)
             await self.look_at_ages()
 
     async def look_at_ages(self) -> None:

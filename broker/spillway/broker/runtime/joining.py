@@ -22,6 +22,7 @@ from spillway.broker.runtime.placement import Placement
 from spillway.broker.runtime.presence import Presence
 from spillway.cluster.raft.host import RaftHost
 from spillway.contract.backup import META_GROUP
+from spillway.contract.processes import node_of
 from spillway.peer.v1.member_service_pb2 import ClusterMember, JoinRequest, JoinResponse
 
 log = logging.getLogger(__name__)
@@ -203,7 +204,7 @@ class Joining:
         """Returns the nodes that are members of any shard's group, as the groups' leaders say. Raises Unavailable if one is unknown."""
         found: set[str] = set()
         unknown = set(range(1, self._context.config.shards + 1))
-        leaders = sorted({leader for shard in unknown if (leader := self._leaders.of(shard)) is not None})
+        leaders = sorted({node_of(leader) for shard in unknown if (leader := self._leaders.of(shard)) is not None})
         for status in await asyncio.gather(*map(self._status.of, leaders)):
             for group in status.groups if status is not None else ():
                 if group.group in unknown and tells_members(group):

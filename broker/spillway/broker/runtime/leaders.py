@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable
 
 from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.members import Members
 from spillway.broker.runtime.meta import MetaRuntime
 from spillway.broker.runtime.shards import Shards
 from spillway.cluster.raft.host import RaftHost
@@ -14,33 +15,53 @@ from spillway.contract.backup import META_GROUP
 WAIT_SECONDS = 5.0
 POLL_SECONDS = 0.02
 
+Seen = tuple[str | None, int]
+"""The id of the node that leads a group, if that is known, and the term."""
+
 
 class Leaders:
-    """Knows the leaders as this node sees them."""
+    """Knows the leaders as this process sees them."""
 
-    def __init__(self, own: str, host: RaftHost, shards: Shards, meta: MetaRuntime) -> None:
-        """`own`: this node's id."""
-        self.own = own
+    def __init__(self, members: Members, host: RaftHost, shards: Shards, meta: MetaRuntime) -> None:
+        self.own = members.process_id
+        self.told: dict[int, Seen] = {}
+        """What the node's other processes know of their groups."""
+        self._members = members
         self._host = host
         self._shards = shards
         self._meta = meta
         self._leaderless: dict[int, deque[Callable[[str | None], None]]] = {}
 
+    def seen(self, group: int) -> Seen:
+        """Returns which node leads a group. The process that the group belongs in knows best, unless a later term is claimed."""
+        own = self._host.leader_of(group)
+        told = self.told.get(group)
+        if told is None or self._members.process.has(group):
+            return own
+        return own if own[1] > told[1] or (own[1] == told[1] and told[0] is None) else told
+
+    def reachable(self, group: int) -> Seen:
+        """Returns the same as `seen`, but no node that is out of touch."""
+        node_id, term = self.seen(group)
+        gone = node_id is not None and self._members.process.has(group) and not self._host.in_touch(node_id)
+        return None if gone else node_id, term
+
     def of(self, shard: int) -> str | None:
-        """Returns the node id of a shard's leader, as far as known; this node only if it may serve."""
+        """Returns the id of the process that leads a shard, as far as known; this one only if it may serve."""
         runtime = self._shards.get(shard)
         if runtime is not None and runtime.leading:
             return self.own
-        leader = self._host.leader_of(shard)[0]
+        node_id = self.seen(shard)[0]
+        leader = node_id and self._members.process_of(node_id, shard)
         return None if leader == self.own else leader
 
     def in_touch(self, shard: int) -> str | None:
-        """Returns the node id of a shard's leader if this node is in touch with it."""
+        """Returns the id of the process that leads a shard if this node is in touch with it."""
         leader = self.of(shard)
-        return leader if leader is not None and self._host.in_touch(leader) else None
+        return leader if leader == self.own or self.reachable(shard)[0] is not None else None
 
     async def find(self, shard: int) -> str:
-        """Returns the node id of a shard's leader as soon as there is one. Raises Unavailable after a while."""
+        """Returns the id of the process that leads a shard as soon as there is one. Raises Unavailable after a while."""
         deadline = asyncio.get_running_loop().time() + WAIT_SECONDS
         while (leader := self.of(shard)) is None:
             if asyncio.get_running_loop().time() > deadline:
@@ -52,7 +73,7 @@ class Leaders:
         """Returns the node id of the meta group's leader. Raises Unavailable."""
         if self._meta.leading:
             return self.own
-        leader = self._host.leader_of(META_GROUP)[0]
+        leader = self.seen(META_GROUP)[0]
         if leader is None or leader == self.own:
             raise Unavailable("the meta group has no leader")
         return leader

@@ -16,7 +16,7 @@ from spillway.broker.runtime.links import Links
 from spillway.broker.runtime.members import Members
 from spillway.broker.runtime.reroute import Reroute, parsed
 from spillway.cluster.errors import WireInvalid
-from spillway.contract.credits import CreditSplitter
+from spillway.contract.credits import HINTS_FROM, CreditSplitter
 from spillway.contract.limits import CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX
 from spillway.v1.queue_service_pb2 import Credit, HeldLease, LeasedRun, LeaseRequest, LeaseResponse, Subscribe
 
@@ -124,12 +124,28 @@ class LeaseProxy:
         self._bytes_high = 0  # the highest value that `_bytes` ever had
         self._withdrawn: deque[tuple[float, int]] = deque()  # (until when, how many messages) may still come on credit taken back
         self._splitter: CreditSplitter[str] | None = None
-        self._local = network.members.own.node_id
+        self._local = network.members.process_id
         self._streams: dict[str, _LeaseStream] = {}
         self._leases: dict[str, asyncio.Task[None]] = {}
         self._rebalancing: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
         self._stopped = False
+        self._dry: set[str] = set()  # nodes that have said that they have no work
+
+    @property
+    def wants_hints(self) -> bool:
+        """Whether there are so many processes that they should say where work is."""
+        return len(self._network.members.processes) >= HINTS_FROM
+
+    def dry_here(self, dry: bool) -> None:
+        """Takes a hint of this process."""
+        self._hinted(self._local, dry)
+
+    def _hinted(self, node_id: str, dry: bool) -> None:
+        (self._dry.add if dry else self._dry.discard)(node_id)
+        if self._splitter is not None:
+            self._splitter.hinted(node_id, dry, self._loop.time())
+            self._changed.set()
 
     def start(self) -> None:
         """Subscribes here and at all other nodes. Streams that break are opened again."""
@@ -142,7 +158,7 @@ class LeaseProxy:
 
     def _follow_members(self) -> None:
         """Subscribes at new nodes, and ends the subscriptions at nodes that have left."""
-        peers = self._network.members.keys() - {self._local}
+        peers = self._network.members.processes.keys() - {self._local}
         for peer in sorted(self._leases.keys() - peers):
             self._leases.pop(peer).cancel()
         for peer in sorted(peers - self._leases.keys()):
@@ -178,6 +194,8 @@ class LeaseProxy:
             splitter.add(self._local, self._loop.time())
             for peer in self._streams:
                 splitter.add(peer, self._loop.time())
+            for node_id in self._dry:
+                splitter.hinted(node_id, True, self._loop.time())
         self._split_anew(splitter)
 
     def _withdraw(self, messages: int) -> None:
@@ -265,6 +283,7 @@ class LeaseProxy:
             call: Any = channel.stream_stream("/spillway.v1.QueueService/Lease")()
             stream = _LeaseStream(call)
             try:
+                subscribe.hints = self.wants_hints
                 del subscribe.held[:]
                 subscribe.held.extend(held)
                 await call.write(LeaseRequest(subscribe=subscribe).SerializeToString())
@@ -289,6 +308,7 @@ class LeaseProxy:
             finally:
                 stream.end()
                 self._streams.pop(peer, None)
+                self._dry.discard(peer)
                 if self._splitter is not None:
                     self._splitter.remove(peer)
                     self._changed.set()
@@ -304,7 +324,10 @@ class LeaseProxy:
             wait = min(wait * 2, 0.5)
 
     def _pass_on(self, peer: str, frame: bytes) -> None:
-        runs = parsed(LeaseResponse, frame).runs
+        response = parsed(LeaseResponse, frame)
+        runs, hinted = response.runs, response.HasField("dry")
+        if hinted:
+            self._hinted(peer, response.dry)
         admitted: list[LeasedRun] = []
         rejected: list[LeasedRun] = []
         for run in runs:
@@ -313,4 +336,4 @@ class LeaseProxy:
                 (admitted if fits else rejected).append(run)
         self._network.reroute.give_back(rejected)
         if admitted:
-            self._sink.push_frame(frame if len(admitted) == len(runs) else LeaseResponse(runs=admitted).SerializeToString())
+            self._sink.push_frame(frame if len(admitted) == len(runs) and not hinted else LeaseResponse(runs=admitted).SerializeToString())

@@ -53,6 +53,11 @@ class Leases:
         if self._listed > 2 * len(self._state.leases) + OVER_MAX:
             self._list()
 
+    @property
+    def watched(self) -> bool:
+        """Whether `expire_due` has anything to look at."""
+        return bool(self._by_second)
+
     def expire_due(self, now: int) -> bool:
         """Proposes to end expired leases. Returns whether there are any."""
         second = now // 1000

@@ -59,6 +59,10 @@ class Levels:
             log.info("feature level %d: every node knows it", level)
             await self._meta.raise_level(level)
 
+    def held_below(self, level: int) -> bool:
+        """Returns whether this node or a connected one cannot work at a level."""
+        return any(levels is not None and levels.high < level for levels in self._of_nodes().values())
+
     def require(self, level: int, what: str) -> None:
         """Checks that the cluster has reached a level. Raises Unavailable, which names the nodes that hold it back.
 

@@ -1,4 +1,4 @@
-"""Connections to the other nodes, and streams over them whose answers come in the order of the requests."""
+"""Connections to the other processes of the cluster, and streams over them whose answers come in the order of the requests."""
 from __future__ import annotations
 
 import asyncio
@@ -14,9 +14,11 @@ from spillway.cluster.errors import WireInvalid
 from spillway.cluster.transport.grpc import CONNECT_MS_MAX
 from spillway.cluster.transport.tls import TlsFiles, TlsInvalid
 from spillway.contract.answers import WATCH_SECONDS, InFlight
+from spillway.contract.processes import node_of
 from spillway.peer.v1.incident_service_pb2_grpc import IncidentServiceStub
 from spillway.peer.v1.member_service_pb2 import JoinRequest, JoinResponse
 from spillway.peer.v1.member_service_pb2_grpc import MemberServiceStub
+from spillway.peer.v1.process_service_pb2_grpc import ProcessServiceStub
 from spillway.peer.v1.share_service_pb2_grpc import ShareServiceStub
 from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 from spillway.v1.cluster_service_pb2_grpc import ClusterServiceStub
@@ -201,11 +203,12 @@ class PeerLink:
         self.ack = OrderedStream(self, "Ack", standing)
 
     def _connect(self) -> None:
-        self.channel = _channel(self.node_id, self.address, self._tls)
+        self.channel = _channel(node_of(self.node_id), self.address, self._tls)
         self.admin = AdminServiceStub(self.channel)
         self.share = ShareServiceStub(self.channel)
         self.cluster = ClusterServiceStub(self.channel)
         self.member = MemberServiceStub(self.channel)
+        self.process = ProcessServiceStub(self.channel)
         self.incidents = IncidentServiceStub(self.channel)
 
     def rotate(self) -> grpc.aio.Channel:
@@ -231,6 +234,19 @@ def _channel(node_id: str, address: str, tls: TlsFiles | None) -> grpc.aio.Chann
     return tls.channel(address, node_id, CHANNEL_OPTIONS)
 
 
+async def channel_at(address: str, tls: TlsFiles | None) -> grpc.aio.Channel:
+    """Returns a channel to whichever node is at an address: any that the authority vouches for will do. Raises Unavailable."""
+    if tls is None:
+        return _channel("", address, None)
+    try:
+        names = await tls.names_at(address)
+    except TlsInvalid as error:
+        raise Unavailable(str(error)) from None
+    if not names:
+        raise Unavailable(f"nobody answers at {address}" if names is None else f"the certificate at {address} names nobody")
+    return _channel(names[0], address, tls)
+
+
 class Links:
     """Opens a link to a node when it is needed, and closes it when the node leaves or moves."""
 
@@ -247,12 +263,12 @@ class Links:
         members.on_change.append(self._follow_members)
 
     def to(self, node_id: str) -> PeerLink:
-        """Returns the link to another node. Raises Unavailable if the node has left the cluster, or this one stops."""
+        """Returns the link to another process. Raises Unavailable if that has left the cluster, or this one stops."""
         if self.closed:
             raise Unavailable("this node stops")
         link = self._links.get(node_id)
         if link is None:
-            member = self._members.get(node_id)
+            member = self._members.processes.get(node_id)
             if member is None:
                 raise Unavailable(f"node {node_id} has left the cluster")
             link = self._links[node_id] = PeerLink(node_id, member.peer_address, self, self._tls)
@@ -261,7 +277,7 @@ class Links:
     def _follow_members(self) -> None:
         """Closes links to nodes that left the cluster or changed address; what waits there is passed on or fails."""
         for node_id, link in list(self._links.items()):
-            if node_id not in self._members or self._members[node_id].peer_address != link.address:
+            if (known := self._members.processes.get(node_id)) is None or known.peer_address != link.address:
                 del self._links[node_id]
                 self.start(link.close(LINK_GRACE_SECONDS))
 
@@ -287,16 +303,7 @@ class Links:
 
     async def join_at(self, address: str, request: JoinRequest, timeout: float) -> JoinResponse | grpc.aio.AioRpcError:
         """Returns the answer of the node at an address, which need not be in the cluster. Raises Unavailable if it cannot be trusted."""
-        node_id = ""
-        if self._tls is not None:  # no particular node is expected there: any that the authority vouches for will do
-            try:
-                names = await self._tls.names_at(address)
-            except TlsInvalid as error:
-                raise Unavailable(str(error)) from None
-            if not names:
-                raise Unavailable(f"nobody answers at {address}" if names is None else f"the certificate at {address} names nobody")
-            node_id = names[0]
-        channel = _channel(node_id, address, self._tls)
+        channel = await channel_at(address, self._tls)
         try:
             answer: JoinResponse = await MemberServiceStub(channel).Join(request, timeout=timeout)
             return answer

@@ -4,12 +4,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator, Mapping
 
-from spillway.broker.config import NodeConfig, Peer, members_of
+from spillway.broker.config import NodeConfig, Peer, local_address, members_of
 from spillway.broker.core import directory as d
 from spillway.broker.runtime.meta import MetaRuntime
 from spillway.broker.runtime.topology import Topology
 from spillway.cluster.raft.host import RaftHost
 from spillway.contract.backup import META_GROUP
+from spillway.contract.processes import address_of, process_id
 
 log = logging.getLogger(__name__)
 
@@ -36,6 +37,17 @@ class Members(Mapping[str, Peer]):
         self._revision = -1  # of the directory's nodes, as followed
         self._was_complete = False
 
+        self.process = host.process
+        self.process_id = process_id(config.node_id, host.process.number)
+        self.counts = {config.node_id: host.process.of}
+        """How many processes nodes have. One that has not said counts as one."""
+        self.suggest: Callable[[Mapping[str, int]], None] = lambda counts: None
+        """Tells the transport these numbers."""
+        self.siblings = [process_id(config.node_id, number) for number in range(host.process.of) if number != host.process.number]
+        """Ids of this node's other processes."""
+        self.processes = self._list_processes()
+        """All processes of the cluster by their ids. Every change replaces it."""
+
     def __getitem__(self, node_id: str) -> Peer:
         return self._known[node_id]
 
@@ -51,8 +63,36 @@ class Members(Mapping[str, Peer]):
     def replace(self, known: dict[str, Peer]) -> None:
         """Takes on what is known now, and tells those who follow."""
         self._known = known
+        self.processes = self._list_processes()
         for follow in list(self.on_change):
             follow()
+
+    def _list_processes(self) -> dict[str, Peer]:
+        found = {}
+        for node_id, node in self._known.items():
+            peers = local_address(self._config.peer_listen) if node_id == self._config.node_id else node.peer_address
+            for number in range(self.counts.get(node_id, 1)):
+                found[process_id(node_id, number)] = Peer(node_id, address_of(peers, number), address_of(node.client_address, number))
+        return found
+
+    def process_of(self, node_id: str, group: int) -> str:
+        """Returns the id of the process in which a node has its replica of a group."""
+        return process_id(node_id, group % self.counts.get(node_id, 1))
+
+    def count_processes(self) -> None:
+        """Takes note of how many processes the connected nodes have."""
+        if self.process.first and (counts := self.counts | self._host.processes) != self.counts:
+            self.counts = counts
+            self.replace(self._known)
+        self._topology.changed()
+
+    def mirror(self, known: dict[str, Peer], counts: dict[str, int]) -> None:
+        """Takes over what the node's first process knows."""
+        self.counts = self.counts | counts
+        self.replace({**known, self.own.node_id: known.get(self.own.node_id, self.own)})
+        self.suggest(self.counts)
+        self.connect(self.others())
+        self._topology.changed()
 
     def follow(self) -> None:
         """Takes note of what the meta group says about the nodes, when that may have changed."""
@@ -71,7 +111,7 @@ class Members(Mapping[str, Peer]):
             return
 
         known = {m.node_id: self._where(m) for m in directory.members.values()}
-        if known != self._known:
+        if known != self._known and self.process.first:
             came, left = known.keys() - self._known.keys(), self._known.keys() - known.keys()
             if came or left:
                 log.info("the nodes are %s%s%s", ", ".join(sorted(known)), f"; new: {', '.join(sorted(came))}" if came else "",

@@ -24,7 +24,10 @@ DIRECTORY_ROWS = b"\0", b"\xff\xff\xff\xff"  # from, to
 
 
 class MetaRuntime:
-    """Implements GroupMachine for group 0. Every node applies its entries, so every node can read what it knows."""
+    """Implements GroupMachine for group 0. Every node applies its entries, so every node can read what it knows.
+
+    Only a node's first process has a replica. The others store nothing, and mirror that one's directory (see `siblings`).
+    """
 
     def __init__(self, node_id: str, rows: GroupRows, wake: Callable[[], None]) -> None:
         self.node_id = node_id
@@ -49,7 +52,15 @@ class MetaRuntime:
         """Called when tokens may have changed."""
         self.level_changed: Callable[[int], None] = lambda level: None
         """Called with a new feature level BEFORE that is stored. An error that it raises ends the node."""
+        self.applied: Callable[[int, bytes | None], None] = lambda index, command: None
+        """Called with each entry that the replica has applied, or with None for a snapshot."""
+        self._mirrored = 0
         self.reload()
+
+    @property
+    def applied_index(self) -> int:
+        """Index of the last entry that the directory has."""
+        return self._mirrored or self.rows.applied_index
 
     def policy(self, destination: bytes) -> Policy:
         """Returns the policy of a destination; the default if the destination is not (yet) known here."""
@@ -138,6 +149,7 @@ class MetaRuntime:
             raise Unavailable(f"node {change.why} left meanwhile; try again")
         _check(change.outcome, f"node {member.node_id!r}", "node_id", "node_id", etag)
         if change.outcome == d.FULL:
+            self._require(features.LARGE)
             raise RequestError("node_id", f"there are {d.NODES_MAX} nodes, the most that a cluster has; remove one first")
         assert isinstance(change.record, Member)
         return change.record
@@ -249,6 +261,7 @@ class MetaRuntime:
         if self.directory.level != level:
             self.level_changed(self.directory.level)
         self.rows.commit(index, term, puts, deletes, [])
+        self.applied(index, command)
         self._tell()
         for change in changes:
             if change.origin == self.node_id and (future := self._waiting.get(change.number)) and not future.done():
@@ -258,6 +271,7 @@ class MetaRuntime:
         """See GroupMachine."""
         self.rows.configure(index, configuration)
         self.rows.commit(index, term, [], [], [])
+        self.applied(index, b"")
 
     def role_changed(self, role: Role, term: int, leader: str | None) -> None:
         """See GroupMachine."""
@@ -275,7 +289,24 @@ class MetaRuntime:
         self.directory.load(self.rows.scan(*DIRECTORY_ROWS))
         if self.directory.level != level:
             self.level_changed(self.directory.level)
+        self.applied(self.applied_index, None)
         self._tell()
+
+    # Without a replica
+
+    def mirror_rows(self, index: int, rows: list[tuple[bytes, bytes]]) -> None:
+        """Replaces the directory by the rows of a replica, as of an entry."""
+        self.directory.load(iter(rows))
+        self._mirrored = index
+        self._tell()
+
+    def mirror_entry(self, index: int, command: bytes) -> None:
+        """Applies what a replica has applied. Skips known entries: after a restart the replica may apply its last ones again."""
+        if index > self._mirrored:
+            self._mirrored = index
+            if command:
+                self.directory.apply(index, command)
+                self._tell()
 
     def _tell(self) -> None:
         self.revision += 1

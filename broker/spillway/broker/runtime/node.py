@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from typing import Any
 
 from spillway.broker.config import NodeConfig, meta_founders
 from spillway.broker.core import features
+from spillway.broker.core.directory.directory import NODES_MAX_BEFORE
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.runtime.backup import Backups
 from spillway.broker.runtime.balance import Balance
@@ -28,16 +30,19 @@ from spillway.broker.runtime.lease_proxy import Network
 from spillway.broker.runtime.levels import Levels
 from spillway.broker.runtime.links import Links
 from spillway.broker.runtime.load import Load
+from spillway.broker.runtime.lull import Lull
 from spillway.broker.runtime.members import Members
 from spillway.broker.runtime.meta import MetaRuntime
 from spillway.broker.runtime.node_status import NodeStatus
 from spillway.broker.runtime.on_demand import OnDemand
 from spillway.broker.runtime.peer_reports import PeerReports
 from spillway.broker.runtime.placement import Placement
+from spillway.broker.runtime.pool import Pool
 from spillway.broker.runtime.presence import Presence
 from spillway.broker.runtime.reroute import Reroute
 from spillway.broker.runtime.shard import ShardRuntime, Surroundings
 from spillway.broker.runtime.shards import Shards
+from spillway.broker.runtime.siblings import Siblings
 from spillway.broker.runtime.spare_time import SpareTime
 from spillway.broker.runtime.timers import Timers
 from spillway.broker.runtime.topology import Topology
@@ -47,10 +52,11 @@ from spillway.cluster.raft.host import RaftHost
 from spillway.cluster.state_store import StateStore
 from spillway.cluster.transport.tls import TlsFiles
 from spillway.contract.backup import META_GROUP
+from spillway.contract.processes import node_of
 
 
 class Node:
-    """Holds the parts of a node."""
+    """Holds the parts of a node, or of one of its processes."""
 
     def __init__(self, config: NodeConfig, store: StateStore, host: RaftHost, founded: dict[int, list[str]],
                  clock: Clock | None = None, chance: Callable[[], float] = random.random, tls: TlsFiles | None = None) -> None:
@@ -77,16 +83,17 @@ class Node:
         meta.level_changed = self.levels.check
 
         # What shards share
-        self.context = context = Context(config, clock or SystemClock(), chance, meta.policy, host.wake, host.fatal)
+        self.context = context = Context(config, clock or SystemClock(), chance, meta.policy, host.wake, host.fatal,
+                                         lull=Lull(lambda: host.idle))
         news = asyncio.Event()  # set when other nodes should hear something soon
         self.scheduler = scheduler = Scheduler(context.policy)
         self.timers = Timers()
         self.checkpoints = Checkpoints()
         self.shards = shards = Shards(host.wake)
-        self.gates = gates = Gates(context, scheduler, self.timers, shards, lambda: meta.directory.holds, lambda: len(members) == 1, news,
-                                   shards.take_turn)
-        self.leaders = leaders = Leaders(config.node_id, host, shards, meta)
-        self.links = links = Links(members, host.in_touch, leaders.of, tls)
+        self.gates = gates = Gates(context, scheduler, self.timers, shards, lambda: meta.directory.holds,
+                                   lambda: len(members.processes) == 1, news, shards.take_turn)
+        self.leaders = leaders = Leaders(members, host, shards, meta)
+        self.links = links = Links(members, lambda process: host.in_touch(node_of(process)), leaders.of, tls)
         self.reroute = Reroute(context, shards, leaders, links, members)
         unscheduled: list[ShardRuntime] = []
         self._around = Surroundings(context, scheduler, self.timers, gates, self.checkpoints, self.topology, self.reroute,
@@ -97,15 +104,17 @@ class Node:
         self.granting = Granting(context, scheduler, shards, unscheduled, self.timers, gates, self.on_demand)
         self.network = Network(members, links, self.reroute, scheduler)
         self.holdings = Holdings(shards, meta)
-        self.reports = PeerReports(context, self.holdings, scheduler, gates, members, links, news)
-        self.crowding = Crowding(context, shards)
+        self.reports = PeerReports(context, self.holdings, scheduler, gates, members, links, news,
+                                   Pool(context, members, leaders, links, news), self._pooled)
+        self.crowding = Crowding(context, shards, host.process.of)
         self.budgets = Budgets(context, self.holdings, self.reports, self.crowding)
         self.disk = Disk(config)
         self.load = Load()
         self.spare_time = SpareTime(context.clock.monotonic)
 
         # The cluster
-        self.status = NodeStatus(config, own_levels, meta, host, self.disk, self.load, links)
+        self.status = NodeStatus(config, own_levels, meta, host, self.disk, self.load, links, members)
+        self.siblings = Siblings(config.shards, meta, host, members, leaders, links, self.topology, self.crowding)
         presence = Presence(config.node_id, host, config.replace_after_seconds)
         self.placement = Placement(context, founded, meta, host, members, presence, shards, self.status,
                                    lambda shard, founders: self.add_replica(shard, founders))
@@ -115,13 +124,16 @@ class Node:
         self.upkeep = Upkeep(context, store, host, meta, shards, scheduler, self.timers, self.granting, self.on_demand, self.checkpoints,
                              self.disk, self.crowding)
 
-        host.add_group(META_GROUP, meta_founders(config), meta)
+        if host.process.first:
+            host.add_group(META_GROUP, meta_founders(config), meta)
         for number in host.ended():
             store.forget(number)
         for number in range(1, config.shards + 1):
             nodes = founded.get(number, [])
-            if host.has_replica(number, nodes):
+            if host.process.has(number) and host.has_replica(number, nodes):
                 self.add_replica(number, nodes if config.node_id in nodes else [])
+        host.ticked = context.lull.tick
+        host.peers_changed = members.count_processes
         host.removed = self._removed
         host.on_leadership(lambda group, leader, term: self.topology.changed())  # also of groups without a replica here
         host.before_collect = self.granting.take_turn
@@ -145,17 +157,31 @@ class Node:
         if shard == META_GROUP:
             self.members.removed()
 
+    def _pooled(self) -> bool:
+        """Returns whether all nodes pool their reports. Older versions cannot found a large cluster, so that does from its start."""
+        return self.meta.feature(features.LARGE) or len(self.members) > NODES_MAX_BEFORE
+
     def _meta_changed(self) -> None:
         self.granting.meta_changed = True
         self.shards.take_turn()
 
+    async def inform(self) -> None:
+        """Waits until this process has the directory. Call it before the host runs: without policies nothing may be granted."""
+        if not self._host.process.first:
+            self._go(self.siblings.follow())
+            await self.siblings.informed.wait()
+
     def start(self) -> None:
         """Starts everything but the host, which runs by itself."""
         self.disk.look()
-        for one in (self.upkeep.tick(), self.upkeep.run(), self.holdings.watch_ages(), self.reports.run(), self.balance.run()):
-            task = asyncio.get_running_loop().create_task(one)
-            task.add_done_callback(self.context.task_done)
-            self._tasks.append(task)
+        for one in (self.upkeep.tick(), self.upkeep.run(), self.holdings.watch_ages(self.context.lull), self.reports.run(),
+                    self.balance.run()):
+            self._go(one)
+
+    def _go(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        task.add_done_callback(self.context.task_done)
+        self._tasks.append(task)
 
     async def stop(self) -> None:
         """Saves everything. Call it when the host has stopped."""

@@ -3,21 +3,28 @@ limits), and closed gates. All of it is a hint. What must survive is in the shar
 
 Reports are always a little late. So a budget may be exceeded by what comes in between two of them. A limit, which is divided by demand, may
 be exceeded while demand moves between nodes. A node that has not heard from another one for a while forgets what it told.
+
+Reports travel through the `pool`. Below feature level LARGE, every node calls every other one instead.
 """
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+import math
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 
 import grpc
+from spillway.broker.core import tallies
 from spillway.broker.core.policy import UNLIMITED, Adaptive
 from spillway.broker.core.scheduler import Scheduler
+from spillway.broker.core.tallies import Tallies, Tally
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.context import Context
 from spillway.broker.runtime.gates import Gates
-from spillway.broker.runtime.holdings import Holdings, has_age
+from spillway.broker.runtime.holdings import Holdings
 from spillway.broker.runtime.links import Links
 from spillway.broker.runtime.members import Members
+from spillway.broker.runtime.pool import Pool
 from spillway.peer.v1.share_service_pb2 import SharedScope, ShareRequest, ShareResponse
 
 SHARE_SECONDS, SHARE_SECONDS_MAX = 0.25, 1.0
@@ -25,6 +32,8 @@ PAGE = 500  # destinations looked at before others get a turn
 FORGET_MS = 3_000  # without news of a node
 ASKED_MAX = 4_096  # tenants whose bytes the others are asked for
 DEMAND_MIN = 0.05  # fraction of all demand that a node with any is taken to have at least, so that it can start
+HUB_SECONDS_MAX = 5.0  # between rounds at the hub, which adds up the reports of all nodes
+_NOBODY = Tally()
 
 
 class _Report:
@@ -35,7 +44,7 @@ class _Report:
     def __init__(self) -> None:
         self.number = 0
         self.at_ms = 0
-        self.scopes: dict[bytes, SharedScope] = {}
+        self.scopes: Tallies = {}
 
 
 class _Question:
@@ -49,11 +58,14 @@ class _Question:
 
 
 class PeerReports:
-    """Exchanges reports with every other node."""
+    """Makes the reports of this process, and acts on those of the others."""
 
     def __init__(self, context: Context, holdings: Holdings, scheduler: Scheduler, gates: Gates, members: Members, links: Links,
-                 news: asyncio.Event) -> None:
-        """`news`: is set when the others should hear something soon."""
+                 news: asyncio.Event, pool: Pool, pooled: Callable[[], bool]) -> None:
+        """`news`: is set when the others should hear something soon. `pooled`: returns whether all nodes use the pool."""
+        self.pool = pool
+        self._pooled = pooled
+        self._others: Tallies = {}  # all other processes together, by the pool
         self._context = context
         self._holdings = holdings
         self._scheduler = scheduler
@@ -64,55 +76,74 @@ class PeerReports:
         self._number = context.now_ms()  # higher than before any restart
         self._reports: dict[str, _Report] = {}
         self._questions: dict[bytes, _Question] = {}
+        self._calls: dict[str, asyncio.Task[None]] = {}
+        self._nothing_said_at = -math.inf  # when the last report without news went out; -inf: the last one had some
 
     # What is elsewhere
 
-    def _current(self, now: int) -> Iterator[_Report]:
+    def _current(self, now: int) -> Iterator[Tallies]:
+        if self._pooled():
+            yield self._others
+            return
         for report in self._reports.values():
             if now - report.at_ms < FORGET_MS:
-                yield report
+                yield report.scopes
 
     def size(self, scope: bytes, now: int) -> int:
         """Returns the bytes of a scope on all other nodes. Of a tenant it is 0 at first: then the others are asked."""
+        told = sum(report[scope].size for report in self._current(now) if scope in report)
         if b"\0" not in scope:
-            return sum(report.scopes[scope].message_bytes for report in self._current(now) if scope in report.scopes)
+            return told
         question = self._questions.get(scope)
         if question is None:
-            if len(self._questions) < ASKED_MAX and len(self._members) > 1:
+            if len(self._questions) < ASKED_MAX and len(self._members.processes) > 1:
                 question = self._questions[scope] = _Question()
                 question.wanted_ms = now
                 self._news.set()
-            return 0
+            return told
         question.wanted_ms = now
-        return sum(size for size, at in question.answers.values() if now - at < FORGET_MS)
+        return told or sum(size for size, at in question.answers.values() if now - at < FORGET_MS)
 
     def oldest(self, scope: bytes, now: int) -> int:
         """Returns when the oldest message of a scope came, in ms since 1970, among those on other nodes; 0 if none is known."""
-        ages = [told.oldest_unix_ms for report in self._current(now) if (told := report.scopes.get(scope)) is not None]
+        ages = [told.oldest_ms for report in self._current(now) if (told := report.get(scope)) is not None]
         return min((age for age in ages if age), default=0)
 
     # The exchange
 
-    async def report(self) -> ShareRequest:
-        """Returns what this node tells the others now. Lets others have a turn now and then."""
-        now = self._context.now_ms()
-        self._number += 1
-        request = ShareRequest(node_id=self._members.own.node_id, number=self._number)
+    async def tally(self) -> Tallies:
+        """Returns what this process tells the others now. Lets others have a turn now and then."""
+        own: Tallies = {}
         for i, (name, policy) in enumerate(self._holdings.shared()):
             if i % PAGE == PAGE - 1:
                 await asyncio.sleep(0)
-            size, demand = self._holdings.size(name), self._scheduler.demand(name)
+            size, demand = self._holdings.size(name) if policy.retention.bytes_max else 0, math.ceil(self._scheduler.demand(name))
             if size or demand:
-                request.scopes.append(SharedScope(scope=name, message_bytes=size, demand=demand,
-                                                  oldest_unix_ms=self._holdings.oldest.get(name, 0)))
-            if has_age(policy):
-                for scope, oldest in self._holdings.oldest.items():
-                    if scope.startswith(name + b"\0"):
-                        request.scopes.append(SharedScope(scope=scope, oldest_unix_ms=oldest))
+                weight = demand and weight_of(demand, self._others.get(name, _NOBODY), len(self._members.processes))
+                own[name] = Tally(size, 0, demand, weight)
 
-        request.scopes.extend(SharedScope(scope=scope, parked_until_unix_ms=until) for scope, until in self._gates.closed_for_others())
-        request.scopes.extend(SharedScope(scope=scope, opened=True) for scope in self._gates.opened_lately())
+        for i, scope in enumerate([scope for scope, told in self._others.items() if told.asked and scope.count(b"\0") == 1]):
+            if i % PAGE == PAGE - 1:
+                await asyncio.sleep(0)
+            if size := self._holdings.size(scope):
+                own[scope] = Tally(size)
+
+        now = self._context.now_ms()
         self._questions = {scope: question for scope, question in self._questions.items() if now - question.wanted_ms < FORGET_MS}
+        tallies.add(own, dict.fromkeys(self._questions, Tally(asked=1)))
+        tallies.add(own, {scope: Tally(oldest_ms=oldest) for scope, oldest in self._holdings.oldest.items()})
+        tallies.add(own, {scope: Tally(closed=1, until_ms=until) for scope, until in self._gates.closed_for_others()})
+        tallies.add(own, dict.fromkeys(self._gates.opened_lately(), Tally(opened=1)))
+        return own
+
+    async def report(self) -> ShareRequest:
+        """Returns the same as a call to another node."""
+        self._number += 1
+        request = ShareRequest(node_id=self._members.own.node_id, number=self._number)
+        for scope, one in (await self.tally()).items():
+            if one != Tally(asked=1):
+                request.scopes.add(scope=scope, message_bytes=one.size, oldest_unix_ms=one.oldest_ms, demand=one.demand,
+                                   parked_until_unix_ms=one.until_ms, opened=bool(one.opened))
         request.asked.extend(self._questions)
         return request
 
@@ -125,11 +156,7 @@ class PeerReports:
                 report.at_ms = self._context.now_ms()
                 report.scopes = {}
                 for scope in request.scopes:
-                    known = report.scopes.get(scope.scope)
-                    if known is None:
-                        report.scopes[scope.scope] = scope
-                    else:
-                        known.MergeFrom(scope)
+                    tallies.add(report.scopes, {scope.scope: _tally_of(scope)})
                 self._follow_gates()
         response = ShareResponse()
         for asked in request.asked[:ASKED_MAX]:
@@ -142,9 +169,9 @@ class PeerReports:
         closed: dict[bytes, int] = {}
         opened: set[bytes] = set()
         for report in self._current(now):
-            for scope, told in report.scopes.items():
-                if told.parked_until_unix_ms > now:
-                    closed[scope] = max(closed.get(scope, 0), told.parked_until_unix_ms)
+            for scope, told in report.items():
+                if told.closed and told.until_ms > now:
+                    closed[scope] = max(closed.get(scope, 0), told.until_ms)
                 elif told.opened:
                     opened.add(scope)
         self._gates.follow_others(closed, opened)
@@ -159,38 +186,51 @@ class PeerReports:
                     t.limit for t in policy.tenants.values()):
                 continue
             own = self._scheduler.demand(name)
-            others = [report.scopes[name].demand for report in self._current(now) if name in report.scopes]
-            self._scheduler.set_limit_fraction(name, part_of_limit(own, [d for d in others if d > 0], len(self._members)))
+            if self._pooled():
+                part = pooled_part(own, self._others.get(name, _NOBODY), len(self._members.processes))
+            else:
+                others = [report[name].demand for report in self._current(now) if name in report]
+                part = part_of_limit(own, [d for d in others if d > 0], len(self._members))
+            self._scheduler.set_limit_fraction(name, part)
 
     async def run(self) -> None:
         """Tells the others, again and again."""
         clock = self._context.clock
-        busy: dict[str, asyncio.Task[None]] = {}
-        nothing_said_at = float("-inf")  # when the last report without news went out; -inf: the last one had some
         while True:
-            try:
-                async with asyncio.timeout(SHARE_SECONDS):
-                    await self._news.wait()
-            except TimeoutError:
-                pass
-            self._news.clear()
-            peers = [n for n in self._members if n != self._members.own.node_id]
-            if not peers:
+            await self._await_round()
+            if len(self._members.processes) == 1:
                 continue
 
             begin = clock.monotonic()
+            least, most = SHARE_SECONDS / 5, SHARE_SECONDS_MAX
+            if self._pooled():
+                self._others = await self.pool.exchange(await self.tally())
+                least, most = max(least, self.pool.rest_seconds), most if self.pool.upstream() else HUB_SECONDS_MAX
+            else:
+                self._tell_all(await self.report(), begin)
             await self.divide_limits()
-            request = await self.report()
-            has_news = bool(request.scopes or request.asked)
-            if has_news or begin - nothing_said_at >= SHARE_SECONDS_MAX:  # an idle node should cost little
-                nothing_said_at = float("-inf") if has_news else begin
-                for peer in peers:
-                    if peer not in busy or busy[peer].done():
-                        busy[peer] = asyncio.get_running_loop().create_task(self._tell(peer, request))
             self._follow_gates()
 
             # Woken often, it still rests; and with very many destinations it takes a small part of the node's time.
-            await asyncio.sleep(min(SHARE_SECONDS_MAX, max(SHARE_SECONDS / 5, 20 * (clock.monotonic() - begin))))
+            await asyncio.sleep(min(most, max(least, 20 * (clock.monotonic() - begin))))
+
+    async def _await_round(self) -> None:
+        """Waits for news, or until a regular round is due. There is none while an idle process has nothing to report or to forget."""
+        lull = self._context.lull
+        while lull.idle() and self._pooled() and self.pool.silent and not self._news.is_set() and not self._gates.closed_elsewhere:
+            await lull.pause(SHARE_SECONDS)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SHARE_SECONDS_MAX if lull.idle() else SHARE_SECONDS):
+                await self._news.wait()
+        self._news.clear()
+
+    def _tell_all(self, request: ShareRequest, now: float) -> None:
+        has_news = bool(request.scopes or request.asked)
+        if has_news or now - self._nothing_said_at >= SHARE_SECONDS_MAX:  # an idle node should cost little
+            self._nothing_said_at = -math.inf if has_news else now
+            for peer in self._members:
+                if peer != self._members.own.node_id and (peer not in self._calls or self._calls[peer].done()):
+                    self._calls[peer] = asyncio.get_running_loop().create_task(self._tell(peer, request))
 
     async def _tell(self, peer: str, request: ShareRequest) -> None:
         try:
@@ -202,6 +242,24 @@ class PeerReports:
         for asked in request.asked:
             if (question := self._questions.get(asked)) is not None:
                 question.answers[peer] = (told.get(asked, 0), now)
+
+
+def _tally_of(told: SharedScope) -> Tally:
+    demand = math.ceil(told.demand) if 0 < told.demand < math.inf else 0
+    return Tally(told.message_bytes, told.oldest_unix_ms, demand, closed=int(told.parked_until_unix_ms > 0),
+                 until_ms=told.parked_until_unix_ms, opened=int(told.opened))
+
+
+def weight_of(own: float, others: Tally, processes: int) -> int:
+    """Returns what a process's demand counts for: at least a little, so that it can start. In a large cluster that little is less, or
+    processes with hardly any work would get most of a limit."""
+    return math.ceil(max(own, min(DEMAND_MIN, 0.5 / processes) * (own + others.demand)))
+
+
+def pooled_part(own: float, others: Tally, processes: int) -> float:
+    """Returns what `part_of_limit` does, from the sums of the other processes."""
+    weight = weight_of(own, others, processes)
+    return weight / (weight + others.weight) if weight else 1 / processes
 
 
 def part_of_limit(own: float, others: list[float], nodes: int) -> float:

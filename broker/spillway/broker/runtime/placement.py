@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
+from statistics import median_low
 
 from spillway.broker.core import directory as d
 from spillway.broker.core import features
@@ -31,7 +32,8 @@ from spillway.contract.backup import META_GROUP
 
 log = logging.getLogger(__name__)
 
-HAND_OVER_SECONDS = 0.5  # between two changes of leader, as each makes a shard wait for a moment
+HAND_OVER_SECONDS = 0.5  # between two rounds of changes of leader, as each change makes a shard wait for a moment
+SHARDS_PER_STEP = 16  # a process takes one such step at a time for every so many of its shards, which are the smaller the more there are
 MOVES_MAX = 1  # new replicas at a time, over all groups that a node leads: each may need a copy of a whole shard
 
 
@@ -50,31 +52,38 @@ class Placement:
         self._shards = shards
         self._status = status
         self._add_replica = add_replica
+        self._homes: tuple[int, dict[int, list[str]]] = (-1, {})  # with the revision of the nodes that they are from
         self._handed_at = -1e9
-        self._placed: tuple[int, frozenset[str]] | None = None  # (revision of the nodes, those that are there) when nothing had to move
+        self._last: object = None  # what `elsewhere` went by last, and what it found
+        self.admitting = False
+        """Whether the last step added a node to the meta group. A hundred more may wait for theirs."""
+        self._placed: object = None  # what `settle` went by when nothing had to move
         self.freed: set[str] = set()
         """Nodes that are being removed and are no longer in any shard's group."""
 
     def homes(self) -> dict[int, list[str]]:
-        """Returns where shards belong: shard -> node ids, the preferred leader first."""
+        """Returns where shards belong: shard -> node ids, the preferred leader first. Do not change it."""
         homes = self._meta.directory.homes
         if not homes:
             return self._founded
-        return {shard: list(home.nodes) for shard, home in homes.items()}
+        if self._homes[0] != (revision := self._meta.directory.nodes_revision):
+            self._homes = revision, {shard: list(home.nodes) for shard, home in homes.items()}
+        return self._homes[1]
 
     # This node's part
 
     def make_replicas(self) -> None:
         """Makes the replicas that belong here."""
+        own, process = self._context.config.node_id, self._members.process
         for shard, nodes in self.homes().items():
-            if self._context.config.node_id in nodes and shard not in self._shards and shard not in self._host.ended():
+            if own in nodes and shard not in self._shards and process.has(shard) and shard not in self._host.ended():
                 log.info("shard %d: adding a replica on this node", shard)
                 self._add_replica(shard, [])
 
     def lead_groups(self, now: float) -> None:
         """Takes one step for each group that this node leads."""
         host, own = self._host, self._context.config.node_id
-        wanted = self.homes()
+        wanted, self.admitting = self.homes(), False
         led = [shard.number for shard in self._shards.led()]
         if self._meta.leading:
             led.append(META_GROUP)
@@ -82,6 +91,8 @@ class Placement:
         # A learner that does not answer copies nothing now, and may never do so. Other moves do not wait for it.
         moves = sum(any(map(self._presence.in_touch, status.configuration.learners)) for n, status in statuses.items() if n != META_GROUP)
 
+        scale = max(1, len(self._shards) // SHARDS_PER_STEP)
+        hand_overs = scale if now - self._handed_at >= HAND_OVER_SECONDS else 0
         for number, status in statuses.items():
             if status.configuration_index > status.commit_index:
                 continue
@@ -92,13 +103,15 @@ class Placement:
             if step is None:
                 continue
             if isinstance(step, HandOver):
-                if now - self._handed_at >= HAND_OVER_SECONDS and any(host.transfer(number, to) for to in step.to):
+                if hand_overs and any(host.transfer(number, to) for to in step.to):
+                    hand_overs -= 1
                     self._handed_at = now
                 continue
             if step.kind is ChangeKind.ADD_LEARNER and number != META_GROUP:
-                if moves >= MOVES_MAX:
+                if moves >= MOVES_MAX * scale:
                     continue
                 moves += 1
+            self.admitting = step.kind is ChangeKind.ADD_LEARNER and number == META_GROUP
             what = f"group {number}: {step.kind.value} {step.node_id}"
 
             def done(outcome: int | ChangeRefused, what: str = what) -> None:
@@ -148,8 +161,16 @@ class Placement:
         if not stay:
             return {}
         homes = self.homes()
-        placed = place([Site(m.node_id, m.zone, m.host) for m in stay], config.shards, min(config.replicas, len(stay)), homes)
+        sites = [Site(m.node_id, m.zone, m.host) for m in stay]
+        if (sites, self._processes(), homes) == self._last:  # most news of a node, such as its version, moves nothing
+            return {}
+        placed = place(sites, config.shards, min(config.replicas, len(stay)), homes, self._processes())
+        self._last = sites, self._processes(), placed
         return {shard: nodes for shard, nodes in placed.items() if homes.get(shard) != nodes}
+
+    def _processes(self) -> int:
+        """Returns how many processes a typical node has."""
+        return median_low([count for node_id, count in self._members.counts.items() if node_id in self._members] or [1])
 
     async def settle(self, now: float) -> None:
         """Tells the meta group who the nodes are, once, and then where shards belong whenever that changes."""
@@ -164,7 +185,7 @@ class Placement:
         if not directory.cluster_id:  # it was founded by a version that made none
             await meta.settle({}, cluster_id=self._identity())
 
-        given = directory.nodes_revision, frozenset(m.node_id for m in self._presence.there(directory.members, now))
+        given = directory.nodes_revision, self._processes(), frozenset(m.node_id for m in self._presence.there(directory.members, now))
         if given == self._placed:
             return
         changed = self.elsewhere(directory.members, now)

@@ -123,7 +123,7 @@ class Reroute:
                 else:
                     self._shards[shard].enqueue(0, batch)
                     self._context.wake(shard)
-            elif leader not in self._members:
+            elif leader not in self._members.processes:
                 records.unsent()
             else:
                 link = self._links.to(leader)
@@ -164,7 +164,7 @@ class Reroute:
                     here.settling.add(call, index, s.fencing_token, s.sequence, s.outcome, delay, s.reason)
                 self._context.wake(shard)
                 call.release()
-            elif leader not in self._members:
+            elif leader not in self._members.processes:
                 acks.unsent()
             else:
                 scope = b"" if call.grants is None else AckScope(destinations=call.grants.lease_patterns()).SerializeToString()

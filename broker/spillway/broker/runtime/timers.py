@@ -32,5 +32,9 @@ class Timers:
             found.append((shard, name))
         return found
 
+    def next_due(self) -> int | None:
+        """Returns when the earliest timer is due, or None."""
+        return self._heap[0][0] if self._heap else None
+
     def __len__(self) -> int:
         return len(self._heap)

@@ -13,6 +13,7 @@ from spillway.broker.runtime.disk import Disk
 from spillway.broker.runtime.granting import Granting
 from spillway.broker.runtime.meta import MetaRuntime
 from spillway.broker.runtime.on_demand import OnDemand
+from spillway.broker.runtime.shard import ShardRuntime
 from spillway.broker.runtime.shards import Shards
 from spillway.broker.runtime.spread import Spread
 from spillway.broker.runtime.timers import Timers
@@ -20,6 +21,8 @@ from spillway.cluster.raft.host import RaftHost
 from spillway.cluster.state_store import StateStore
 
 TICK_SECONDS = 0.005  # how late a timer may be
+SOON_MS = 1_100  # an idle process looks once a second, which is too seldom for a timer that is due within this time
+COUNTERS_AT_ONCE = 256  # others get a turn after a shard with more destinations
 CHECKPOINT_SECONDS = 5.0  # a shard with unsaved changes is saved about this often, or sooner
 SYNC_SECONDS = 1.0
 SAMPLE_SECONDS = 5.0
@@ -47,6 +50,8 @@ class Upkeep:
         self._disk = disk
         self._crowding = crowding
         self._spread = Spread()
+        self._expiring: list[ShardRuntime] = []
+        self._looked_at = -1.0
         self._sync_due = asyncio.Event()
         self._trimmed = context.clock.monotonic()
 
@@ -54,8 +59,11 @@ class Upkeep:
         """Fires timers, ends leases, and saves shards that have much to save."""
         last_second = 0
         while True:
-            await asyncio.sleep(TICK_SECONDS if self._timers or self._checkpoints or self._scheduler.next_wake_ms()
-                                else TICK_SECONDS * 10)
+            soon = self._context.now_ms() + SOON_MS
+            if self._checkpoints or (self._timers.next_due() or soon) < soon or (self._scheduler.next_wake_ms() or soon) < soon:
+                await asyncio.sleep(TICK_SECONDS)
+            else:
+                await self._context.lull.pause(TICK_SECONDS if self._timers else TICK_SECONDS * 10)
             now = self._context.now_ms()
             self._granting.fire_timers(now)
             self._on_demand.tick(now)
@@ -69,22 +77,34 @@ class Upkeep:
             if now // 1000 != last_second:
                 last_second = now // 1000
                 self._spread.look(self._scheduler.subscriptions.values())
-                for shard in self._shards.values():
-                    if shard.leading and (shard.leases.expire_due(now) | shard.chores.sweep(now)):
-                        self._context.wake(shard.number)
+                self._expire(now)
+
+    def _expire(self, now: int) -> None:
+        """Ends leases and messages whose time has passed. Only work can give a shard some, so an idle process need not look again."""
+        if self._expiring or self._looked_at != self._host.busy_at:
+            self._looked_at = self._host.busy_at
+            has_ttl = bool(self._meta.ttl_destinations())
+            self._expiring = [shard for shard in self._shards.led() if has_ttl or shard.leases.watched or shard.chores.expiring]
+        for shard in self._expiring:
+            if shard.leases.expire_due(now) | shard.chores.sweep(now):
+                self._context.wake(shard.number)
 
     async def run(self) -> None:
         """Saves and syncs what has changed, watches the disk, and tidies up."""
-        clock = self._context.clock
+        clock, lull = self._context.clock, self._context.lull
         last_checkpoint = last_sample = busy_at = clock.monotonic()
         rested = True
         sweep_at = 0.0
         committed = {n: shard.rows.applied_index for n, shard in self._shards.items()}
         while True:
             self._sync_due.clear()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(SYNC_SECONDS):
-                    await self._sync_due.wait()
+            while rested and lull.idle() and clock.monotonic() - last_sample <= SAMPLE_SECONDS:
+                await lull.pause(SYNC_SECONDS)
+                self._disk.look()
+            if not (rested and lull.idle()):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(SYNC_SECONDS):
+                        await self._sync_due.wait()
             if clock.monotonic() - last_checkpoint > CHECKPOINT_SECONDS:
                 last_checkpoint = clock.monotonic()
                 await self._save_all()
@@ -115,14 +135,15 @@ class Upkeep:
 
     async def _save_all(self) -> None:
         for shard in list(self._shards.values()):
-            if shard.number in self._shards:
+            if shard.needs_checkpoint() and shard.number in self._shards:
                 self._checkpoints.save(shard)
-            await asyncio.sleep(0)
+                await asyncio.sleep(0)
 
     async def _sample_all(self) -> None:
-        for shard in list(self._shards.values()):
-            if shard.leading:
-                shard.sample(self._context.now_ms())
+        now = self._context.now_ms()
+        for shard in self._shards.led():
+            shard.sample(now)
+            if len(shard.state.counters) > COUNTERS_AT_ONCE:
                 await asyncio.sleep(0)
 
     async def _trim_memory(self) -> None:

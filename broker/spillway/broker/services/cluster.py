@@ -38,7 +38,7 @@ class View:
         self.changes = topology
         self._placement = placement
         self._leaders = leaders
-        self._config, self._meta, self._host = status.config, status.meta, status.host
+        self._config, self._meta = status.config, status.meta
         self._topology = pb.Topology()
         self._built: tuple[int, int] | None = None  # revisions of what it was built from
 
@@ -68,9 +68,13 @@ class View:
         if not members.complete:
             return out
         out.shard_count = config.shards
-        out.nodes.extend(self.nodes())
+        nodes = {node.id: node for node in self.nodes()}
+        for name, process in members.processes.items():
+            node = nodes[process.node_id]
+            out.nodes.add(id=name, address=process.client_address, zone=node.zone, host=node.host, state=node.state)
         for shard, replicas in sorted(self._placement.homes().items()):
-            out.shards.add(shard=shard, leader=self._leaders.of(shard) or "", replicas=replicas, term=self._host.leader_of(shard)[1])
+            out.shards.add(shard=shard, leader=self._leaders.of(shard) or "", term=self._leaders.seen(shard)[1],
+                           replicas=[members.process_of(node_id, shard) for node_id in replicas])
         return out
 
 
@@ -110,7 +114,7 @@ class ClusterService(cluster_service_pb2_grpc.ClusterServiceServicer):
 
     async def GetNodeStatus(self, request: pb.GetNodeStatusRequest, context: Any) -> pb.GetNodeStatusResponse:
         """See cluster_service.proto."""
-        return self._status.own()
+        return self._status.own() if request.process_only else await self._status.whole()
 
     async def GetClusterStatus(self, request: pb.GetClusterStatusRequest, context: Any) -> pb.GetClusterStatusResponse:
         """See cluster_service.proto."""

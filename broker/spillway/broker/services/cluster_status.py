@@ -1,6 +1,7 @@
 """Turns the answers of the nodes into the status of the cluster: what moves, what is wrong, and what to do about it. Pure."""
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 
 from spillway.broker.core import features
@@ -10,7 +11,7 @@ LAG_MANY = 10_000  # entries; a replica that lacks more is reported as behind
 DISK_TIMES = 2  # a disk with less free than this many times the minimum is reported as nearly full
 STREAMS_PART = 0.9  # of the streams that a node takes; beyond it, the node is reported as close to its limit
 NAMED_MAX = 20  # shards in one sentence
-_RESOURCES = ("disk_free_bytes", "streams", "streams_max")
+_RESOURCES = ("disk_free_bytes", "streams", "streams_max", "processes")
 
 
 def cluster_status(cluster: str, nodes: Sequence[pb.Node], homes: Mapping[int, Sequence[str]],
@@ -24,13 +25,14 @@ def cluster_status(cluster: str, nodes: Sequence[pb.Node], homes: Mapping[int, S
             groups.setdefault(status.group, {})[node_id] = status
     for number in sorted(groups):
         out.groups.append(_group(number, list(homes.get(number, ())), groups[number]))
+    replicas = Counter(node_id for g in out.groups if g.group for node_id in (*g.voters, *g.learners))
+    leads = Counter(g.leader for g in out.groups if g.group)
     for node in nodes:
-        own = [g for g in out.groups if g.group and (node.id in g.voters or node.id in g.learners)]
-        out.nodes.add(node=node, reachable=node.id in answers, replicas=len(own),
+        out.nodes.add(node=node, reachable=node.id in answers, replicas=replicas[node.id],
                       version=answers[node.id].version if node.id in answers else "",
                       feature_max=answers[node.id].feature_max or 1 if node.id in answers else 0,
                       **({name: getattr(answers[node.id], name) for name in _RESOURCES} if node.id in answers else {}),
-                      leads=sum(1 for g in out.groups if g.group and g.leader == node.id))
+                      leads=leads[node.id])
     out.problems.extend(resource_problems(answers))
     _problems(out)
     return out
@@ -92,13 +94,17 @@ def _problems(out: pb.GetClusterStatusResponse) -> None:
         if not n.reachable:
             say(f"node {n.node.id} does not answer", "start it again; if it is gone for good: " + (
                 f"spillway cluster remove {n.node.id}" if out.feature_level >= features.MEMBERS else "with an empty data_dir"))
+        for process in n.processes:
+            if not process.reachable:
+                say(f"process {process.id} does not answer", f"its node starts it again; if this lasts, look at the log of {n.node.id}")
     _feature_problems(out, say)
     _group_problems(out, reachable, say)
     without = sorted(n.node.id for n in out.nodes if not n.node.zone)
     if without and len(without) < len(out.nodes):
         say("some nodes have a zone, and some have none", f"start {', '.join(without)} with --zone")
+    lagging = [r for g in out.groups for r in g.replicas if r.lag > LAG_MANY]
     for n in out.nodes:
-        behind = [r.lag for g in out.groups for r in g.replicas if r.node == n.node.id and r.lag > LAG_MANY]
+        behind = [r.lag for r in lagging if r.node == n.node.id]
         if behind:
             say(f"node {n.node.id} is up to {max(behind)} entries behind", "see whether its disk and network keep up")
     stay = [n for n in out.nodes if n.node.state == pb.NODE_STATE_ACTIVE]

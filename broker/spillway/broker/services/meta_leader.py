@@ -66,7 +66,7 @@ class MetaLeader:
         answer: Answer = await call
         index = next((int(value) for key, value in await call.trailing_metadata() or () if key == INDEX), 0)
         deadline = asyncio.get_running_loop().time() + BEHIND_SECONDS
-        while self.meta.rows.applied_index < index:
+        while self.meta.applied_index < index:
             if asyncio.get_running_loop().time() > deadline:
                 break
             await asyncio.sleep(BEHIND_POLL_SECONDS)
@@ -75,7 +75,7 @@ class MetaLeader:
     def made(self, context: Any) -> None:
         """Call this when this node has made a change. If another node asked for it, this tells that node which entry to wait for."""
         if self.peer:
-            context.set_trailing_metadata(((INDEX, str(self.meta.rows.applied_index)),))
+            context.set_trailing_metadata(((INDEX, str(self.meta.applied_index)),))
 
     # Destinations
 

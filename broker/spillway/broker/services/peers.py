@@ -13,10 +13,13 @@ from spillway.broker.services.around import around
 from spillway.broker.services.member import PASSED_ON
 from spillway.broker.services.refusals import Refusals
 from spillway.cluster.transport.tls import certified_names
+from spillway.contract.processes import node_of
 from spillway.peer.v1 import member_service_pb2, share_service_pb2
 
 log = logging.getLogger(__name__)
 
+SIBLINGS = "/spillway.peer.v1.ProcessService/"
+TOPOLOGY = "/spillway.v1.ClusterService/GetTopology"
 EXCHANGES = "/spillway.peer.v1.PeerService/"  # this service compares the names itself, in the hello
 
 
@@ -49,10 +52,16 @@ class PeerNames(grpc.aio.ServerInterceptor):
         if isinstance(request, member_service_pb2.JoinRequest) and not self._passed_on(names, context):
             joins = request.member.node_id
             return "" if joins in names else f"the certificate names {said}, but the node that wants to join is {joins[:80]!r}"
+        if method == TOPOLOGY:  # a node that is about to join asks for the number of shards
+            return ""
+        if method.startswith(SIBLINGS) and self._members.own.node_id not in names:
+            return f"the certificate names {said}, but only this node's own processes may make this call"
         if self._members.complete and self._members.keys().isdisjoint(names):  # a node that is joining does not know the others yet
             return f"the certificate names {said}, which is no node of the cluster"
         if isinstance(request, share_service_pb2.ShareRequest) and request.node_id not in names:
             return f"the certificate names {said}, but the request says that it comes from {request.node_id[:80]!r}"
+        if isinstance(request, share_service_pb2.PoolRequest) and node_of(request.process_id) not in names:
+            return f"the certificate names {said}, but the request says that it comes from {request.process_id[:80]!r}"
         return ""
 
     def _passed_on(self, names: tuple[str, ...], context: Any) -> bool:

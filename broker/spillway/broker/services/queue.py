@@ -265,12 +265,16 @@ class QueueService:
 
             if proxy is not None:
                 proxy.start()
+                if proxy.wants_hints:
+                    self._granting.hints.add(consumer, proxy.dry_here, self._context.now_ms())
             elif subscribe.on_demand:
                 sink.push_frame(_ON_DEMAND)
                 self._on_demand.add(DemandStream(sink, subscribe.session, _wanted(patterns, subscribe.http_only, grants)))
             else:
                 self._scheduler.subscribe(consumer, patterns)
                 self._credit(consumer, subscribe.credit.messages, subscribe.credit.bytes)
+                if subscribe.hints:
+                    self._granting.hints.add(consumer, partial(_hint, sink), self._context.now_ms())
             if self._shards.stopping:
                 sink.push_frame(_DRAINING)
 
@@ -305,6 +309,7 @@ class QueueService:
             proxy.stop()
         if isinstance(consumer.sink, Sink):
             self._on_demand.remove(consumer.sink)
+        self._granting.hints.remove(consumer)
         self._scheduler.unsubscribe(consumer)
 
     async def _give_back(self, unsent: deque[bytes]) -> None:
@@ -338,6 +343,11 @@ class QueueService:
                                min(size, CREDIT_BYTES_MAX - consumer.bytes))
         if messages > 0 and consumer.subscription is not None and consumer.subscription.heap:
             self._shards.take_turn()
+
+
+def _hint(sink: Sink, dry: bool) -> None:
+    data = LeaseResponse(dry=dry).SerializeToString()
+    sink.push([data], len(data))
 
 
 def _restricted(action: int) -> Grants | None:

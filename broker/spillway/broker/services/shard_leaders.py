@@ -30,7 +30,7 @@ class ShardLeaders:
 
     def __init__(self, context: Context, shards: Shards, leaders: Leaders, links: Links, peer: bool) -> None:
         """With `peer`, the calls come from other nodes."""
-        self.own = context.config.node_id
+        self.own = leaders.own
         self.count = context.config.shards
         self.shards = shards
         self.wake = context.wake

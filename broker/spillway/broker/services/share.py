@@ -9,7 +9,7 @@ from spillway.peer.v1 import share_service_pb2_grpc
 
 
 class ShareService(share_service_pb2_grpc.ShareServiceServicer):
-    """Handles the call."""
+    """Handles the calls."""
 
     def __init__(self, reports: PeerReports) -> None:
         self._reports = reports
@@ -17,3 +17,8 @@ class ShareService(share_service_pb2_grpc.ShareServiceServicer):
     async def Share(self, request: pb.ShareRequest, context: Any) -> pb.ShareResponse:
         """See share_service.proto."""
         return self._reports.told(request)
+
+    async def Pool(self, request: pb.PoolRequest, context: Any) -> pb.PoolResponse:
+        """See share_service.proto."""
+        self._reports.pool.told(request)
+        return pb.PoolResponse()

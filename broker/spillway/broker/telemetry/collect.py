@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 from spillway.broker.core.meter import OUTCOMES, Meter
@@ -75,7 +76,7 @@ class Collector:
         host.on_leadership(self._leader_changed)
 
     def _leader_changed(self, group: int, leader: str | None, term: int) -> None:
-        self.meters.leader_changes += leader is not None
+        self.meters.leader_changes += leader is not None and self._members.process.has(group)
 
     # Upkeep
 
@@ -84,7 +85,7 @@ class Collector:
         clock = self._context.clock
         last = clock.monotonic()
         while True:
-            await asyncio.sleep(TICK_SECONDS)
+            await self._context.lull.pause(TICK_SECONDS)
             now = clock.monotonic()
             self.ticked(int((now - last) * 1000))
             last = now
@@ -100,6 +101,8 @@ class Collector:
         """Measures how late the event loop is, until cancelled."""
         monotonic = self._context.clock.monotonic
         while True:
+            while self._context.lull.idle():
+                await self._context.lull.pause(LAG_SECONDS)
             begin = monotonic()
             await asyncio.sleep(LAG_SECONDS)
             self.meters.loop_lag.add(int((monotonic() - begin - LAG_SECONDS) * 1e6))
@@ -116,7 +119,15 @@ class Collector:
         await self._destinations(tell)
         self._raft(tell)
         self._process(tell)
-        return [Family(metric, found) for metric, found in samples.items()]
+        return [self._of_process(metric, found) for metric, found in samples.items()]
+
+    def _of_process(self, metric: Metric, found: list[Sample]) -> Family:
+        """Labels samples with their process, if there are several. A sum over processes would fall whenever one of them restarts."""
+        own = self._members.process
+        if own.of == 1 or metric in r.OF_NODE:
+            return Family(metric, found if own.first else [])
+        labelled = replace(metric, labels=(*metric.labels, "process"))
+        return Family(labelled, [((*labels, str(own.number)), value) for labels, value in found])
 
     async def _destinations(self, tell: Callable[..., None]) -> None:
         meters = self.meters
@@ -259,6 +270,9 @@ class Collector:
         tell(r.FSYNC, host.store.syncs)
         tell(r.SNAPSHOT_SENT, host.snapshot_bytes_sent)
         tell(r.SNAPSHOT_RECEIVED, host.snapshot_bytes_received)
+        for kind, sent in (("raft", host.frames_sent), ("pulse", host.pulses_sent), ("report", meters.reports)):
+            tell(r.PEER_MESSAGES, sent.messages, kind)
+            tell(r.PEER_BYTES, sent.bytes, kind)
         tell(r.FEATURE_LEVEL, self._meta.directory.level)
 
     def _process(self, tell: Callable[..., None]) -> None:
@@ -269,6 +283,7 @@ class Collector:
         tell(r.DUPLICATES, meters.duplicates)
         tell(r.STALE, meters.stale)
         tell(r.INFO, 1, config.node_id, config.cluster, VERSION)
+        tell(r.PROCESSES, self._members.process.of)
         tell(r.LOOP_LAG, meters.loop_lag)
         tell(r.DISK_FREE, shutil.disk_usage(Path(config.data_dir)).free)
         tell(r.DISK_FULL, int(self._disk.full))

@@ -15,6 +15,7 @@ from spillway.broker.core.queue import Counters
 from spillway.broker.core.scheduler.flows import INTERNAL
 from spillway.broker.core.shard import Shard
 from spillway.broker.telemetry.registry import DESTINATIONS_MAX, OTHER
+from spillway.cluster.raft.outgoing import Sent
 from spillway.contract.telemetry.metrics import Histogram
 
 FIELDS = ("enqueued", "acked", "retried", "dead_lettered", "discarded", "ttl_expired", "deduplicated", "overflowed", "purged", "redriven",
@@ -35,6 +36,7 @@ class Meters:
         self.refused: dict[int, int] = {}  # by spillway.v1.ErrorCode
         self.commits = Histogram()  # us
         self.loop_lag = Histogram()  # us
+        self.reports = Sent()
         self.leader_changes = 0
         self._led: dict[int, dict[bytes, tuple[int, ...]]] = {}  # shard -> destination -> counters as added up so far
 

@@ -142,13 +142,18 @@ SNAPSHOT_SENT = _counter("spillway_snapshot_sent_bytes_total", "By", "Bytes of s
                          "Do replicas catch up, and at what rate?")
 SNAPSHOT_RECEIVED = _counter("spillway_snapshot_received_bytes_total", "By", "Bytes of snapshots that came from other nodes.",
                              "Does this node catch up?")
+PEER_MESSAGES = _counter("spillway_peer_sent_messages_total", "{message}",
+                         "Messages sent to other processes: frames of `raft`, a `pulse` that shows life, a `report` on limits and gates.",
+                         "How much do nodes say to each other?", "kind")
+PEER_BYTES = _counter("spillway_peer_sent_bytes_total", "By", "Bytes of these messages.", "What does the cluster need of the network?",
+                      "kind")
 FEATURE_LEVEL = _gauge("spillway_feature_level", "1", "The cluster's feature level.", "Is the upgrade complete?")
 
 # The process
 
 INFO = _gauge("spillway_node_info", "1", "Always 1; the labels say which node this is.", "Which version runs where?",
               "node", "cluster", "version")
-LOOP_LAG = _microseconds("spillway_event_loop_lag_seconds", "How late the event loop was, measured ten times a second.",
+LOOP_LAG = _microseconds("spillway_event_loop_lag_seconds", "How late the event loop was, measured ten times a second while there is work.",
                          "Does this node lack processor time?")
 DISK_FREE = _gauge("spillway_disk_free_bytes", "By", "Free bytes where the data is.", "When will the disk be full?")
 DISK_FULL = _gauge("spillway_disk_full", "1", "1 while Produce is refused, as free disk is below disk_free_bytes_min.",
@@ -165,7 +170,11 @@ CERTIFICATE_END = _gauge("spillway_certificate_end_timestamp_seconds", "s",
 SPANS = _counter("spillway_spans_total", "{span}",
                  "Spans that were `made`, `dropped` as more than the limit came in a second, or `lost` as the collector did not take them.",
                  "Are traces whole?", "result")
+PROCESSES = _gauge("spillway_processes", "{process}", "Broker processes that this node should have.", "How many cores can it use?")
 ALL += process.ALL
+
+OF_NODE = frozenset((RAFT_LEADERLESS, RAFT_PEERS, MEMBERS, FEATURE_LEVEL, INFO, DISK_FREE, DISK_FULL, CERTIFICATE_END, PROCESSES))
+"""What a node of several processes reports once. All other metrics then get the label `process`."""
 
 assert {m.kind for m in ALL} == {COUNTER, GAUGE, HISTOGRAM}
 assert len({m.name for m in ALL}) == len(ALL)

@@ -3,21 +3,32 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Mapping
 from typing import Any
 
+import grpc
 from spillway.broker.config import split_address
-from spillway.broker.errors import ConfigError
+from spillway.broker.errors import ConfigError, Unavailable
 from spillway.broker.runtime.context import Context
+from spillway.broker.runtime.links import Links
+from spillway.broker.runtime.members import Members
 from spillway.broker.telemetry.collect import Collector
-from spillway.contract.telemetry.scrape import PATH, ScrapeServer, Seen
+from spillway.contract.telemetry.metrics import sample_lines
+from spillway.contract.telemetry.scrape import PATH, Fields, ScrapeServer, Seen
+from spillway.peer.v1.process_service_pb2 import ScrapeRequest
 
 log = logging.getLogger(__name__)
+
+SCRAPE_SECONDS = 5.0  # for another process of the node; Prometheus waits for ten
 
 
 class Telemetry:
     """Publishes what a Collector measures. Make it before the node leads anything, if a setting asks for it."""
 
-    def __init__(self, context: Context, collector: Collector) -> None:
+    def __init__(self, context: Context, collector: Collector, members: Members, links: Links) -> None:
+        self._members = members
+        self._links = links
+        self._seen: Seen | None = None
         self.collector = collector
         self._server: ScrapeServer | None = None
         self._tasks: list[asyncio.Task[None]] = []
@@ -28,7 +39,7 @@ class Telemetry:
             from spillway.broker.telemetry.tracing import Tracing
             from spillway.contract.telemetry import otlp
 
-            who = otlp.resource("spillway", config.node_id, **{"spillway.cluster": config.cluster})
+            who = otlp.resource("spillway", members.process_id, **{"spillway.cluster": config.cluster})
             self._push = otlp.MetricsPush(config.otlp_endpoint, who, self.collector.collect)
             sender = self._spans = otlp.SpanSender(config.otlp_endpoint, who)
             tracing = context.instruments.tracing = Tracing(sender.take, config.trace_sample_ratio)
@@ -36,15 +47,36 @@ class Telemetry:
 
     async def listen(self, seen: Seen | None) -> None:
         """Serves the Prometheus endpoint, if the settings ask for one. `seen`: see ScrapeServer. Raises ConfigError if it cannot listen."""
-        address = self._config.metrics_listen
-        if address:
-            self._server = ScrapeServer(self.collector.collect, seen)
+        address, self._seen = self._config.metrics_listen, seen
+        if address and self._members.process.first:
+            self._server = ScrapeServer(self.collector.collect, seen, self._of_siblings)
             host, port = split_address("metrics_listen", address)
             try:
                 port = await self._server.start(host, port)
             except OSError as error:
                 raise ConfigError(f"metrics_listen {address} cannot be used: {error.strerror}") from None
             log.info("metrics on http://%s:%d%s", f"[{host}]" if ":" in host else host, port, PATH)
+
+    async def samples(self, authorization: str) -> dict[str, str]:
+        """Returns this process's part of a scrape: the lines of each metric that has some."""
+        try:
+            seen = None if self._seen is None else await self._seen({"authorization": authorization})
+        except PermissionError:
+            return {}
+        families = [family if seen is None else seen(family) for family in await self.collector.collect()]
+        return {family.metric.name: "\n".join(sample_lines(family)) for family in families if family.samples}
+
+    async def _of_siblings(self, fields: Fields) -> list[Mapping[str, str]]:
+        """Returns the parts of the node's other processes. One that does not answer is left out."""
+        request = ScrapeRequest(authorization=fields.get("authorization", ""))
+
+        async def ask(process: str) -> Mapping[str, str]:
+            try:
+                return dict((await self._links.to(process).process.Scrape(request, timeout=SCRAPE_SECONDS)).samples)
+            except (grpc.aio.AioRpcError, Unavailable):
+                return {}
+
+        return list(await asyncio.gather(*map(ask, self._members.siblings)))
 
     def start(self) -> None:
         """Starts everything that measures or sends regularly."""

@@ -40,7 +40,7 @@ class Walk:
         """Walks until cancelled."""
         while True:
             await self.once()
-            await asyncio.sleep(PAUSE_SECONDS)
+            await self._context.lull.pause(PAUSE_SECONDS)
 
     async def once(self) -> None:
         """Makes one walk."""

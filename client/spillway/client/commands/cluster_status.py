@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from rich.console import Group
     from spillway.client import Client, ClusterStatus
 
+LEARNERS_NAMED = 7
+
 
 async def show(client: Client, until_healthy: bool, timeout: float, interval: float, output: Stream) -> int:
     """Prints the status once, and returns the exit code. With `until_healthy`, first waits for at most `timeout` until nothing is wrong."""
@@ -72,13 +74,13 @@ def _drawn(found: ClusterStatus) -> Group:
     from rich.text import Text
 
     problems = [Text(f"wrong: {printable(one.what)}\n  do:  {printable(one.remedy)}", style="red") for one in found.problems]
-    return Group(Text(_summary(found)), *problems, table(*_nodes(found)), table(*_groups(found)), Text("q: quit", style="dim"))
+    return Group(Text(_summary(found)), *problems, *(table(*one) for one in _tables(found)), Text("q: quit", style="dim"))
 
 
 def _print(found: ClusterStatus) -> None:
     say(_summary(found))
-    print_table(*_nodes(found))
-    print_table(*_groups(found))
+    for one in _tables(found):
+        print_table(*one)
     for problem in found.problems:
         say(f"wrong: {problem.what}\n  do:  {problem.remedy}")
 
@@ -87,6 +89,15 @@ def _summary(found: ClusterStatus) -> str:
     shards = sum(1 for group in found.groups if group.group)
     return (f"cluster {found.cluster!r}: {plural(len(found.nodes), 'node')}, {plural(shards, 'shard')}, "
             + (f"{found.moving} moving" if found.moving else "none moving") + f", feature level {found.feature_level}")
+
+
+def _tables(found: ClusterStatus) -> list[tuple[tuple[str, ...], list[tuple[str, ...]]]]:
+    """Returns the heads and rows of the tables. Processes have one if some node has several."""
+    processes: list[tuple[str, ...]] = [
+        (p.id, p.address, *(map(str, (p.pid, p.replicas, p.leads, p.streams)) if p.reachable else ("silent", "", "", "")))
+        for n in found.nodes if len(n.processes) > 1 for p in n.processes]
+    head = ("process", "address", "pid", "replicas", "leads", "streams")
+    return [_nodes(found), *([(head, processes)] if processes else []), _groups(found)]
 
 
 def _nodes(found: ClusterStatus) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
@@ -100,5 +111,6 @@ def _nodes(found: ClusterStatus) -> tuple[tuple[str, ...], list[tuple[str, ...]]
 def _groups(found: ClusterStatus) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
     """Returns the head and rows of the table of shards."""
     return ("shard", "leader", "voters", "catching up", "belongs on", "lag"), [
-        (str(g.group) if g.group else "meta", g.leader or "none", ", ".join(g.voters), ", ".join(g.learners),
+        (str(g.group) if g.group else "meta", g.leader or "none", ", ".join(g.voters),
+         ", ".join(g.learners) if g.group or len(g.learners) <= LEARNERS_NAMED else f"{len(g.learners)} other nodes follow",
          ", ".join(g.wanted) if g.moving else "", str(max((r.lag for r in g.replicas), default=0))) for g in found.groups]

@@ -8,6 +8,7 @@ from spillway.client.commands.printing import print_json, say
 from spillway.client.commands.running import connect, run_async
 from spillway.client.commands.tables import print_table
 from spillway.client.exit_codes import EXIT_UNAVAILABLE
+from spillway.contract.processes import node_of
 
 app = typer.Typer()
 
@@ -40,7 +41,9 @@ def status(
                 "shards": [{"shard": i, "leader": leader, "term": topology.terms[i - 1],
                             "replicas": list(topology.replicas[i - 1])} for i, leader in enumerate(topology.leaders, 1)]})
         else:
-            say(f"cluster {topology.cluster!r}: {plural(len(topology.nodes), 'node')}, {plural(topology.shard_count, 'shard')}"
+            nodes = len(set(map(node_of, topology.nodes)))
+            several = f" with {len(topology.nodes)} processes" if len(topology.nodes) > nodes else ""
+            say(f"cluster {topology.cluster!r}: {plural(nodes, 'node')}{several}, {plural(topology.shard_count, 'shard')}"
                   + (f", without a leader: {', '.join(map(str, lacking))}" if lacking else ", all have a leader"))
             print_table(("node", "address", "leads"), [
                 (node, where, ", ".join(map(str, sorted(topology.leads(node))))) for node, where in topology.nodes.items()])

@@ -5,6 +5,8 @@ to every peer. Claims help to route requests and are never used for safety. They
 """
 from __future__ import annotations
 
+from spillway.contract.processes import node_of
+
 
 class Claims:
     """Holds the claims of all peers."""
@@ -33,10 +35,14 @@ class Claims:
         """Forgets a peer whose connection broke. Returns the groups that it claimed."""
         return self.take(peer, [], True)
 
+    def stands(self, peer: str, group: int, term: int) -> bool:
+        """Tells whether a peer claims a group in a term."""
+        return self._by_group.get(group, {}).get(peer) == term
+
     def leader(self, group: int) -> tuple[str | None, int]:
         """Returns (node id, term) of the claim with the latest term, or (None, 0) if nobody claims the group."""
         known = self._by_group.get(group)
         if not known:
             return None, 0
         node = max(known, key=lambda n: known[n])
-        return node, known[node]
+        return node_of(node), known[node]

@@ -16,7 +16,7 @@ import msgspec
 from spillway.cluster.errors import ChangeInvalid
 
 VOTERS_MAX = 7
-LEARNERS_MAX = 8  # one more than a cluster needs: to replace a voter by a learner, the voter is demoted first
+LEARNERS_MAX = 128  # every node that does not vote in the meta group is a learner there
 NODE_ID_LENGTH_MAX = 255
 
 

@@ -173,6 +173,10 @@ class RocksDisk:
         except Exception as e:
             raise self._unreadable(e) from e
 
+    def compact(self, begin: bytes, end: bytes) -> None:
+        """Frees the disk space of deleted rows in a range, and blocks meanwhile."""
+        self._db.compact_range(begin, end)
+
     def _unreadable(self, error: Exception) -> StorageFailed:
         if is_damage(str(error)):
             return StorageDamaged(f"{self._path} cannot be read: {error}. {REPLACE_HINT}")

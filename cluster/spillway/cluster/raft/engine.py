@@ -201,6 +201,10 @@ class Engine(library.SyncObj):  # type: ignore[misc]
         """On a leader: tells whether a member was heard since `when`."""
         return bool(self._SyncObj__lastResponseTime[self.nodes[peer]] > when)
 
+    def assume_response(self, peer: str) -> None:
+        """On a leader: counts a member as heard now."""
+        self._SyncObj__lastResponseTime[self.nodes[peer]] = source.now
+
     def heartbeat_at(self, when: float) -> None:
         """On a leader: sets when to send again, even if there is nothing new."""
         self._SyncObj__newAppendEntriesTime = when

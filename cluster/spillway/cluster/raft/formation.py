@@ -37,6 +37,8 @@ class Hello:
     founders: Mapping[str, str] = field(default_factory=dict)
     feature_min: int = 0
     feature_max: int = 0
+    process: int = 0
+    processes: int = 0
 
 
 def decide(node_id: str, incarnation: str, members: Iterable[str], hellos: Mapping[str, PeerHello]) -> Standing:

@@ -11,6 +11,7 @@ The guard filters messages. These rules are kept here (see `rules`):
 - R12, answer old leaders: a leader of an earlier term gets an answer with our term, and steps down.
 - R13, ask before campaigning: a campaign needs a pre-vote. No vote is given while a leader is heard, except in a transfer (Ongaro's
   thesis, 9.6 and 4.2.3).
+- R19, sleep only under a claim: a leader whose followers have everything sends them to sleep. The host watches its claim.
 """
 from __future__ import annotations
 
@@ -36,6 +37,7 @@ LAZY_BYTES_MAX = 16 << 10  # it leaves none while entries are larger, as that ti
 TRANSFER_SECONDS = 1.0  # a transfer that does not succeed pauses proposals for no longer
 TRANSFER_REPEAT_SECONDS = 0.1
 QUIET_BEATS = 2.5  # times longer between heartbeats, once every follower knows that all entries are committed
+SLEEP_BEATS = 3  # such quiet heartbeats in a row, after which the group sleeps
 FOLLOWER_ALIVE_SECONDS = 3.0  # the log is kept for a follower for this long after its last answer
 SNAPSHOT_RETRY_SECONDS = 0.5  # pause after a failed fetch
 RESTART_HINT = "replace this node by an empty one; the others will bring it up to date"
@@ -66,12 +68,15 @@ class RaftGroup:
         self.recovery: Recovery | None = None
         self.installing = False  # while a snapshot is installed, nothing is applied and there is no campaign
         self.fetch_from: str | None = None  # the peer to fetch a snapshot from; the host takes this
+        self.asleep = False  # whether its timers stand still
 
         self._send_out = send
         self._changed = changed
         self._barriers = Barriers()
         self._progress: dict[str, Progress] = {}
         self._connected: set[str] = set()
+        self._wakeful: set[str] = set()  # peers whose version cannot sleep
+        self._quiet_beats = 0
         self._leading_term = 0  # the term that `_progress` is about
 
         self._heard = NEVER  # when a leader was last heard
@@ -162,8 +167,10 @@ class RaftGroup:
 
     # Connections
 
-    def connected(self, peer: str) -> None:
-        """Notes a new connection to a peer. What was sent over an older one no longer counts."""
+    def connected(self, peer: str, sleeps: bool = False) -> None:
+        """Notes a new connection to a peer. What was sent over an older one no longer counts. `sleeps`: whether the peer can."""
+        self._rouse_for(peer)
+        (self._wakeful.discard if sleeps else self._wakeful.add)(peer)
         self._connected.add(peer)
         if peer in self._progress:
             self._restart_progress(peer)
@@ -175,8 +182,10 @@ class RaftGroup:
 
         If the peer led, this replica campaigns soon, without waiting out its silence. Peers that still hear the leader refuse the
         pre-vote."""
+        self._rouse_for(peer)
         self._connected.discard(peer)
-        self.engine.set_connected(peer, False)
+        if peer in self._progress:
+            self.engine.set_connected(peer, False)
         engine = self.engine
         if engine.leader == peer and engine.state == FOLLOWER:
             self._heard = NEVER
@@ -196,6 +205,10 @@ class RaftGroup:
 
     def tick(self) -> None:
         """Does what is due: campaigns, commits, applies and sends heartbeats, then goes on with transfers and recovery."""
+        if self.asleep:
+            self.apply_committed()
+            return
+
         engine = self.engine
         if self._quiet_at and self.journal.last != self._quiet_at:
             self._quiet_at = 0
@@ -227,6 +240,7 @@ class RaftGroup:
             journal.add(REGULAR + command, journal.last + 1, term)
         if journal.last == start:
             return False
+        self.rouse()
 
         for peer in self._progress:
             self._send_entries(peer, beat=False)
@@ -263,6 +277,7 @@ class RaftGroup:
 
         state, term = (None, None) if self._told is None else self._told[:2]
         self._told = told
+        self.asleep = False
         if state == LEADER and engine.state != LEADER:
             self._barriers.clear()
             self._transfer = None
@@ -279,6 +294,43 @@ class RaftGroup:
     def _wait_again(self, least: float, most: float) -> None:
         """Sets a new election deadline at random, `least` to `most` seconds from now."""
         self.engine.deadline = source.now + least + (most - least) * source.random()
+
+    # Sleep
+
+    def rouse(self) -> None:
+        """Starts the timers again, as if all connected peers had just been heard. Their pulses have stood in for that."""
+        self._quiet_beats = 0
+        if not self.asleep:
+            return
+
+        self.asleep = False
+        if self.engine.state == LEADER:
+            self._beat_after(self.timing.heartbeat)
+            for peer, progress in self._progress.items():
+                if peer in self._connected:
+                    self.engine.assume_response(peer)
+                    progress.alive_until = max(progress.alive_until, source.now + FOLLOWER_ALIVE_SECONDS)
+        else:
+            self._heard = source.now
+            self._wait_again(self.timing.election_min, self.timing.election_max)
+
+    def _rouse_for(self, peer: str) -> None:
+        """Wakes a leader for its members, and a follower for its leader only. A follower that woke alone would miss the heartbeats, and
+        help to depose a healthy leader."""
+        if (peer in self._progress) if self.engine.state == LEADER else (peer == self.engine.leader):
+            self.rouse()
+
+    def _may_sleep(self) -> bool:
+        """On a leader whose connected followers have everything: tells whether nothing is left that needs a timer."""
+        there = [peer for peer in self._progress if peer in self._connected]
+        voters = self.configuration.voters
+        return (self._transfer is None and self.membership.settled and self.engine.applied == self.journal.last
+                and 1 + sum(peer in voters for peer in there) >= self.quorum and self._wakeful.isdisjoint(there))
+
+    def _receive_sleep(self, peer: str, m: Message) -> None:
+        engine = self.engine
+        if m["term"] == engine.term and engine.leader == peer and self.recovery is None and not self.installing:
+            self.asleep = True
 
     # What the engine asks for
 
@@ -333,9 +385,11 @@ class RaftGroup:
         """See EngineOwner."""
         engine, last = self.engine, self.journal.last
         quiet = (self._told_commit == engine.commit == last and self._leading_term == engine.term
-                 and all(engine.match_index(peer) == last for peer in self._progress if peer in self._connected))
+                 and all(progress.confirmed and engine.match_index(peer) == last
+                         for peer, progress in self._progress.items() if peer in self._connected))
+        self._quiet_beats = self._quiet_beats + 1 if quiet else 0
         self._quiet_at = last if quiet else 0
-        self._told_commit = engine.commit
+        news, self._told_commit = self._told_commit != engine.commit, engine.commit
         self._beat_after(self.timing.heartbeat * (QUIET_BEATS if quiet else 1))
 
         if self._leading_term != engine.term:
@@ -347,8 +401,14 @@ class RaftGroup:
                 engine.begin_follower(peer)
                 engine.set_connected(peer, peer in self._connected)
 
-        for peer in self._progress:
-            self._send_entries(peer, beat=True)
+
+        self.asleep = self._quiet_beats >= SLEEP_BEATS and self._may_sleep()
+        voters = self.configuration.voters
+        for peer, progress in self._progress.items():
+            if self.asleep:
+                self._out(peer, {"type": "sleep"})
+            elif news or peer in voters or not progress.confirmed or engine.match_index(peer) != last:
+                self._send_entries(peer, beat=True)  # learners never campaign, and the meta group may have a hundred
 
     def _beat_after(self, seconds: float) -> None:
         """Sets the next heartbeat, on a time grid that all groups share. A node's groups then beat in the same turn, which takes one frame
@@ -424,6 +484,8 @@ class RaftGroup:
         The peer may be a leader or candidate by a configuration that this replica does not know yet. So those messages are taken from any
         node, and all others only from members."""
         if peer in self._progress or message["type"] in _OF_ANYBODY:
+            if self.asleep and not message.get("success"):  # a late answer to a heartbeat is no news
+                self._rouse_for(peer)
             _RECEIVERS[message["type"]](self, peer, message)
             self._note()
 
@@ -504,6 +566,8 @@ class RaftGroup:
 
     def _leader_alive(self) -> bool:
         """Tells whether the group has a leader that an election would only disturb."""
+        if self.asleep:
+            return True
         engine, since = self.engine, source.now - self.timing.election_min
         if engine.state == LEADER:
             return engine.responses_since(since) >= self.quorum
@@ -564,6 +628,7 @@ class RaftGroup:
         if not match or self.journal.last - match > CAUGHT_UP_ENTRIES:
             return False  # everybody would have to wait for it
 
+        self.rouse()
         self._transfer = (to, source.now + TRANSFER_SECONDS)
         self._transfer_sent = NEVER
         self._pursue_transfer()
@@ -585,6 +650,8 @@ class RaftGroup:
     def propose_change(self, change: Change) -> int:
         """On a leader: proposes a change of the members. Returns the index of its entry. If the leadership ends before that entry is
         committed, the change may be lost. Raises ChangeRefused; see `membership` for the reasons."""
+        if self.serving:
+            self.rouse()
         configuration = self.membership.check(change, self.transferring)
         index = self.journal.last + 1
         self.journal.add(CONFIGURATION + configuration.encode(), index, self.engine.term)
@@ -716,6 +783,7 @@ _RECEIVERS: dict[str, Callable[[RaftGroup, str, Message], None]] = {
     "prevote_request": RaftGroup._receive_prevote_request,
     "prevote_answer": RaftGroup._receive_prevote,
     "timeout_now": RaftGroup._receive_timeout_now,
+    "sleep": RaftGroup._receive_sleep,
     "snapshot_offer": RaftGroup._receive_offer,
     "recovery_request": RaftGroup._receive_recovery_request,
     "recovery_answer": RaftGroup._receive_recovery_answer,

@@ -1,4 +1,4 @@
-"""Drives all Raft groups of a node together.
+"""Drives all Raft groups of a process together.
 
 One turn serves all groups, in three phases (R2, sync before send):
 
@@ -12,6 +12,8 @@ So no vote, no answer and no entry of a leader counts before it is on disk. What
 The phases are plain functions of the time that they are given. A simulator calls them, and `run` is a thin loop around them. Errors of the
 disk, exceptions in a state machine and violations of the log are fatal: after one failed sync nothing later can be trusted, so `fatal`
 ends the process.
+
+Groups know only nodes. A *peer* here is one process of another node, and the host finds the one that has a group's replica.
 """
 from __future__ import annotations
 
@@ -35,20 +37,24 @@ from spillway.cluster.raft.formation import Hello, Standing, decide
 from spillway.cluster.raft.group import RaftGroup, adopt_snapshot, check_fit
 from spillway.cluster.raft.guard import Message
 from spillway.cluster.raft.journal import FORMAT, JournalStore
-from spillway.cluster.raft.outgoing import Outgoing
+from spillway.cluster.raft.outgoing import Outgoing, Sent
 from spillway.cluster.raft.progress import Limits
+from spillway.cluster.raft.pulse import BUSY_SECONDS, FAR_SECONDS_MAX, Pulse
 from spillway.cluster.raft.seam import Timing, drive
 from spillway.cluster.snapshots import Position, moment_of
-from spillway.cluster.transport.base import Handlers, PeerHello, PeerTransport
+from spillway.cluster.transport.base import Handlers, PeerHello, PeerTransport, process_in
+from spillway.contract.processes import ONLY, Process, node_of, process_id
 from spillway.peer.v1.raft_pb2 import RaftFrame
 
 log = logging.getLogger(__name__)
 
-TICK_SECONDS = 0.05  # interval between ticks of an idle group
+TICK_SECONDS = 0.05  # interval between ticks of a group that is awake
 INLINE_SYNC_BYTES = 64 << 10  # a smaller sync takes 0.13 ms, which is less than the way to a thread and back
 ROUND_SECONDS, ROUNDS_MAX = 0.0002, 8  # the event loop gets one extra round for each ROUND_SECONDS that a turn took
 STALL_SECONDS = 0.4  # after a longer gap between turns, the node stood still, so a leader's silence means nothing
-CLAIMS_SECONDS = 1.0  # claims are repeated this often, even if nothing has changed; it also shows that the node is alive
+IDLE_SECONDS = 1.0  # after this long with all groups asleep, the host ticks only this often
+TIMER_SECONDS = 0.001  # a timer of the event loop may be this early
+SWEEP_SECONDS = 5.0  # between looks at the logs of sleeping groups, whose state may have been saved meanwhile
 STOP_SECONDS = 3.0  # time to hand leaderships over
 EXIT_FATAL = 70  # EX_SOFTWARE: the node may be started again
 EXIT_REFUSED = 3  # something is wrong with the data directory: look at it before you start the node again
@@ -123,7 +129,7 @@ class RaftHost:
     def __init__(self, node_id: str, members: list[str], store: JournalStore, transport: PeerTransport,
                  snapshots: SnapshotStore | None = None, timing: Timing | None = None, limits: Limits | None = None,
                  fatal: Callable[[BaseException], None] = end_process, clock: Clock | None = None,
-                 chance: Callable[[], float] = random.random, joins: bool = False) -> None:
+                 chance: Callable[[], float] = random.random, joins: bool = False, process: Process = ONLY) -> None:
         """`members` are the nodes that the cluster is founded with. `joins` says that it was founded without this one. `snapshots` is only
         needed if a replica can fall behind the log. `chance` returns random numbers from 0 to 1."""
         self.node_id = node_id
@@ -136,18 +142,26 @@ class RaftHost:
         self.clock = clock or SystemClock()
         self.chance = chance
         self._joins = joins
+        self.process = process
 
         self.before_collect: Callable[[], Iterable[int] | None] = lambda: None
         """Is called in each turn, after entries were applied and before new commands are taken. May return groups that have some now."""
         self.removed: Callable[[int], None] = lambda group: None
         """Is called when a replica has ended and its log is durably gone. It must drop the group's state, durably. After a crash the owner
         does that itself for all groups that `ended`, before it adds groups."""
+        self.peers_changed: Callable[[], None] = lambda: None
+        """Is called in a turn, after a connection has begun or ended."""
+        self.ticked: Callable[[], None] = lambda: None
+        """Is called after each regular tick of `run`."""
+        self.processes: dict[str, int] = {}
+        """How many processes other nodes have, as they said last."""
         self.features = (0, 0)
         """Lowest and highest feature level of this node, for hellos. Set them before `run`."""
         self.groups: dict[int, RaftGroup] = {}
         self.fetches: dict[int, str] = {}  # group -> peer to fetch a snapshot from; `run` or a simulator takes them
         self.failed: BaseException | None = None
         self.snapshot_bytes_sent = self.snapshot_bytes_received = 0
+        self.frames_sent, self.pulses_sent = Sent(), Sent()
         self.turned: float | None = None
         """When the last complete turn began, by the clock; None before the first."""
 
@@ -158,21 +172,30 @@ class RaftHost:
         self._epochs: dict[str, int] = {}  # peer -> epoch of the present connection
         self._input: deque[tuple[str, int, Callable[[], None]]] = deque()  # (peer or "", epoch, what to do in the next turn)
         self._woken: dict[int, None] = {}  # groups that need a turn soon; a set in order
-        self._early = Outgoing()  # leaves before the turn's sync
-        self._out = Outgoing()  # leaves after it
+        self._early = Outgoing(self.frames_sent)  # leaves before the turn's sync
+        self._out = Outgoing(self.frames_sent)  # leaves after it
 
         self._claims = Claims()
         self._hands_over = False
         self._leaving: set[str] = set()  # peers that are about to stop
         self._claims_due = False
-        self._claims_at = 0.0
-        self._claims_frame = b""
+        self._claims_frame = b""  # as last announced
+        self._vouched: dict[int, int] = {}  # group -> term, of what the node's other processes lead
+        self._pulse = Pulse()
+        self._pulses: list[tuple[str, int]] = []  # (peer, pause) that leave at the end of the turn
+        self._last_pulses: dict[str, bytes] = {}  # the last one that each peer sent
+        self._near: set[str] = set()  # see `_find_near`
+        self._near_at = -1e9
+        self.busy_at = 0.0  # when there last was more to do than pulses
+        self._connected: set[str] = set()  # nodes with a connection
+        self._present: set[str] = set()
         self._leads: dict[int, int] = {}  # group -> term, as this node has announced
         self._watchers: list[Callable[[int, str | None, int], None]] = []
         self._known: dict[int, tuple[str | None, int]] = {}  # group -> what the watchers were told
 
         self._last_turn = 0.0
         self._last_tick = 0.0
+        self._swept_at = 0.0
         self._written = 0
         self._event: asyncio.Event | None = None
         self._stopping = False
@@ -281,7 +304,12 @@ class RaftHost:
     @property
     def present(self) -> Set[str]:
         """Node ids of the connected peers, without those that are about to stop."""
-        return self._epochs.keys() - self._leaving
+        return self._present
+
+    @property
+    def idle(self) -> bool:
+        """Whether all groups sleep, and nobody has asked for a turn lately."""
+        return self._last_turn - self.busy_at > IDLE_SECONDS and not self._woken
 
     def hello_of(self, peer: str) -> PeerHello | None:
         """Returns what a connected peer has said about itself, or None if it is not connected."""
@@ -290,13 +318,13 @@ class RaftHost:
     def in_touch(self, node_id: str) -> bool:
         """Tells whether `node_id` is this node or a connected one. Check it before you trust `leader_of`: a follower that cannot win an
         election goes on naming a leader that is gone."""
-        return node_id == self.node_id or self.hello_of(node_id) is not None
+        return node_id == self.node_id or node_id in self._connected
 
     def transfer(self, group: int, to: str | None = None) -> bool:
         """Hands the leadership of a group to a follower. Proposals pause meanwhile. Returns False if that is not possible now."""
         drive(self.clock.monotonic(), self.chance)
         replica = self.groups.get(group)
-        done = replica is not None and replica.transfer(to, self._leaving)
+        done = replica is not None and replica.transfer(to, self._connected - self._present)
         if done:
             self.wake(group)
         return done
@@ -321,7 +349,7 @@ class RaftHost:
     def hello(self) -> Hello:
         """Returns what this node says about itself when a connection begins."""
         node = self.store.node
-        return Hello(node.node_id, node.incarnation, node.formed, node.founders, *self.features)
+        return Hello(node.node_id, node.incarnation, node.formed, node.founders, *self.features, *self.process)
 
     def __repr__(self) -> str:
         leads = sum(g.serving for g in self.groups.values())
@@ -342,45 +370,79 @@ class RaftHost:
     def _on_connected(self, peer: str, epoch: int, hello: PeerHello) -> None:
         self._epochs[peer] = epoch
         self._hellos[peer] = hello
+        self._last_pulses.pop(peer, None)
+        self.processes[node_of(peer)] = process_in(hello).of
+        self._count_nodes()
         self._enqueue("", 0, lambda: self._connect(peer, epoch))
 
-    def _on_frame(self, peer: str, epoch: int, data: bytes) -> None:
-        """Takes a frame. Raises WireInvalid before anything of it is delivered; the transport then closes the connection."""
-        if self._epochs.get(peer) == epoch:
-            received = wire.decode_frame(data)
-            self._enqueue(peer, epoch, lambda: self._deliver(peer, received))
+    def _on_frame(self, peer: str, epoch: int, data: bytes) -> int | None:
+        """See Handlers.frame. Raises WireInvalid before anything of the frame is delivered."""
+        if self._epochs.get(peer) != epoch or data == self._last_pulses.get(peer):  # a pulse without news needs no turn
+            return None
+
+        received = wire.decode_frame(data)
+        self._enqueue(peer, epoch, lambda: self._deliver(peer, received))
+        if not received.complete:
+            return None
+        self._last_pulses[peer] = data
+        return min(received.pause_seconds, FAR_SECONDS_MAX)
 
     def _on_disconnected(self, peer: str, epoch: int) -> None:
         if self._epochs.get(peer) == epoch:
             del self._epochs[peer]
-            self._enqueue("", 0, lambda: self._disconnect(peer))
+            self._leaving.discard(peer)
+            self._count_nodes()
+            process = process_in(self._hellos[peer])
+            self._enqueue("", 0, lambda: self._disconnect(peer, process))
+
+    def _count_nodes(self) -> None:
+        self._connected = set(map(node_of, self._epochs))
+        self._present = self._connected.difference(map(node_of, self._leaving))
+
+    def _peer_of(self, node_id: str, group: int) -> str:
+        """Returns the process that has a node's replica of a group."""
+        return process_id(node_id, group % self.processes.get(node_id, 1))
 
     def _connect(self, peer: str, epoch: int) -> None:
         if self._epochs.get(peer) != epoch:
             return
-        self._claims_due = True
-        if not self._started:
-            self._try_start()
-            return
-        for number, group in self.groups.items():
-            group.connected(peer)
-            self._woken[number] = None
 
-    def _disconnect(self, peer: str) -> None:
-        self._leaving.discard(peer)
-        for number, group in self.groups.items():
-            group.disconnected(peer)
-            self._woken[number] = None
+        hello = self._hellos[peer]
+        self._pulse.connected(peer, bool(hello.processes), self._last_turn)
+        if self._started:
+            for group in self._shared_with(process_in(hello)):
+                group.connected(node_of(peer), bool(hello.processes))
+        else:
+            self._try_start()
+        self.peers_changed()
+
+    def _disconnect(self, peer: str, process: Process) -> None:
+        self._pulse.disconnected(peer)
+        for group in self._shared_with(process):
+            group.disconnected(node_of(peer))
         self._changed_claims(self._claims.drop(peer))
+        self.peers_changed()
+
+    def _shared_with(self, process: Process) -> list[RaftGroup]:
+        """Returns the groups that a connection is for, and gives them a turn."""
+        numbers = [number for number in self.groups if process.has(number)]
+        self._woken.update(dict.fromkeys(numbers))
+        return [self.groups[number] for number in numbers]
 
     def _deliver(self, peer: str, received: wire.Frame) -> None:
-        groups, woken = self.groups, self._woken
+        groups, woken, node_id = self.groups, self._woken, node_of(peer)
         for number, message in received.messages:
             group = groups.get(number)
-            if group is not None and group.deliver(peer, message):
-                woken[number] = None
-        if received.complete:
-            (self._leaving.add if received.leaving else self._leaving.discard)(peer)
+            if group is not None:
+                self.busy_at = self._last_turn
+                if group.deliver(node_id, message):
+                    woken[number] = None
+                if group.asleep:
+                    self._check_sleep(group)
+
+        if received.complete and received.leaving != (peer in self._leaving):
+            self._leaving ^= {peer}
+            self._count_nodes()
         if received.claims or received.complete:
             self._changed_claims(self._claims.take(peer, received.claims, received.complete))
 
@@ -389,7 +451,7 @@ class RaftHost:
     def start(self, now: float) -> None:
         """Starts the groups, or lets them wait until the cluster has formed. Raises StoreRefused if a log does not fit its state."""
         drive(now, self.chance)
-        self._last_turn = self._last_tick = now
+        self._last_turn = self._last_tick = self.busy_at = now
         self._try_start()
 
     def _try_start(self) -> None:
@@ -416,7 +478,7 @@ class RaftHost:
 
         if self.store.founding and not self.store.node.recovering:
             founders = node.founders if node.formed else {
-                self.node_id: node.incarnation, **{peer: hello.incarnation for peer, hello in self._hellos.items()}}
+                self.node_id: node.incarnation, **{node_of(peer): hello.incarnation for peer, hello in self._hellos.items()}}
             self.store.write()  # the logs must be there before the row that says so
             self.store.change_node(format=FORMAT, formed=True, founders=founders)
             self.store.synced()
@@ -444,7 +506,8 @@ class RaftHost:
             else:  # it lost its disk, or it joins and may have been made to forget an earlier membership
                 group.recover(node.incarnation)
         for peer in self._epochs:
-            group.connected(peer)
+            if process_in(hello := self._hellos[peer]).has(number):
+                group.connected(node_of(peer), bool(hello.processes))
         self._woken[number] = None
 
     def _check_recovered(self) -> None:
@@ -460,7 +523,7 @@ class RaftHost:
         is fatal."""
         drive(now, self.chance)
         groups = self.groups
-        if now - self._last_turn > STALL_SECONDS:
+        if now - self._last_turn > STALL_SECONDS and not self.idle:
             for group in groups.values():
                 group.stalled(now - self._last_turn)
         self._last_turn = now
@@ -475,10 +538,16 @@ class RaftHost:
         if now - self._last_tick >= TICK_SECONDS:
             self._last_tick = now
             keep = self.limits.keep // max(1, len(groups))
+            sweeps = now - self._swept_at >= SWEEP_SECONDS
+            if sweeps:
+                self._swept_at = now
             for number, group in groups.items():
-                group.tick()
-                group.compact(keep)
-                dirty[number] = None
+                if not group.asleep or number in dirty:
+                    group.tick()
+                    group.compact(keep)
+                    dirty[number] = None
+                elif sweeps:
+                    group.compact(keep)
         else:
             for number in dirty:
                 if number in groups:
@@ -503,7 +572,9 @@ class RaftHost:
                     log.info("group %d: this node has left the group; its replica ends", number)
                     self._drop_group(number)
 
-        if self._claims_due or now - self._claims_at >= CLAIMS_SECONDS:
+        if dirty:
+            self.busy_at = now
+        if self._claims_due or now >= self._pulse.next_at:
             self._announce(now)
         self._early.release(self.transport, epochs)
         self._written = self.store.write()
@@ -525,10 +596,12 @@ class RaftHost:
                     self.removed(group)
                 self.store.change_node(dropped=[])
 
-        if self._claims_frame:
-            for peer, present in self._epochs.items():
-                self.transport.send(peer, present, self._claims_frame)
-            self._claims_frame = b""
+        for peer, pause in self._pulses:
+            if peer in self._epochs:
+                frame = self._claims_frame + RaftFrame(pause_seconds=pause if pause > BUSY_SECONDS else 0).SerializeToString()
+                self.transport.send(peer, self._epochs[peer], frame)
+                self.pulses_sent.add(len(frame))
+        self._pulses.clear()
 
         self._out.release(self.transport, self._epochs)
         self.turned = self._last_turn
@@ -539,10 +612,12 @@ class RaftHost:
             self.sync()
         self.finish()
 
-    def _send(self, peer: str, group: int, term: int, message: Message) -> None:
+    def _send(self, node_id: str, group: int, term: int, message: Message) -> None:
         """Keeps a replica's message until it may leave. It is for the present connection only."""
+        peer = self._peer_of(node_id, group)
         epoch = self._epochs.get(peer)
         if epoch is not None:
+            self._pulse.used(peer, self._last_turn)
             early = message["type"] == "append_entries" and self.groups[group].may_send_unsynced
             (self._early if early else self._out).add(peer, epoch, wire.frame_parts(group, term, message))
 
@@ -557,7 +632,22 @@ class RaftHost:
 
     def _changed_claims(self, groups: set[int]) -> None:
         for group in groups:
+            if group in self.groups:
+                self._check_sleep(self.groups[group])
             self._notify(group)
+
+    def _check_sleep(self, replica: RaftGroup) -> None:
+        """Wakes a follower whose leader does not claim the group (R19, sleep only under a claim)."""
+        number, leader = replica.number, replica.leader or ""
+        if replica.asleep and not replica.serving and not self._claims.stands(self._peer_of(leader, number), number, replica.engine.term):
+            replica.rouse()
+            self._woken[number] = None
+
+    def vouch(self, leads: dict[int, int]) -> None:
+        """Also claims what the node's other processes lead: group -> term. A node whose process for a group is down hears of it so."""
+        if leads != self._vouched:
+            self._vouched, self._claims_due = leads, True
+            self._enqueue("", 0, lambda: None)
 
     def _notify(self, group: int) -> None:
         leader = self.leader_of(group)
@@ -567,14 +657,24 @@ class RaftHost:
                 watcher(group, *leader)
 
     def _announce(self, now: float) -> None:
-        """Prepares the claims that all peers get at the end of the turn."""
-        self._claims_due = False
-        self._claims_at = now
-        self._leads = {n: g.engine.term for n, g in self.groups.items() if g.serving}
-        frame = RaftFrame(claims_complete=True, leaving=self._hands_over)
-        for group, term in self._leads.items():
-            frame.claims.add(group=group, term=term)
-        self._claims_frame = frame.SerializeToString()
+        """Prepares the pulses that leave at the end of the turn. If the claims have changed, every peer gets one."""
+        before = self._claims_frame
+        if self._claims_due or not before:
+            self._claims_due = False
+            self._leads = {n: g.engine.term for n, g in self.groups.items() if g.serving}
+            frame = RaftFrame(claims_complete=True, leaving=self._hands_over)
+            for group, term in (self._vouched | self._leads).items():
+                frame.claims.add(group=group, term=term)
+            self._claims_frame = frame.SerializeToString()
+
+        if self._near_at <= self.busy_at and now - self._near_at >= SWEEP_SECONDS:
+            self._near, self._near_at = self._find_near(), now
+        self._pulses += self._pulse.take(now, self._near, self._claims_frame != before)
+
+    def _find_near(self) -> set[str]:
+        """Returns the peers that lead a group in which this process votes, or vote in one that it leads."""
+        return {self._peer_of(node_id, number) for number, group in self.groups.items() if group.membership.voting
+                for node_id in (group.configuration.voters if group.serving else (group.leader or "",))}
 
     # Snapshots
 
@@ -660,14 +760,14 @@ class RaftHost:
             self.start(now())
             while not self._stopping:
                 if not self._woken and not self._input:
-                    wait = self._last_tick + TICK_SECONDS - now()
+                    wait = self._next_tick() - now()
                     if wait > 0:
-                        timer = loop.call_later(wait, event.set)
+                        timer = loop.call_later(wait + TIMER_SECONDS, event.set)
                         await event.wait()
                         timer.cancel()
                 event.clear()
 
-                begun = now()
+                begun, ticks_at = now(), self._next_tick()
                 size = self.begin(begun)
                 took = now() - begun
                 if size > INLINE_SYNC_BYTES:
@@ -676,12 +776,20 @@ class RaftHost:
                     await _let_streams_run(took)  # so answers need not wait for this sync, and followers sync meanwhile
                     self.sync()
                 self.finish()
+                if begun >= ticks_at:
+                    self.ticked()
 
                 while self.fetches:
                     self._start_fetch(*self.fetches.popitem())
                 await _let_streams_run(took)
         except Exception as error:
             self.fatal(error)
+
+    def _next_tick(self) -> float:
+        """Returns when the next regular tick is due. An idle host ticks just after each whole second, when pulses are due."""
+        if self.idle:
+            return (self._last_turn // IDLE_SECONDS + 1) * IDLE_SECONDS
+        return self._last_tick + TICK_SECONDS
 
     def _start_fetch(self, group: int, peer: str) -> None:
         task = self._tasks[group] = asyncio.get_running_loop().create_task(self._fetch(group, peer))

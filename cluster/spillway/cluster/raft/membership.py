@@ -86,6 +86,11 @@ class Membership:
             0 < self.leader_commit <= journal.last)
 
     @property
+    def settled(self) -> bool:
+        """Whether a leader has nothing left to do for the last change."""
+        return not self._pending and self._leaving is None and self._farewell is None
+
+    @property
     def other_voters(self) -> list[str]:
         """The voters except this replica: their votes and acknowledgements count."""
         return [n for n in self.configuration.voters if n != self._node_id]

@@ -5,10 +5,24 @@ from spillway.cluster.raft import wire
 from spillway.cluster.transport.base import PeerTransport
 
 
+class Sent:
+    """Counts what was sent to other processes."""
+
+    def __init__(self) -> None:
+        self.messages = 0
+        self.bytes = 0
+
+    def add(self, size: int) -> None:
+        """Counts one message of this many bytes."""
+        self.messages += 1
+        self.bytes += size
+
+
 class Outgoing:
     """Holds encoded messages by connection, in order."""
 
-    def __init__(self) -> None:
+    def __init__(self, sent: Sent) -> None:
+        self._sent = sent
         self._messages: dict[tuple[str, int], list[list[bytes]]] = {}
 
     def __bool__(self) -> bool:
@@ -32,6 +46,8 @@ class Outgoing:
                     size += len(part)
                 if size >= wire.FRAME_BYTES_SOFT_MAX:
                     transport.send(peer, epoch, b"".join(frame))
+                    self._sent.add(size)
                     size, frame = 0, []
             if frame:
+                self._sent.add(size)
                 transport.send(peer, epoch, b"".join(frame))

@@ -37,10 +37,11 @@ class _Sent(NamedTuple):
 class Progress:
     """Tracks one follower of one group."""
 
-    __slots__ = ("_sent", "alive_until", "hold_index", "in_flight_bytes", "offering", "round", "snapshot_bytes")
+    __slots__ = ("_sent", "alive_until", "confirmed", "hold_index", "in_flight_bytes", "offering", "round", "snapshot_bytes")
 
     def __init__(self) -> None:
         self.round = 0  # grows whenever the leader starts over: R10a, act once on a reset
+        self.confirmed = False  # whether the follower has accepted an append in this round
         self.in_flight_bytes = 0
         self._sent: deque[_Sent] = deque()
         self.offering = False  # whether the follower needs a snapshot
@@ -59,6 +60,7 @@ class Progress:
 
     def answered(self, index: int) -> None:
         """Notes that the follower has everything up to `index`."""
+        self.confirmed = True
         self.needs(index)
         sent = self._sent
         while sent and sent[0].last <= index:
@@ -67,6 +69,7 @@ class Progress:
     def start_over(self) -> None:
         """Begins a new round, in which answers to earlier appends no longer count."""
         self.round += 1
+        self.confirmed = False
         self._sent.clear()
         self.in_flight_bytes = 0
 

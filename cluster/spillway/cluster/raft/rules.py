@@ -82,4 +82,8 @@ R17, one change of members at a time (`membership`, `configuration`)
 R18, stay out after losing data (`recovery`, `formation`, `journal`)
     A replica that lost its disk is silent until it has caught up. A damaged log does not open, and a failed write or sync ends the
     process. Otherwise a replica could vote twice, or elect a leader that lacks what the replica itself had acknowledged.
+
+R19, sleep only under a claim (`group`, `host`, `pulse`)
+    A group without work stops its timers and heartbeats. A follower sleeps only while its leader claims the group over a live connection.
+    Otherwise nobody would replace a leader that is gone. Sleep changes no term, vote or entry, so it cannot harm safety.
 """

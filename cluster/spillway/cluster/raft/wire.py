@@ -70,6 +70,8 @@ def _encode_rare(group: int, term: int, m: Message) -> RaftGroupMessage:
 
     elif kind == "timeout_now":
         out.timeout_now.SetInParent()
+    elif kind == "sleep":
+        out.sleep.SetInParent()
     elif kind == "snapshot_offer":
         out.snapshot_offer.round, out.snapshot_offer.first_index = m["round"], m["first_index"]
     elif kind == "recovery_request":
@@ -88,6 +90,7 @@ class Frame(NamedTuple):
     claims: list[tuple[int, int]]  # (group, term) of groups that the peer leads
     complete: bool  # whether `claims` has all groups that the peer leads
     leaving: bool  # with `complete`: whether the peer is about to stop
+    pause_seconds: int = 0  # with `complete`: how much longer than usual the peer may be silent
 
 
 def decode_frame(data: bytes) -> Frame:
@@ -99,7 +102,8 @@ def decode_frame(data: bytes) -> Frame:
     except DecodeError:
         raise WireInvalid(f"a frame of {len(data)} bytes does not parse") from None
     messages = [(m.group, decode(m)) for m in frame.messages]
-    return Frame(messages, [(c.group, _number(c.term, "claim.term")) for c in frame.claims], frame.claims_complete, frame.leaving)
+    claims = [(c.group, _number(c.term, "claim.term")) for c in frame.claims]
+    return Frame(messages, claims, frame.claims_complete, frame.leaving, frame.pause_seconds)
 
 
 def decode(m: RaftGroupMessage) -> Message:
@@ -130,8 +134,8 @@ def decode(m: RaftGroupMessage) -> Message:
         answer_pre = m.prevote_answer
         return {"type": "prevote_answer", "sender_term": term, "term": answer_pre.candidate_term,
                 "granted": answer_pre.granted}
-    if kind == "timeout_now":
-        return {"type": "timeout_now", "sender_term": term, "term": term}
+    if kind in ("timeout_now", "sleep"):
+        return {"type": kind, "sender_term": term, "term": term}
 
     if kind == "snapshot_offer":
         offer = m.snapshot_offer

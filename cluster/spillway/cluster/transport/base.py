@@ -1,6 +1,6 @@
 """Defines what carries frames and snapshots between the nodes of a cluster, and what it guarantees.
 
-A transport knows nothing about Raft. It moves opaque frames over *connections*. Two nodes have at most one connection at a time and use it
+A transport knows nothing about Raft. It moves opaque frames over *connections*. Two peers have at most one connection at a time and use it
 in both directions, as in CockroachDB's and TiKV's multi-Raft. Each side numbers its connections by an `epoch` that only grows (R8, no frame
 outlives its connection).
 
@@ -13,7 +13,8 @@ Every implementation keeps these rules:
 - `send` never blocks and never calls a handler. It drops frames for any epoch but the present one. If too much waits for a slow
   peer, the connection is reset.
 - Handlers are called on the node's event loop, one at a time.
-- `peer` is the node id from the connection's hello, after it was checked against the cluster and its members.
+- `peer` is the id of the process in the connection's hello, after its node was checked against the cluster and its members. All
+  connections to one node agree on how many processes it has.
 """
 from __future__ import annotations
 
@@ -22,6 +23,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from spillway.cluster.snapshots import Position
+from spillway.contract.processes import Process
 
 
 class PeerHello(Protocol):
@@ -47,6 +49,19 @@ class PeerHello(Protocol):
     def feature_max(self) -> int:
         """Highest feature level of the cluster at which the peer can work; 0 if it did not say."""
 
+    @property
+    def process(self) -> int:
+        """Which process of its node the peer is."""
+
+    @property
+    def processes(self) -> int:
+        """How many processes its node has; 0 if its version knows neither processes nor sleeping groups."""
+
+
+def process_in(hello: PeerHello) -> Process:
+    """Returns which process of its node a peer is."""
+    return Process(hello.process, hello.processes or 1)
+
 
 @dataclass(frozen=True, slots=True)
 class Handlers:
@@ -54,8 +69,9 @@ class Handlers:
 
     connected: Callable[[str, int, PeerHello], None]
     """Takes (peer, epoch, hello) once a connection works in both directions."""
-    frame: Callable[[str, int, bytes], None]
-    """Takes (peer, epoch, frame). Raises WireInvalid if the frame has an unknown shape; the transport then closes the connection."""
+    frame: Callable[[str, int, bytes], int | None]
+    """Takes (peer, epoch, frame). Returns how many seconds longer than usual the peer may be silent from now on, or None if that stays.
+    Raises WireInvalid if the frame has an unknown shape; the transport then closes the connection."""
     disconnected: Callable[[str, int], None]
     """Takes (peer, epoch) when a connection is gone, with every frame that was under way."""
 
@@ -70,7 +86,7 @@ class PeerTransport(Protocol):
         """Queues a frame for a peer. Drops it if `epoch` is not the present connection."""
 
     def fetch_snapshot(self, peer: str, group: int, position: Position | None) -> AsyncIterator[bytes]:
-        """Yields the chunks of a group's state, as of one moment at `peer`. Goes on from `position` if the peer still has that moment, and
+        """Yields the chunks of a group's state, as of one moment at a node. Goes on from `position` if the node still has that moment, and
         begins a new snapshot otherwise. Raises SnapshotBroken if the transfer breaks; try again then."""
 
     async def close(self) -> None:

@@ -3,13 +3,15 @@
 If it does not call for some seconds, the other one does so now and then. The first may look for it at an outdated address, or may have
 founded another cluster instead of coming back to this one, and then calls nobody. Two calls at a time do no harm: the later connection
 closes the earlier one.
+
+Where nodes have several processes, each process connects to those that it may share a group with (`Process.partners`).
 """
 from __future__ import annotations
 
 import asyncio
 import logging
 import random
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import aclosing
 from typing import Any
 
@@ -17,8 +19,9 @@ import grpc
 from google.protobuf.message import DecodeError
 from spillway.cluster.errors import ClusterError, PeerRefused, SnapshotBroken
 from spillway.cluster.snapshots import Position
-from spillway.cluster.transport.base import Handlers
+from spillway.cluster.transport.base import Handlers, process_in
 from spillway.cluster.transport.tls import TlsFiles, TlsInvalid, certified_names, speaks_tls
+from spillway.contract.processes import ONLY, PROCESSES_MAX, Process, address_of, node_of, process_id
 from spillway.peer.v1 import peer_service_pb2_grpc
 from spillway.peer.v1.peer_service_pb2 import (
     ExchangeRequest,
@@ -41,7 +44,7 @@ HELLO = "spillway-hello-bin"  # trailing metadata of a refused call; says who re
 PROBE_AGAIN_SECONDS = 5.0  # interval between checks why a peer cannot be talked to
 LONELY_SECONDS = 5.0  # after this long without a connection, the node with the higher id calls, too
 CONNECT_MS_MAX = 2_000  # how long an attempt may take (gRPC's "minimum backoff"): three round trips of TLS between continents take a second
-SILENCE_SECONDS = 1.5  # a peer that says nothing for this long is gone: claims come every second
+SILENCE_SECONDS = 1.5  # a peer that says nothing for this long is gone, unless it has announced a pause (`raft.pulse`)
 OPTIONS = [("grpc.max_receive_message_length", 64 << 20), ("grpc.max_send_message_length", 64 << 20),
            ("grpc.so_reuseport", 0), ("grpc.use_local_subchannel_pool", 1),
            ("grpc.enable_http_proxy", 0),  # nodes reach each other directly, even if the environment names a proxy
@@ -62,6 +65,7 @@ class _Connection:
         self.size = 0
         self.some = asyncio.Event()
         self.closed = False
+        self.ended = asyncio.Event()  # set once it is no longer in use
 
     def send(self, frame: bytes) -> None:
         self.frames.append(frame)
@@ -97,7 +101,7 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
 
     def __init__(self, hello: Any, cluster: str, node_id: str, peers: dict[str, str], export: Any,
                  unfit: Callable[[Hello], str] = lambda hello: "", foreign: Callable[[Hello], str] = lambda hello: "",
-                 tls: TlsFiles | None = None) -> None:
+                 tls: TlsFiles | None = None, process: Process = ONLY) -> None:
         """`hello()` returns the Hello to send. `peers` maps node ids to host:port. `export(group, peer, position)` yields snapshot chunks.
 
         `unfit(hello)` returns why this node cannot work with a member, or "". `foreign(hello)` returns why a node belongs to another
@@ -105,7 +109,11 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
         self._hello = hello
         self._cluster = cluster
         self._node_id = node_id
-        self._peers = peers
+        self._process = process
+        self._nodes = peers
+        self._processes: dict[str, int] = {}  # how many each node has, as far as known
+        self._suggested: Mapping[str, int] = {}
+        self._peers = self._partners()
         self._export = export
         self._unfit = unfit
         self._foreign = foreign
@@ -133,7 +141,24 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
 
     def set_peers(self, peers: dict[str, str]) -> None:
         """Sets who the other nodes are, and their addresses. Closes connections to nodes that left the cluster or changed address."""
-        before, self._peers = self._peers, dict(peers)
+        self._nodes = dict(peers)
+        self._follow_nodes()
+
+    def suggest(self, processes: Mapping[str, int]) -> None:
+        """Says how many processes nodes have. What a connected node has said itself counts instead."""
+        self._suggested = processes
+        connected = set(map(node_of, self._connections))
+        self._processes.update({node: count for node, count in processes.items() if node not in connected})
+        self._follow_nodes()
+
+    def _partners(self) -> dict[str, str]:
+        """Returns the addresses of the processes to connect to, by their ids. First processes are partners whatever the numbers are."""
+        return {process_id(node, number): address_of(address, number) for node, address in self._nodes.items()
+                if self._process.first or node in self._processes for number in self._process.partners(self._processes.get(node, 1))}
+
+    def _follow_nodes(self) -> None:
+        before, peers = self._peers, self._partners()
+        self._peers = peers
         if self._handlers is None:
             return
 
@@ -165,7 +190,7 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
         task.add_done_callback(self._tasks.discard)
 
     def _start_dial(self, peer: str) -> None:
-        if self._node_id != peer and not self._closing:
+        if self._node_id != node_of(peer) and not self._closing:
             dial = self._dials[peer] = asyncio.get_running_loop().create_task(self._dial(peer))
             self._dialing.add(dial)
             dial.add_done_callback(self._dialing.discard)
@@ -197,7 +222,7 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
     def _new_channel(self, peer: str, address: str) -> grpc.aio.Channel:
         if self._tls is None:
             return grpc.aio.insecure_channel(address, options=OPTIONS)
-        return self._tls.channel(address, peer, OPTIONS)
+        return self._tls.channel(address, node_of(peer), OPTIONS)
 
     def _check_name(self, context: Any, node_id: str) -> None:
         """Raises PeerRefused if the caller's certificate does not name the node that it says it is."""
@@ -220,7 +245,7 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
 
         try:
             names = await self._tls.names_at(address)
-            if names is not None and peer not in names:
+            if names is not None and node_of(peer) not in names:
                 self._log_refused(PeerRefused(f"{address} should be node {peer!r}, but its certificate names "
                                               f"{', '.join(map(repr, names)) or 'nobody'}"))
         except TlsInvalid as error:
@@ -237,22 +262,34 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
             raise PeerRefused(f"node {hello.node_id!r} belongs to cluster {hello.cluster!r}, not {self._cluster!r}")
         if why := self._foreign(hello):
             raise PeerRefused(why)
-        if hello.node_id not in self._peers or (peer and hello.node_id != peer):
-            raise PeerRefused(f"node {hello.node_id!r} is not {peer or 'a member of this cluster'!r}")
+        other = process_id(hello.node_id, hello.process)
+        if hello.node_id not in self._nodes or (peer and other != peer):
+            raise PeerRefused(f"node {other!r} is not {peer or 'a member of this cluster'!r}")
         if why := self._unfit(hello):
             raise PeerRefused(why)
 
-        old = self._connections.get(hello.node_id)
-        if old is not None:
-            if old.incarnation != hello.incarnation:  # a node that lost its disk can connect once its old connection has fallen silent
-                raise PeerRefused(f"node {hello.node_id!r} is connected with another store; does it run twice?")
-            self._close(old)
+        process = process_in(hello)
+        if process.of > PROCESSES_MAX or process.number not in self._process.partners(process.of):
+            raise PeerRefused(f"process {other!r} of {process.of} shares no group with process {self._process.number} of "
+                              f"{self._process.of} here")
+
+        # A node that lost its disk can connect once its old connections have fallen silent.
+        olds = [old for old in self._connections.values() if node_of(old.peer) == hello.node_id]
+        if any(old.incarnation != hello.incarnation for old in olds):
+            raise PeerRefused(f"node {hello.node_id!r} is connected with another store; does it run twice?")
+        regrouped = self._processes.get(hello.node_id) != process.of
+        for old in olds:
+            if regrouped or old.peer == other:
+                self._close(old)
+        if regrouped:
+            self._processes[hello.node_id] = process.of
+            self._follow_nodes()
 
         self._epoch += 1
-        connection = self._connections[hello.node_id] = _Connection(hello.node_id, self._epoch, hello.incarnation)
+        connection = self._connections[other] = _Connection(other, self._epoch, hello.incarnation)
         assert self._handlers is not None
-        log.info("connected to node %s", hello.node_id)
-        self._handlers.connected(hello.node_id, connection.epoch, hello)
+        log.info("connected to node %s", other)
+        self._handlers.connected(other, connection.epoch, hello)
         return connection
 
     def _log_refused(self, error: PeerRefused) -> None:
@@ -272,23 +309,28 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
             if not self._closing:
                 log.info("lost the connection to node %s", connection.peer)
             self._handlers.disconnected(connection.peer, connection.epoch)
+            connection.ended.set()
+            if self._suggested:
+                asyncio.get_running_loop().call_soon(lambda: self.suggest(self._suggested))
 
     async def _read(self, connection: _Connection, read: Any) -> None:
         """Delivers frames until the stream ends, falls silent, or brings one of unknown shape."""
         assert self._handlers is not None
         frame, clock = self._handlers.frame, asyncio.get_running_loop().time
+        patience = SILENCE_SECONDS
         try:
             async with asyncio.timeout(SILENCE_SECONDS) as silence:
                 renew_at = 0.0  # a new timer for each message would cost as much as reading it
                 while not connection.closed and (message := await read()) is not grpc.aio.EOF:
                     if (now := clock()) >= renew_at:
                         renew_at = now + SILENCE_SECONDS / 30
-                        silence.reschedule(renew_at + SILENCE_SECONDS)
+                        silence.reschedule(renew_at + patience)
                     for data in message.frames:
-                        if not connection.closed:
-                            frame(connection.peer, connection.epoch, data)
+                        if not connection.closed and (pause := frame(connection.peer, connection.epoch, data)) is not None:
+                            patience = SILENCE_SECONDS + pause
+                            silence.reschedule(renew_at + patience)
         except TimeoutError:
-            log.warning("node %s has been silent for %.1f s", connection.peer, SILENCE_SECONDS)
+            log.warning("node %s has been silent for %.1f s", connection.peer, patience)
         except ClusterError as error:
             log.warning("node %s: %s", connection.peer, error)
         except grpc.aio.AioRpcError:
@@ -298,17 +340,16 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
 
     async def _await_loneliness(self, peer: str) -> None:
         """Waits until a peer that should call this node has not been connected for a while."""
-        since = asyncio.get_running_loop().time()
-        while (left := since + LONELY_SECONDS - asyncio.get_running_loop().time()) > 0:
-            await asyncio.sleep(left)
-            if peer in self._connections:
-                since = asyncio.get_running_loop().time()
+        await asyncio.sleep(LONELY_SECONDS)
+        while (connection := self._connections.get(peer)) is not None:
+            await connection.ended.wait()
+            await asyncio.sleep(LONELY_SECONDS)
 
     async def _dial(self, peer: str) -> None:
         """Keeps calling a peer, and serves the connection while there is one."""
         wait = 0.02
         while True:
-            if self._node_id > peer:
+            if self._node_id > node_of(peer):
                 await self._await_loneliness(peer)
 
             call: Any = None
@@ -317,7 +358,7 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
             try:
                 call = peer_service_pb2_grpc.PeerServiceStub(channel).Exchange()
                 hello = self._hello()
-                hello.called = peer
+                hello.called = node_of(peer)
                 await call.write(ExchangeRequest(hello=hello))
                 async with asyncio.timeout(SILENCE_SECONDS):
                     first = await call.read()
@@ -370,7 +411,7 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
                     hello = Hello.FromString(value)
                 except DecodeError:
                     return
-                if hello.cluster == self._cluster and hello.node_id == peer and (why := self._unfit(hello)):
+                if hello.cluster == self._cluster and hello.node_id == node_of(peer) and (why := self._unfit(hello)):
                     self._log_refused(PeerRefused(why))
 
     async def Exchange(self, request_iterator: Any, context: Any) -> None:  # type: ignore[override]
@@ -419,7 +460,7 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
 
     async def fetch_snapshot(self, peer: str, group: int, position: Position | None) -> AsyncIterator[bytes]:
         """See PeerTransport."""
-        address = self._peers.get(peer)
+        address = self._peers.get(process_id(peer, group % self._processes.get(peer, 1)))
         if address is None:
             raise SnapshotBroken(f"node {peer} has left the cluster")
 

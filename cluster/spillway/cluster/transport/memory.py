@@ -12,6 +12,7 @@ from typing import Any
 from spillway.cluster.errors import SnapshotBroken, WireInvalid
 from spillway.cluster.snapshots import Position
 from spillway.cluster.transport.base import Handlers, PeerHello
+from spillway.contract.processes import ONLY, Process, node_of, process_id
 
 Later = Callable[[float, Callable[[], None]], Any]  # (seconds, what to do after them)
 
@@ -56,13 +57,17 @@ class MemoryNetwork:
         """Connects two nodes if both have joined, are not connected, and are not blocked."""
         pair = frozenset((a, b))
         if len(pair) == 2 and a in self._transports and b in self._transports and (
-                pair not in self._connections and pair not in self._blocked):
+                pair not in self._connections and pair not in self._blocked) and self._are_partners(a, b):
             ends = self._transports[a], self._transports[b]
             connection = self._connections[pair] = _Connection(*ends)
             hellos = {end.node_id: end.hello() for end in ends}
             for end, other in (ends, ends[::-1]):
                 _, epoch = connection.ends[end.node_id]
                 end.handlers.connected(other.node_id, epoch, hellos[other.node_id])
+
+    def _are_partners(self, a: str, b: str) -> bool:
+        one, other = self._transports[a].process, self._transports[b].process
+        return node_of(a) != node_of(b) and other.number in one.partners(other.of)
 
     def disconnect(self, a: str, b: str) -> None:
         """Breaks the connection of two nodes. Frames that are under way are lost."""
@@ -121,18 +126,19 @@ class MemoryNetwork:
             except WireInvalid:
                 self._break(frozenset((sender, peer)))
 
-    def transport(self, node_id: str) -> MemoryTransport | None:
-        """Returns the transport of a node, or None if it has not joined."""
-        return self._transports.get(node_id)
+    def transport(self, node_id: str, group: int = 0) -> MemoryTransport | None:
+        """Returns the transport of a node's process for a group, or None if it has not joined."""
+        return next((one for name, one in self._transports.items() if node_of(name) == node_id and one.process.has(group)), None)
 
 
 class MemoryTransport:
     """Connects a node over a MemoryNetwork. A PeerTransport."""
 
     def __init__(self, network: MemoryNetwork, node_id: str, hello: Callable[[], PeerHello],
-                 export: Callable[[int, str, Position | None], AsyncGenerator[bytes, None]] | None = None) -> None:
+                 export: Callable[[int, str, Position | None], AsyncGenerator[bytes, None]] | None = None, process: Process = ONLY) -> None:
         """`hello()` returns what peers are told. `export(group, peer, position)` yields the chunks of a snapshot."""
-        self.node_id = node_id
+        self.node_id = process_id(node_id, process.number)
+        self.process = process
         self.hello = hello
         self.handlers: Handlers
         self._network = network
@@ -155,12 +161,12 @@ class MemoryTransport:
 
     async def fetch_snapshot(self, peer: str, group: int, position: Position | None) -> AsyncIterator[bytes]:
         """See PeerTransport."""
-        other = self._network.transport(peer)
-        if other is None or other._export is None or not self._network.connected(self.node_id, peer):
+        other = self._network.transport(peer, group)
+        if other is None or other._export is None or not self._network.connected(self.node_id, other.node_id):
             raise SnapshotBroken(f"node {peer} is not reachable")
-        async with aclosing(other._export(group, self.node_id, position)) as chunks:
+        async with aclosing(other._export(group, node_of(self.node_id), position)) as chunks:
             async for chunk in chunks:
-                if not self._network.connected(self.node_id, peer):
+                if not self._network.connected(self.node_id, other.node_id):
                     raise SnapshotBroken(f"the connection to node {peer} broke")
                 if chunk:  # an empty one only shows that the sender is alive
                     yield chunk

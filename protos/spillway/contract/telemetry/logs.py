@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from types import ModuleType
 from typing import TextIO
 
+from spillway.contract.processes import process_id
 from spillway.contract.text import printable
 
 FORMATS = ("text", "json")
@@ -20,9 +21,10 @@ TEXT_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 class JsonFormatter(logging.Formatter):
     """Formats records as JSON: time, level, logger and message, and if they are known, the node, the current span and the exception."""
 
-    def __init__(self, node: str = "") -> None:
+    def __init__(self, node: str = "", process: int | None = None) -> None:
         super().__init__()
         self._node = node
+        self._process = process
 
     def format(self, record: logging.LogRecord) -> str:
         """Returns one line."""
@@ -31,6 +33,8 @@ class JsonFormatter(logging.Formatter):
             "level": record.levelname.lower(), "logger": record.name, "message": record.getMessage()}
         if self._node:
             out["node"] = self._node
+        if self._process is not None:
+            out["process"] = str(self._process)
         out.update(_current())
         if record.exc_info:
             out["exception"] = self.formatException(record.exc_info)
@@ -109,8 +113,11 @@ def _current() -> dict[str, str]:
     return {"trace_id": f"{context.trace_id:032x}", "span_id": f"{context.span_id:016x}"}
 
 
-def configure(level: str, kind: str = "text", node: str = "", stream: TextIO | None = None, text: str = TEXT_FORMAT) -> None:
-    """Sends the process's log to a stream, by default standard error, in one of FORMATS."""
+def configure(level: str, kind: str = "text", node: str = "", stream: TextIO | None = None, text: str = TEXT_FORMAT,
+              process: int | None = None) -> None:
+    """Sends the process's log to a stream, by default standard error, in one of FORMATS. `process`: its number in a node of several."""
+    if process is not None:
+        text = text.replace("%(name)s", f"[{process_id(node, process)}] %(name)s")
     handler = NonBlockingHandler(stream or sys.stderr)
-    handler.setFormatter(JsonFormatter(node) if kind == "json" else TextFormatter(text))
+    handler.setFormatter(JsonFormatter(node, process) if kind == "json" else TextFormatter(text))
     logging.basicConfig(level=level.upper(), handlers=[handler])

@@ -5,7 +5,7 @@ Calling an OpenTelemetry instrument for each message would cost more than the me
 """
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -108,8 +108,11 @@ TEXT = "text/plain; version=0.0.4; charset=utf-8"
 OPEN_METRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
 
 
-def render(families: Iterable[Family], open_metrics: bool = False) -> bytes:
-    """Formats families as text for Prometheus, or as OpenMetrics. A family without samples still gets its help and type."""
+def render(families: Iterable[Family], open_metrics: bool = False, more: Sequence[Mapping[str, str]] = ()) -> bytes:
+    """Formats families as text for Prometheus, or as OpenMetrics. A family without samples still gets its help and type.
+
+    `more` has what `sample_lines` gave in other processes, by the name of the metric.
+    """
     lines: list[str] = []
     for family in families:
         metric = family.metric
@@ -117,16 +120,26 @@ def render(families: Iterable[Family], open_metrics: bool = False) -> bytes:
         told = name.removesuffix("_total") if open_metrics and metric.kind == COUNTER else name
         lines.append(f"# HELP {told} {_escaped_help(metric.help)}")
         lines.append(f"# TYPE {told} {metric.kind}")
-        for values, value in family.samples:
-            labels = ",".join([f'{k}="{_escaped(v)}"' for k, v in zip(metric.labels, values, strict=True)])
-            if isinstance(value, Histogram):
-                _histogram(lines, metric, labels, value)
-            else:
-                lines.append(f"{name}{{{labels}}} {_number(value)}" if labels else f"{name} {_number(value)}")
+        lines += sample_lines(family)
+        lines += [other[name] for other in more if name in other]
+
     if open_metrics:
         lines.append("# EOF")
     lines.append("")
     return "\n".join(lines).encode()
+
+
+def sample_lines(family: Family) -> list[str]:
+    """Formats the samples of a family."""
+    lines: list[str] = []
+    metric = family.metric
+    for values, value in family.samples:
+        labels = ",".join([f'{k}="{_escaped(v)}"' for k, v in zip(metric.labels, values, strict=True)])
+        if isinstance(value, Histogram):
+            _histogram(lines, metric, labels, value)
+        else:
+            lines.append(f"{metric.name}{{{labels}}} {_number(value)}" if labels else f"{metric.name} {_number(value)}")
+    return lines
 
 
 def _histogram(lines: list[str], metric: Metric, labels: str, value: Histogram) -> None:

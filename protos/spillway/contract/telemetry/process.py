@@ -15,14 +15,15 @@ FDS_MAX = Metric("process_max_fds", "gauge", "{file}", "The most file descriptor
 START = Metric("process_start_time_seconds", "gauge", "s", "When the process started, in seconds since 1970.", "Did it restart?")
 ALL = [CPU, RSS, FDS, FDS_MAX, START]
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-_STARTED = time.time()  # this module is loaded as the process starts
+_started = [time.time()]  # this module is loaded as the process starts
+os.register_at_fork(after_in_child=lambda: _started.append(time.time()))
 
 
 def values() -> dict[Metric, Value]:
     """Returns the present values. Memory and open files are missing on systems without /proc."""
     usage = resource.getrusage(resource.RUSAGE_SELF)
     out: dict[Metric, Value] = {CPU: usage.ru_utime + usage.ru_stime, FDS_MAX: resource.getrlimit(resource.RLIMIT_NOFILE)[0],
-                                START: _STARTED}
+                                START: _started[-1]}
     try:
         out[RSS] = int(Path("/proc/self/statm").read_text().split()[1]) * _PAGE_BYTES
         out[FDS] = sum(1 for _ in Path("/proc/self/fd").iterdir())

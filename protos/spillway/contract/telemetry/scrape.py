@@ -104,12 +104,14 @@ class PageServer:
 class ScrapeServer(PageServer):
     """Serves metrics, which it collects anew for each request, one request at a time."""
 
-    def __init__(self, collect: Collect, seen: Seen | None = None) -> None:
+    def __init__(self, collect: Collect, seen: Seen | None = None,
+                 more: Callable[[Fields], Awaitable[list[Mapping[str, str]]]] | None = None) -> None:
         """`seen` gets the headers of a request. It returns what reduces each family to the part that the client may see, or None if the
-        client may see everything. It raises PermissionError if the client may see nothing."""
+        client may see everything. It raises PermissionError if the client may see nothing. `more`: see `render`."""
         super().__init__({PATH: self._metrics})
         self._collect = collect
         self._seen = seen
+        self._more = more
         self._lock = asyncio.Lock()
         self.scrapes = 0
 
@@ -120,7 +122,8 @@ class ScrapeServer(PageServer):
         except PermissionError as error:
             return Answer(f"{error}\n".encode(), "401 Unauthorized")
         async with self._lock:
+            more = [] if self._more is None else await self._more(fields)
             families = await self._collect()
-            body = render(families if seen is None else map(seen, families), open_metrics)
+            body = render(families if seen is None else map(seen, families), open_metrics, more)
             self.scrapes += 1
         return Answer(body, kind=OPEN_METRICS if open_metrics else TEXT)

@@ -115,6 +115,9 @@ class Hello(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     CALLED_FIELD_NUMBER: _builtins.int
+    PROCESS_FIELD_NUMBER: _builtins.int
+    PROCESSES_FIELD_NUMBER: _builtins.int
+    SHARD_COUNT_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """Version of this protocol. A node refuses any other."""
     cluster: _builtins.str
@@ -141,6 +144,16 @@ class Hello(_message.Message):
     """Id of the node that the caller wants to reach. By this, a node notices that it has founded a
     cluster of its own instead of coming back to the caller's.
     """
+    process: _builtins.int
+    """Which process of the node this is, from 0. It has the groups whose number leaves this remainder
+    when divided by `processes`.
+    """
+    processes: _builtins.int
+    """How many processes the node has. 0 means one, of a version that knows neither processes nor
+    sleeping groups.
+    """
+    shard_count: _builtins.int
+    """The cluster's number of shards. A node refuses any other. 0 in versions before 0.4.0."""
     @_builtins.property
     def founders(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The members' incarnations at the time when the node first took part, by node id."""
@@ -159,10 +172,13 @@ class Hello(_message.Message):
         feature_level: _builtins.int = ...,
         cluster_id: _builtins.str = ...,
         called: _builtins.str = ...,
+        process: _builtins.int = ...,
+        processes: _builtins.int = ...,
+        shard_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["called", b"called", "cluster", b"cluster", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "feature_max", b"feature_max", "feature_min", b"feature_min", "formed", b"formed", "founders", b"founders", "incarnation", b"incarnation", "node_id", b"node_id", "protocol", b"protocol"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["called", b"called", "cluster", b"cluster", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "feature_max", b"feature_max", "feature_min", b"feature_min", "formed", b"formed", "founders", b"founders", "incarnation", b"incarnation", "node_id", b"node_id", "process", b"process", "processes", b"processes", "protocol", b"protocol", "shard_count", b"shard_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

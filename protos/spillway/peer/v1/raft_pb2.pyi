@@ -31,10 +31,15 @@ class RaftFrame(_message.Message):
     CLAIMS_FIELD_NUMBER: _builtins.int
     CLAIMS_COMPLETE_FIELD_NUMBER: _builtins.int
     LEAVING_FIELD_NUMBER: _builtins.int
+    PAUSE_SECONDS_FIELD_NUMBER: _builtins.int
     claims_complete: _builtins.bool
     """`claims` replaces all earlier claims of the sender, and `leaving` its earlier value."""
     leaving: _builtins.bool
     """The sender is about to stop, so do not hand it leaderships."""
+    pause_seconds: _builtins.int
+    """With `claims_complete`: from now on the sender may be silent for this many seconds more than
+    the usual second and a half.
+    """
     @_builtins.property
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftGroupMessage]:
         """Messages of all groups that both nodes have replicas of."""
@@ -50,10 +55,11 @@ class RaftFrame(_message.Message):
         claims: _abc.Iterable[Global___RaftLeaderClaim] | None = ...,
         claims_complete: _builtins.bool = ...,
         leaving: _builtins.bool = ...,
+        pause_seconds: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claims", b"claims", "claims_complete", b"claims_complete", "leaving", b"leaving", "messages", b"messages"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claims", b"claims", "claims_complete", b"claims_complete", "leaving", b"leaving", "messages", b"messages", "pause_seconds", b"pause_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -103,6 +109,7 @@ class RaftGroupMessage(_message.Message):
     SNAPSHOT_OFFER_FIELD_NUMBER: _builtins.int
     RECOVERY_REQUEST_FIELD_NUMBER: _builtins.int
     RECOVERY_ANSWER_FIELD_NUMBER: _builtins.int
+    SLEEP_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     """The group's number."""
     term: _builtins.int
@@ -147,6 +154,10 @@ class RaftGroupMessage(_message.Message):
     def recovery_answer(self) -> Global___RaftRecoveryAnswer:
         """Answers `recovery_request`: the barrier is committed."""
 
+    @_builtins.property
+    def sleep(self) -> Global___RaftSleep:
+        """Leader to follower: no heartbeats come until there is something new."""
+
     def __init__(
         self,
         *,
@@ -162,12 +173,13 @@ class RaftGroupMessage(_message.Message):
         snapshot_offer: Global___RaftSnapshotOffer | None = ...,
         recovery_request: Global___RaftRecoveryRequest | None = ...,
         recovery_answer: Global___RaftRecoveryAnswer | None = ...,
+        sleep: Global___RaftSleep | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "append_answer", b"append_answer", "body", b"body", "prevote_answer", b"prevote_answer", "prevote_request", b"prevote_request", "recovery_answer", b"recovery_answer", "recovery_request", b"recovery_request", "snapshot_offer", b"snapshot_offer", "timeout_now", b"timeout_now", "vote_answer", b"vote_answer", "vote_request", b"vote_request"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "append_answer", b"append_answer", "body", b"body", "prevote_answer", b"prevote_answer", "prevote_request", b"prevote_request", "recovery_answer", b"recovery_answer", "recovery_request", b"recovery_request", "sleep", b"sleep", "snapshot_offer", b"snapshot_offer", "timeout_now", b"timeout_now", "vote_answer", b"vote_answer", "vote_request", b"vote_request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "append_answer", b"append_answer", "body", b"body", "group", b"group", "prevote_answer", b"prevote_answer", "prevote_request", b"prevote_request", "recovery_answer", b"recovery_answer", "recovery_request", b"recovery_request", "snapshot_offer", b"snapshot_offer", "term", b"term", "timeout_now", b"timeout_now", "vote_answer", b"vote_answer", "vote_request", b"vote_request"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "append_answer", b"append_answer", "body", b"body", "group", b"group", "prevote_answer", b"prevote_answer", "prevote_request", b"prevote_request", "recovery_answer", b"recovery_answer", "recovery_request", b"recovery_request", "sleep", b"sleep", "snapshot_offer", b"snapshot_offer", "term", b"term", "timeout_now", b"timeout_now", "vote_answer", b"vote_answer", "vote_request", b"vote_request"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["append", "append_answer", "vote_request", "vote_answer", "prevote_request", "prevote_answer", "timeout_now", "snapshot_offer", "recovery_request", "recovery_answer"]  # noqa: Y015
+    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["append", "append_answer", "vote_request", "vote_answer", "prevote_request", "prevote_answer", "timeout_now", "snapshot_offer", "recovery_request", "recovery_answer", "sleep"]  # noqa: Y015
     _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_body) -> _WhichOneofReturnType_body | None: ...
 
@@ -379,6 +391,25 @@ class RaftTimeoutNow(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RaftTimeoutNow: _TypeAlias = RaftTimeoutNow  # noqa: Y015
+
+@_typing.final
+class RaftSleep(_message.Message):
+    """Tells a follower not to campaign as long as the sender claims the group. Only for nodes whose
+    hello has `processes`.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RaftSleep: _TypeAlias = RaftSleep  # noqa: Y015
 
 @_typing.final
 class RaftSnapshotOffer(_message.Message):

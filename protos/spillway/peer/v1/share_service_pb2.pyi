@@ -19,6 +19,61 @@ else:
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
+class PoolRequest(_message.Message):
+    """Carries a report or a total; see spillway.broker.runtime.pool."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROCESS_ID_FIELD_NUMBER: _builtins.int
+    DOWN_FIELD_NUMBER: _builtins.int
+    TALLIES_FIELD_NUMBER: _builtins.int
+    INCLUDED_FIELD_NUMBER: _builtins.int
+    URGENT_FIELD_NUMBER: _builtins.int
+    process_id: _builtins.str
+    """Id of the process that calls."""
+    down: _builtins.bool
+    """This is a total on its way back."""
+    tallies: _builtins.bytes
+    """The report or the total, as spillway.broker.core.tallies encodes it."""
+    included: _builtins.bytes
+    """With `down`: the receiver's report that is part of the total."""
+    urgent: _builtins.bool
+    """A gate or a question has changed, so pass it on at once."""
+    def __init__(
+        self,
+        *,
+        process_id: _builtins.str = ...,
+        down: _builtins.bool = ...,
+        tallies: _builtins.bytes = ...,
+        included: _builtins.bytes = ...,
+        urgent: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["down", b"down", "included", b"included", "process_id", b"process_id", "tallies", b"tallies", "urgent", b"urgent"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PoolRequest: _TypeAlias = PoolRequest  # noqa: Y015
+
+@_typing.final
+class PoolResponse(_message.Message):
+    """Answer to PoolRequest."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PoolResponse: _TypeAlias = PoolResponse  # noqa: Y015
+
+@_typing.final
 class ShareRequest(_message.Message):
     """Says what one node knows."""
 

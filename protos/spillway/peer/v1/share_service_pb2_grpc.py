@@ -42,6 +42,11 @@ class ShareServiceStub:
                 request_serializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.ShareRequest.SerializeToString,
                 response_deserializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.ShareResponse.FromString,
                 _registered_method=True)
+        self.Pool = channel.unary_unary(
+                '/spillway.peer.v1.ShareService/Pool',
+                request_serializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.PoolRequest.SerializeToString,
+                response_deserializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.PoolResponse.FromString,
+                _registered_method=True)
 
 
 class ShareServiceServicer:
@@ -51,7 +56,16 @@ class ShareServiceServicer:
     """
 
     def Share(self, request, context):
-        """Tells a node what the caller knows, which replaces what it told before.
+        """Tells a node what the caller knows, which replaces what it told before. Below feature
+        level 4, every node calls every other one.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Pool(self, request, context):
+        """Passes a report one step towards the meta group's leader, or a total one step back. Replaces
+        what the caller passed before.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -64,6 +78,11 @@ def add_ShareServiceServicer_to_server(servicer, server):
                     servicer.Share,
                     request_deserializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.ShareRequest.FromString,
                     response_serializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.ShareResponse.SerializeToString,
+            ),
+            'Pool': grpc.unary_unary_rpc_method_handler(
+                    servicer.Pool,
+                    request_deserializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.PoolRequest.FromString,
+                    response_serializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.PoolResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -96,6 +115,33 @@ class ShareService:
             '/spillway.peer.v1.ShareService/Share',
             spillway_dot_peer_dot_v1_dot_share__service__pb2.ShareRequest.SerializeToString,
             spillway_dot_peer_dot_v1_dot_share__service__pb2.ShareResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Pool(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.peer.v1.ShareService/Pool',
+            spillway_dot_peer_dot_v1_dot_share__service__pb2.PoolRequest.SerializeToString,
+            spillway_dot_peer_dot_v1_dot_share__service__pb2.PoolResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -37,7 +37,13 @@ class ShareServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ShareServiceAsyncStub: ...
     Share: _grpc.UnaryUnaryMultiCallable[_share_service_pb2.ShareRequest, _share_service_pb2.ShareResponse]
-    """Tells a node what the caller knows, which replaces what it told before."""
+    """Tells a node what the caller knows, which replaces what it told before. Below feature
+    level 4, every node calls every other one.
+    """
+    Pool: _grpc.UnaryUnaryMultiCallable[_share_service_pb2.PoolRequest, _share_service_pb2.PoolResponse]
+    """Passes a report one step towards the meta group's leader, or a total one step back. Replaces
+    what the caller passed before.
+    """
 
 @_typing.type_check_only
 class ShareServiceAsyncStub(ShareServiceStub):
@@ -48,7 +54,13 @@ class ShareServiceAsyncStub(ShareServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Share: _aio.UnaryUnaryMultiCallable[_share_service_pb2.ShareRequest, _share_service_pb2.ShareResponse]  # type: ignore[assignment]
-    """Tells a node what the caller knows, which replaces what it told before."""
+    """Tells a node what the caller knows, which replaces what it told before. Below feature
+    level 4, every node calls every other one.
+    """
+    Pool: _aio.UnaryUnaryMultiCallable[_share_service_pb2.PoolRequest, _share_service_pb2.PoolResponse]  # type: ignore[assignment]
+    """Passes a report one step towards the meta group's leader, or a total one step back. Replaces
+    what the caller passed before.
+    """
 
 class ShareServiceServicer(metaclass=_abc_1.ABCMeta):
     """Lets nodes tell each other about destinations whose queues they share, so that gates, limits and
@@ -62,6 +74,18 @@ class ShareServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _share_service_pb2.ShareRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_share_service_pb2.ShareResponse, _abc.Awaitable[_share_service_pb2.ShareResponse]]:
-        """Tells a node what the caller knows, which replaces what it told before."""
+        """Tells a node what the caller knows, which replaces what it told before. Below feature
+        level 4, every node calls every other one.
+        """
+
+    @_abc_1.abstractmethod
+    def Pool(
+        self,
+        request: _share_service_pb2.PoolRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_share_service_pb2.PoolResponse, _abc.Awaitable[_share_service_pb2.PoolResponse]]:
+        """Passes a report one step towards the meta group's leader, or a total one step back. Replaces
+        what the caller passed before.
+        """
 
 def add_ShareServiceServicer_to_server(servicer: ShareServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

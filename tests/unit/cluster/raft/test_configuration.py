@@ -56,7 +56,7 @@ def test_bytes_are_read_back(nodes: list[str], voters: int) -> None:
 @pytest.mark.parametrize("data", [
     b"", b"x", b"\x92\x91\xa1a", ABC.encode() + b"\0", *map(msgspec.msgpack.encode, (
         [["b", "a"], []], [["a", "a"], []], [["a"], ["a"]], [[""], []], [["x" * 256], []], [[f"{i}" for i in range(8)], []],
-        [["a"], [f"{i}" for i in range(9)]], [["a"]], [["a"], [], []], [[1], []], {"voters": ["a"], "learners": []}))])
+        [["a"], [f"{i:03}" for i in range(129)]], [["a"]], [["a"], [], []], [[1], []], {"voters": ["a"], "learners": []}))])
 def test_other_bytes_are_refused(data: bytes) -> None:
     """Bytes that are not a configuration raise ValueError."""
     with pytest.raises(ValueError):

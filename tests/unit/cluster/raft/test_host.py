@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -187,7 +188,9 @@ def test_an_idle_follower_learns_of_the_commit_within_a_heartbeat() -> None:
 
 
 def test_heartbeats_are_seldom_once_everybody_knows_everything(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node whose groups have nothing new costs its peers little."""
+    """A node whose groups have nothing new costs its peers little, even if their version cannot sleep."""
+    hello = RaftHost.hello
+    monkeypatch.setattr(RaftHost, "hello", lambda host: replace(hello(host), processes=0))
     world = _calm(groups=2)
     node = _leader(world)
     world.run_until(world.now + 2)

@@ -43,12 +43,13 @@ from spillway.broker.core.directory.records import (
     encode_record,
     key_of,
 )
-from spillway.broker.core.features import LEVEL_MIN
+from spillway.broker.core.features import LARGE, LEVEL_MIN
 
 DESTINATIONS_MAX = 100_000  # each takes about 1 KiB on every node
 ROUTES_MAX = 10_000
 HOLDS_MAX = 100_000
-NODES_MAX = 14  # all have a replica of the meta group: seven may vote in it, and seven learn
+NODES_MAX = 128  # each is connected to every other one, and the meta group's leader sends its log to all
+NODES_MAX_BEFORE = 14  # below feature level LARGE
 
 
 class _Rows:
@@ -320,7 +321,7 @@ class Directory:
         node_id = c.member.node_id
         change.record = old = self.members.get(node_id)
         change.outcome = _may_put(old, c.create, c.replace, c.etag)
-        if change.outcome == OK and old is None and len(self.members) >= NODES_MAX:
+        if change.outcome == OK and old is None and len(self.members) >= (NODES_MAX if self.level >= LARGE else NODES_MAX_BEFORE):
             change.outcome = FULL
         if change.outcome == OK:
             self._check_homes(c.homes, self.members.keys() | {node_id}, change)

@@ -1,0 +1,130 @@
+"""Divides a data directory among the processes of its node.
+
+The first process has its stores at the top, as a node of one process does. Each other one has a folder `process-N`. `node.json` says how
+many there are. While that number changes it also has the new one, so that the next start finishes what a crash has interrupted.
+"""
+from __future__ import annotations
+
+import fcntl
+import logging
+import os
+import shutil
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+from spillway.broker import datadir
+from spillway.broker.config import NodeConfig
+from spillway.broker.core import features
+from spillway.broker.errors import DataDirError
+from spillway.cluster.errors import REPLACE_HINT
+from spillway.cluster.raft.journal import JournalStore
+from spillway.cluster.regroup import regroup
+from spillway.contract.processes import PROCESSES_MAX
+
+log = logging.getLogger(__name__)
+
+LOCK_TRIES, LOCK_SECONDS = 20, 0.05  # the processes of a node that was killed end a moment after it
+
+
+def folder_of(path: Path, number: int) -> Path:
+    """Returns where a process has its stores."""
+    return path / f"process-{number}" if number else path
+
+
+@contextmanager
+def locked(config: NodeConfig) -> Iterator[None]:
+    """Keeps other nodes out of the data directory, also while its stores are closed. Raises DataDirError."""
+    path = Path(config.data_dir)
+    try:
+        path.mkdir(parents=True, exist_ok=True)
+        folder = os.open(path, os.O_RDONLY)
+    except OSError as error:
+        raise DataDirError(f"data_dir {path} cannot be used: {error.strerror}") from None
+
+    try:
+        for _ in range(LOCK_TRIES):
+            try:
+                fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                time.sleep(LOCK_SECONDS)
+                continue
+            except OSError:
+                pass  # some network file systems cannot lock a directory; the stores have locks of their own
+            yield
+            return
+        raise DataDirError(f"data_dir {path} is in use by another process; stop that one, or name another directory")
+    finally:
+        os.close(folder)
+
+
+def processes_in(config: NodeConfig) -> int:
+    """Returns among how many processes a claimed directory is divided. Raises DataDirError."""
+    return _numbers(Path(config.data_dir))[0]
+
+
+def divisible(config: NodeConfig) -> bool:
+    """Returns whether the node is part of a cluster whose nodes all know processes. Raises DataDirError or StoreRefused."""
+    path = datadir.claim(config)
+    if _numbers(path) != (1, 1):
+        return True
+    if datadir.format_of(path) < features.PROCESSES:
+        return False
+    with closing(JournalStore(path / "log", config.cluster, config.node_id)) as journal:
+        return journal.node.formed or journal.node.recovering
+
+
+def divide(config: NodeConfig, count: int) -> None:
+    """Makes the directory one of `count` processes. Raises DataDirError, StoreRefused or StorageFailed; nothing is lost then."""
+    path = datadir.claim(config)
+    now, begun = _numbers(path)
+    if max(now, begun) > 1:
+        check_stores(path, range(now))
+
+    try:
+        if begun != now:
+            _change(config, path, now, begun)
+        _remove_unused(path, begun)
+        if count != begun:
+            datadir.note(path, processes_next=count)
+            _change(config, path, begun, count)
+            _remove_unused(path, count)
+    except OSError as error:
+        raise DataDirError(f"data_dir {path} cannot be written: {error.strerror}") from None
+
+
+def check_stores(path: Path, numbers: range) -> None:
+    """Raises DataDirError if one of these processes has lost a store. An empty one in its place would forget votes and messages."""
+    for store in (folder_of(path, number) / name for number in numbers for name in ("log", "state")):
+        if not (store / "CURRENT").exists():
+            raise DataDirError(f"{store} is missing or empty, and the other stores are of no use without it. {REPLACE_HINT}")
+
+
+def _change(config: NodeConfig, path: Path, before: int, after: int) -> None:
+    log.info("changing the number of processes from %d to %d; this copies the shards that change their process", before, after)
+    folders = [folder_of(path, number) for number in range(max(before, after))]
+    for folder in folders[before:]:
+        for name in ("log", "state"):
+            (folder / name).mkdir(parents=True, exist_ok=True)
+        datadir.sync_folder(folder)
+    datadir.sync_folder(path)
+
+    regroup(folders, before, after, config.cluster, config.node_id, config.shards)
+    datadir.note(path, processes=after if after > 1 else None, processes_next=None)
+
+
+def _remove_unused(path: Path, count: int) -> None:
+    for number in range(count, PROCESSES_MAX):
+        if folder_of(path, number).exists():
+            shutil.rmtree(folder_of(path, number))
+
+
+def _numbers(path: Path) -> tuple[int, int]:
+    """Returns the number of processes, and the one that it is changing to."""
+    found = datadir.read(path)
+    now = found.get("processes", 1)
+    numbers = now, found.get("processes_next", now)
+    if not all(isinstance(number, int) and 1 <= number <= PROCESSES_MAX for number in numbers):
+        raise DataDirError(f"{path / datadir.FILE} is damaged; restore it from a backup, or replace this node by an empty one")
+    return numbers

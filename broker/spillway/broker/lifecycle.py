@@ -1,0 +1,203 @@
+"""Runs a node from its start to its stop, in one process or in several.
+
+A node with several begins as one, without serving clients, until it is part of a cluster whose nodes all know processes. Only then are its
+stores divided. So founding, joining and finding out that a disk was lost happen in one place, whatever the number of processes is.
+"""
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+import sys
+from collections.abc import Callable, Coroutine
+from contextlib import nullcontext
+from functools import partial
+from typing import Any
+
+import msgspec
+from spillway.broker import datadir, layout
+from spillway.broker.app import App
+from spillway.broker.config import NodeConfig, check_ports
+from spillway.broker.core import features
+from spillway.broker.errors import ConfigError, DataDirError
+from spillway.broker.exit_codes import EXIT_CONFIG, EXIT_DATA, EXIT_REMOVED
+from spillway.broker.ports import check_free
+from spillway.broker.probes import LIVENESS, NodeProbes, Probes, ProbeServer
+from spillway.broker.shard_count import shard_count
+from spillway.broker.supervisor import STOPS, Job, Supervisor
+from spillway.cluster.errors import StorageFailed, StoreRefused
+from spillway.contract.processes import ONLY, Process, address_of, process_id
+
+try:
+    from uvloop import run as run_loop
+except ImportError:
+    from asyncio import run as run_loop  # type: ignore[assignment]
+
+log = logging.getLogger(__name__)
+
+LEVEL_SECONDS = 10.0  # how long a node that is otherwise ready waits for its cluster to reach the level for processes
+POLL_SECONDS = 0.05
+
+
+def run_alone(config: NodeConfig, finds_shards: bool) -> int:
+    """Runs a node in this process until SIGTERM or SIGINT. Returns the exit code. `finds_shards`: no setting names their number."""
+    async def main() -> int:
+        probes = Probes()
+        # This comes before the stores are opened: a node that still reads a long log then answers that it has not started.
+        with ProbeServer(probes, config.probe_listen) if config.probe_listen else nullcontext():
+            complete = await _with_shards(config, finds_shards)
+            with layout.locked(complete):
+                layout.divide(complete, 1)
+                await _serve(complete, ONLY, probes, lambda: True)
+        return 0
+
+    return _exit_code(main)
+
+
+def run_supervised(config: NodeConfig, finds_shards: bool, wanted: int, begin: Callable[[int | None], None]) -> int:
+    """Runs a node in up to `wanted` processes until SIGTERM or SIGINT. Returns the exit code. Each new process first calls `begin`, with
+    its number if it is a broker."""
+    probes, supervisor = NodeProbes(wanted), Supervisor()
+
+    def main(number: int | None, work: Callable[[], Coroutine[Any, Any, int]]) -> int:
+        begin(number)
+        return _exit_code(work)
+
+    try:
+        with layout.locked(config):
+            prepare = partial(_prepare, config, finds_shards, wanted, probes)
+            jobs = [Job("the process that prepares the stores", partial(main, None, prepare), once=True)]
+            if config.probe_listen:
+                jobs.append(Job("the process that answers probes", partial(main, None, partial(_answer, probes, config)), last=True))
+            supervisor.run(jobs)
+
+            if supervisor.code is None:
+                config, count = msgspec.structs.replace(config, shards=datadir.shards_in(config)), layout.processes_in(config)
+                probes.begin(count)
+                jobs = []
+                for number, own in enumerate(probes.of[:count]):
+                    work = partial(_serve, config, Process(number, count), own, lambda: not probes.of[0].restarts)
+                    jobs.append(Job(f"process {process_id(config.node_id, number)}", partial(main, number, work), partial(_hangs, own),
+                                    own.ended))
+                supervisor.run(jobs)
+            return supervisor.stop()
+    except DataDirError as error:
+        supervisor.stop()
+        return _refused(error)
+
+
+def _hangs(probes: Probes) -> bool:
+    return not probes.serving(LIVENESS)
+
+
+def _exit_code(main: Callable[[], Coroutine[Any, Any, int]]) -> int:
+    try:
+        return run_loop(main())
+    except (ConfigError, DataDirError, StoreRefused, StorageFailed) as error:
+        return _refused(error)
+
+
+def _refused(error: Exception) -> int:
+    print(f"spillway serve: {error}", file=sys.stderr)
+    return EXIT_CONFIG if isinstance(error, ConfigError) else EXIT_DATA
+
+
+async def _with_shards(config: NodeConfig, finds_shards: bool) -> NodeConfig:
+    return msgspec.structs.replace(config, shards=await shard_count(config)) if finds_shards else config
+
+
+async def _answer(probes: NodeProbes, config: NodeConfig) -> int:
+    """Answers the node's probes until the supervisor ends this process."""
+    for number in STOPS:
+        signal.signal(number, signal.SIG_IGN)
+    with ProbeServer(probes, config.probe_listen):
+        await asyncio.Event().wait()
+    return 0
+
+
+async def _prepare(config: NodeConfig, finds_shards: bool, wanted: int, probes: NodeProbes) -> int:
+    """Divides the stores among as many processes as the node can have now. Returns the exit code."""
+    config = await _with_shards(config, finds_shards)
+    count = min(wanted, config.shards)
+    if count < wanted:
+        log.warning("this node runs %d processes instead of %d, as there are only as many shards", count, wanted)
+    check_ports(config, count)
+    for number in range(count):
+        for setting in ("listen", "peer_listen"):
+            check_free(f"{setting} of process {number}" if number else setting, address_of(getattr(config, setting), number))
+
+    if not layout.divisible(config):
+        log.info("this node starts its %d processes once its cluster has formed", count)
+        app = App(config)
+        if await _run(app, probes.of[0], partial(_await_level, app), clients=False):
+            return EXIT_REMOVED if app.removed else 0
+        for number in STOPS:
+            signal.signal(number, signal.SIG_DFL)
+        if not layout.divisible(config):
+            log.warning("this node runs one process instead of %d, as its cluster is below feature level %d: upgrade every node, then "
+                        "restart this one", count, features.PROCESSES)
+            return 0
+
+    probes.divides()
+    layout.divide(config, count)
+    return 0
+
+
+async def _await_level(app: App) -> None:
+    """Waits until the node may have several processes, or until it is plain that it may not."""
+    waited = 0.0
+    while waited < LEVEL_SECONDS and not app.node.levels.held_below(features.PROCESSES) and not app.divisible:
+        await asyncio.sleep(POLL_SECONDS)
+        waited += POLL_SECONDS * app.led
+
+
+async def _serve(config: NodeConfig, process: Process, probes: Probes, greets: Callable[[], bool]) -> int:
+    """Runs one process of a node until it is told to stop. Returns the exit code."""
+    async def serving() -> None:
+        if process.first and greets():
+            _greet(config, process.of)
+        await asyncio.Event().wait()
+
+    app = App(config, process)
+    await _run(app, probes, serving)
+    return EXIT_REMOVED if app.removed else 0
+
+
+async def _run(app: App, probes: Probes, meanwhile: Callable[[], Coroutine[Any, Any, None]], clients: bool = True) -> bool:
+    """Starts a process's parts, and stops them when `meanwhile` returns. Returns True if they were told to stop before."""
+    loop = asyncio.get_running_loop()
+    for number in STOPS:
+        loop.add_signal_handler(number, app.ending.set)
+    watching = loop.create_task(probes.watch(app, app.node.context.lull.pause))
+    watching.add_done_callback(app.node.context.task_done)
+
+    starting, stopping = loop.create_task(app.start(clients)), loop.create_task(app.ending.wait())
+    await asyncio.wait((starting, stopping), return_when=asyncio.FIRST_COMPLETED)
+    if not starting.done():  # it still waits for a cluster to let it in
+        starting.cancel()
+        await asyncio.wait((starting,))
+        app.close()
+        return True
+    starting.result()
+
+    working = loop.create_task(meanwhile())
+    await asyncio.wait((working, stopping), return_when=asyncio.FIRST_COMPLETED)
+    app.node.shards.stopping = True
+    probes.beat(app)
+    await app.stop()
+    for task in (watching, working, stopping):
+        task.cancel()
+    return app.ending.is_set()
+
+
+def _greet(config: NodeConfig, processes: int) -> None:
+    """Tells a person how to talk to the node."""
+    address = config.listen
+    flag = "" if address == "127.0.0.1:7070" else f" --address {address}"
+    several = f" with {processes} processes" if processes > 1 else ""
+    print(f"""spillway: node {config.node_id} of cluster {config.cluster!r} serves {address}{several}, data in {config.data_dir}
+  produce:  .venv/bin/spillway produce hello --tenant acme --key user-1{flag} <<< 'first event'
+  consume:  .venv/bin/spillway consume hello --count 1{flag}
+  deliver:  .venv/bin/spillway dispatch{flag}     (POSTs to destinations that have a URL; see README)
+  status:   .venv/bin/spillway status{flag}
+  stop:     Ctrl-C""", flush=True)
