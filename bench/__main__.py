@@ -102,8 +102,9 @@ def slow_neighbour(directory: Path, quick: bool) -> dict[str, Any]:
 
 def dispatches(directory: Path, quick: bool) -> list[dict[str, Any]]:
     """Runs workload l: a dispatcher alone."""
-    return [dispatch.measure(directory / f"l-{destinations}", destinations, 5_000 if quick else 40_000, 30.0 if quick else 60.0)
+    some = [dispatch.measure(directory / f"l-{destinations}", destinations, 5_000 if quick else 40_000, 30.0 if quick else 60.0)
             for destinations in ((1, 100, 1_000) if quick else (1, 100, 1_000, 10_000))]
+    return some if quick else [*some, dispatch.measure(directory / "l-many", 10_000, 40_000, 120.0, idle=90_000, processes=2)]
 
 
 def filtered(directory: Path, quick: bool) -> dict[str, Any]:

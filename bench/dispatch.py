@@ -5,7 +5,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from bench.children import Child, Children, Worker, dispatcher, poll
+from bench.children import Children, Worker, dispatcher, poll
 from bench.counters import DELIVERED, FINISH, READY_CONSUMER, SETTLED, STOP, Counters
 from bench.history import Delivery, judge
 from bench.nodes import Nodes
@@ -19,34 +19,34 @@ LIMIT_CPU_SECONDS = 0.5  # processor time that the receiver uses while its limit
 LAST_SECONDS = 2.0  # after the last message, so that repeated deliveries can arrive, too
 
 
-def measure(directory: Path, destinations: int, messages: int, seconds_max: float) -> dict[str, Any]:
+def measure(directory: Path, destinations: int, messages: int, seconds_max: float, idle: int = 0, processes: int = 1) -> dict[str, Any]:
     """Stores a backlog on one node, then starts a dispatcher that delivers it to a receiver which answers at once.
 
-    Ends when all messages have arrived, or after `seconds_max`.
+    Ends when all messages have arrived, or after `seconds_max`. `idle` more destinations have a URL and no messages.
     """
     counters = Counters()
     queues = max(QUEUES_MIN, destinations)
     with Children() as children:
-        nodes = Nodes(directory, 1, children)
+        nodes = Nodes(directory, 1, children, processes=processes)
         port, = free_ports(1)
         receiver = Worker("quick_receiver", directory, counters, port=port)
         children.start(receiver)
         poll(lambda: counters[READY_CONSUMER], 60, "the receiver", children)
         limit = _receiver_limit(children, receiver, directory, counters, port)
         backlog = Worker("backlog", directory, counters, addresses=nodes.addresses, port=port, destinations=destinations,
-                         queues=queues, messages=messages)
+                         queues=queues, messages=messages, idle=idle)
         children.start(backlog)
         made = backlog.result(300)
         program = dispatcher(directory, nodes.addresses)
-        processes = {"dispatcher": program, "node": nodes.children["n1"], "receiver": receiver}
         children.start(program)
+        watched = {"dispatcher": [program.pid], "node": list(nodes.pids.values()), "receiver": [receiver.pid]}
         start = time.monotonic()
-        samples = [_sample(processes, counters)]
+        samples = [_sample(watched, counters)]
         while counters[DELIVERED] < messages and time.monotonic() < start + seconds_max:
             time.sleep(LOOK_SECONDS)
             if not program.running:
                 raise RuntimeError(f"the dispatcher ended:\n{program.tail()}")
-            samples.append(_sample(processes, counters))
+            samples.append(_sample(watched, counters))
         time.sleep(LAST_SECONDS)
         memory = rss_bytes(program.pid)
         counters[FINISH] = 1
@@ -55,10 +55,10 @@ def measure(directory: Path, destinations: int, messages: int, seconds_max: floa
     first, last = window(samples, messages)
     requests, elapsed = last[1] - first[1], last[0] - first[0]
     return {
-        "destinations": destinations, "messages": messages, "create_seconds": round(made["create_seconds"], 1),
+        "destinations": destinations, "idle": idle, "messages": messages, "create_seconds": round(made["create_seconds"], 1),
         "first_after_seconds": next((round(at - start, 2) for at, count, _ in samples if count), None),
         "requests_per_second": round(requests / elapsed) if elapsed else 0,
-        "cpu_us_per_request": {name: round((last[2][name] - first[2][name]) / requests * 1e6) if requests else None for name in processes},
+        "cpu_us_per_request": {name: round((last[2][name] - first[2][name]) / requests * 1e6) if requests else None for name in watched},
         "dispatcher_rss_bytes": memory, "doubled": verdict.redelivered + verdict.stored_twice, "reordered": verdict.reordered,
         "missing": verdict.lost, "receiver_requests_per_second_max": limit}
 
@@ -66,9 +66,9 @@ def measure(directory: Path, destinations: int, messages: int, seconds_max: floa
 Sample = tuple[float, int, dict[str, float]]
 
 
-def _sample(processes: dict[str, Child], counters: Counters) -> Sample:
+def _sample(processes: dict[str, list[int]], counters: Counters) -> Sample:
     """Returns the time, the requests so far, and the processor time so far of each process."""
-    return time.monotonic(), counters[DELIVERED], {name: cpu_seconds(child.pid) for name, child in processes.items()}
+    return time.monotonic(), counters[DELIVERED], {name: sum(map(cpu_seconds, pids)) for name, pids in processes.items()}
 
 
 def window(samples: list[Sample], messages: int) -> tuple[Sample, Sample]:

@@ -218,7 +218,8 @@ def _dispatch(results: dict[str, Any]) -> str:
     rows = []
     for r in results["l"]:
         cpu = r["cpu_us_per_request"]
-        rows.append((f"{r['destinations']:,} destination{'s' if r['destinations'] > 1 else ''}", r["requests_per_second"],
+        idle = f", {r['idle']:,} idle" if r.get("idle") else ""
+        rows.append((f"{r['destinations']:,} destination{'s' if r['destinations'] > 1 else ''}{idle}", r["requests_per_second"],
                      r["requests_per_second"] / r["receiver_requests_per_second_max"], cpu["dispatcher"], cpu["node"], cpu["receiver"],
                      r["first_after_seconds"], r["dispatcher_rss_bytes"] / 1e6, r["doubled"], r["reordered"], r["missing"]))
     return f"l  One dispatcher delivers a backlog of {results['l'][0]['messages']:,} to a receiver that answers at once\n" + table(

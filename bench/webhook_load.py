@@ -92,13 +92,14 @@ async def flood(counters: Counters, port: int) -> dict[str, Any]:
     return {}
 
 
-async def backlog(counters: Counters, addresses: list[str], port: int, destinations: int, queues: int, messages: int) -> dict[str, Any]:
+async def backlog(counters: Counters, addresses: list[str], port: int, destinations: int, queues: int, messages: int,
+                  idle: int) -> dict[str, Any]:
     """Creates the destinations and stores the messages. Messages are spread evenly over queues, and queues over destinations."""
     padding = bytes(PAYLOAD_BYTES - _PLACE.size)
-    room = asyncio.Semaphore(CREATED_AT_ONCE)
+    numbers = iter(range(destinations + idle))
 
-    async def create(number: int) -> None:
-        async with room:
+    async def create() -> None:
+        for number in numbers:
             await client.admin.create_destination(Destination(f"d{number}", http=HttpTarget(
                 f"http://127.0.0.1:{port}/{number}", allow_private_addresses=True)))
 
@@ -110,7 +111,7 @@ async def backlog(counters: Counters, addresses: list[str], port: int, destinati
     async with Client(addresses) as client, client.producer() as producer:
         await client.wait_ready(30)
         start = time.monotonic()
-        await asyncio.gather(*(create(number) for number in range(destinations)))
+        await asyncio.gather(*(create() for _ in range(CREATED_AT_ONCE)))
         created = time.monotonic() - start
         for first in range(0, messages, BATCH):
             await producer.send_many([record(number) for number in range(first, min(first + BATCH, messages))], timeout=60)

@@ -52,14 +52,15 @@ CLUSTER: list[tuple[str, list[Panel]]] = [
         ("Disk free", "When will the disk be full?", "bytes", [(f"spillway_disk_free_bytes{{{NODES}}}", "{{instance}}")])]),
     ("Processes", [
         ("Processor", "How many cores does a node use?", "none", [rate("process_cpu_seconds_total", NODES, "instance")]),
-        ("Memory", "Does each node stay within its memory?", "bytes", [(f"process_resident_memory_bytes{{{NODES}}}", "{{instance}}")]),
+        ("Memory", "Does each node stay within its memory?", "bytes",
+         [(f"sum by (instance) (process_resident_memory_bytes{{{NODES}}})", "{{instance}}")]),
         ("Event loop's lag", "Does a node need more processor time than it gets?", "s",
          quantiles("spillway_event_loop_lag_seconds", NODES, "instance")),
         ("Ingress", "How near is a node to the limit at which producers wait?", "percentunit",
          [(f"spillway_ingress_bytes{{{NODES}}} / spillway_ingress_limit_bytes{{{NODES}}}", "{{instance}}")]),
         ("Streams", "How many streams have clients opened?", "none", [(f"spillway_streams{{{NODES}}}", "{{instance}}")]),
         ("Files", "How near is a node to its limit of open files?", "percentunit",
-         [(f"process_open_fds{{{NODES}}} / process_max_fds{{{NODES}}}", "{{instance}}")]),
+         [(f"process_open_fds{{{NODES}}} / process_max_fds{{{NODES}}}", "{{instance}} {{process}}")]),
         ("Spans", "Are spans lost, so that traces have gaps?", "cps", [rate("spillway_spans_total", NODES, "result")])])]
 
 DESTINATIONS: list[tuple[str, list[Panel]]] = [

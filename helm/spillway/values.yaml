@@ -17,7 +17,7 @@ image:
 # -- Secrets to pull images with: a list of {name}.
 imagePullSecrets: []
 
-# -- Number of nodes, 1 to 14. Raise it whenever you like. Before you lower it, drain and remove nodes (see removedNodes).
+# -- Number of nodes, 1 to 128. Raise it whenever you like. Before you lower it, drain and remove nodes (see removedNodes).
 replicas: 3
 # -- Number of nodes that found the cluster, from ordinal 0 on; all others join it. 3, or 1 to try it out. Never change it afterwards, except to 0, which makes every node join.
 founders: 3
@@ -25,7 +25,9 @@ founders: 3
 removedNodes: []
 # -- Name of the cluster. Never change it.
 clusterName: spillway
-# -- Number of shards. Never change it.
+# -- Broker processes in each node, 1 to 64. auto: one for each whole core of resources.limits.cpu, or else of resources.requests.cpu, as far as the memory limit has 512Mi for each.
+processes: auto
+# -- Number of shards: choose 16 for each process of a node. Never change it.
 shards: 16
 # -- Number of replicas of each shard. Never change it.
 shardReplicas: 3

@@ -21,6 +21,7 @@ from spillway.broker.config import load, members_of
 from spillway.broker.core.directory import NODES_MAX
 from spillway.client.dispatcher.probes import LIVE, READY
 from spillway.cluster.raft.host import STOP_SECONDS
+from spillway.contract.processes import PORT_STEP
 from spillway.contract.version import VERSION
 
 from tests.helm.chart import PATH, Values, chart, complete, find, kinds, render
@@ -320,7 +321,7 @@ def test_users_may_be_left_to_the_platform() -> None:
     ({"image": {"tagg": "1"}}, "tagg"),
     ({"dispatcher": {"autoscaling": {"max": 3}}}, "max"),
     ({"dispatcher": {"maxUnavailable": 0}}, "maxUnavailable"),
-    ({"replicas": 15}, "replicas"),
+    ({"replicas": 129}, "replicas"),
     ({"replicas": "3"}, "replicas"),
     ({"founders": 8}, "founders"),
     ({"persistence": {"size": "big"}}, "size"),
@@ -418,3 +419,19 @@ def test_notes_say_what_comes_next() -> None:
 def test_the_charts_version_of_spillway() -> None:
     """The chart installs this version of Spillway."""
     assert chart().metadata["appVersion"] == VERSION
+
+
+@pytest.mark.parametrize(("values", "processes"), [
+    ({}, 1), ({"processes": 3}, 3), ({"processes": None, "resources": None}, 1), ({"resources": {"requests": {"cpu": "2500m"}}}, 2),
+    ({"resources": {"requests": {"cpu": 2}, "limits": {"cpu": "8", "memory": "8G"}}}, 8),
+    ({"resources": {"limits": {"cpu": 8, "memory": "1.5Gi"}}}, 3), ({"resources": {"limits": {"cpu": 32, "memory": None}}}, 16)])
+def test_nodes_use_the_cores_of_their_pods(values: Values, processes: int, tmp_path: Path) -> None:
+    """A node has a process for each core, as far as memory and shards go. The network policy lets the ports of each one through."""
+    _, path = next(files(values, tmp_path))
+    assert load(["--config", str(path)], {}).processes == processes
+
+    objects = render(values)
+    (container,) = find(objects, "StatefulSet")["spec"]["template"]["spec"]["containers"]
+    named = {port["name"]: port["containerPort"] for port in container["ports"]}
+    for first, rule in zip((7070, 7071), find(objects, "NetworkPolicy")["spec"]["ingress"], strict=False):
+        assert [named[one["port"]] for one in rule["ports"] if one["port"] in named] == [first + PORT_STEP * n for n in range(processes)]

@@ -66,7 +66,8 @@ class ClusterProcesses:
     """Runs one or more nodes of a cluster."""
 
     def __init__(self, directory: Path, nodes: int, flags: list[str] | None = None) -> None:
-        ports = free_ports(2 * nodes)
+        self._processes = int(flags[flags.index("--processes") + 1]) if flags and "--processes" in flags else 1
+        ports = free_ports(2 * nodes, self._processes)
         ids = [f"n{i + 1}" for i in range(nodes)]
         listen = {n: f"127.0.0.1:{ports[2 * i]}" for i, n in enumerate(ids)}
         peer = {n: f"127.0.0.1:{ports[2 * i + 1]}" for i, n in enumerate(ids)}
@@ -81,7 +82,7 @@ class ClusterProcesses:
 
     def join(self, node_id: str, *flags: str) -> NodeProcess:
         """Starts one more node, which joins the cluster, and does not wait for it."""
-        listen, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
+        listen, peer = (f"127.0.0.1:{port}" for port in free_ports(2, self._processes))
         seeds = ",".join(n.peer_address for n in self.nodes.values() if n.running)
         node = self.nodes[node_id] = NodeProcess(self.directory, node_id, listen, peer, [*self.flags, "--join", seeds, *flags])
         node.start()

@@ -136,7 +136,7 @@ def _say(*numbers: int) -> None:
 
 
 def _serve() -> None:
-    import spillway.broker.lifecycle
+    import spillway.broker.app
     import spillway.broker.main  # noqa: F401
     import uvloop  # noqa: F401
 

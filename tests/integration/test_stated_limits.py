@@ -173,4 +173,4 @@ def test_the_page_states_them() -> None:
     """docs/limits.md has each limit with its number, and those that apply to a whole cluster."""
     table = (Path(__file__).parents[2] / "docs" / "limits.md").read_text()
     assert not [name for name, (stated, *_) in STATED.items() if f"\n| {name} | {stated} |" not in table]
-    assert limits.SHARDS_MAX == 1024 and "| shards; replicas; nodes | 1 to 1,024; 1 to 7; up to 14 |" in table
+    assert limits.SHARDS_MAX == 1024 and "| shards; replicas; nodes | 1 to 1,024; 1 to 7; up to 128 |" in table

@@ -56,8 +56,8 @@ def all_alive(cluster: Kubelet) -> bool:
 
 @pytest.mark.timeout(900)
 def test_a_node_alone_grows(tmp_path_factory: pytest.TempPathFactory, image: Image) -> None:
-    """A cluster can start as one pod, to try it out, and grow when further pods join."""
-    values: Values = {**VALUES, "replicas": 1, "founders": 1}
+    """A cluster can start as one pod, to try it out, and grow when further pods join. Each uses the two cores that it has."""
+    values: Values = {**VALUES, "replicas": 1, "founders": 1, "resources": {"requests": {"cpu": 2}}}
     with kubelet(tmp_path_factory.mktemp("alone"), image) as running:
         running.apply(render(values, namespace=NAMESPACE), NAMESPACE)
         first = running.start("queue-spillway-0")
@@ -66,6 +66,7 @@ def test_a_node_alone_grows(tmp_path_factory: pytest.TempPathFactory, image: Ima
         running.apply(render({**values, "replicas": 3}, namespace=NAMESPACE), NAMESPACE)
         running.await_ready(*[running.start(name) for name in running.replicas()[1:]])
         until("every shard has three replicas", lambda: {len(g["voters"]) for g in status(first).get("groups", [])} == {3})
+        assert [len(node["processes"]) for node in status(first)["nodes"]] == [2, 2, 2]
         hook, code = running.stop("queue-spillway-0")
         assert (hook.returncode, code) == (0, 0)
 

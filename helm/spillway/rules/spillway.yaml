@@ -48,6 +48,16 @@ groups:
           summary: '{{ $labels.instance }} is connected to only {{ $value }} other nodes'
           description: 'Other nodes are down, or the network between the nodes is broken.'
           runbook_url: docs/runbook.md#node-down
+      - alert: SpillwayProcessDown
+        expr: >-
+          spillway_processes - on (namespace, job, instance) count by (namespace, job, instance) (spillway_streams_limit) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $value }} processes of {{ $labels.instance }} do not answer'
+          description: 'The node starts them again, but they do not stay up. Its log says why.'
+          runbook_url: docs/runbook.md#node-down
       - alert: SpillwayLeadersChange
         expr: >-
           increase(spillway_raft_leader_changes_total[15m]) > 100

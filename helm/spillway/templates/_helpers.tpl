@@ -114,6 +114,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
   "shards" $v.shards
   "replicas" $v.shardReplicas
   "log_level" $v.log.level }}
+{{- if ne (include "spillway.processes" .) "1" }}{{ $_ := set $out "processes" (include "spillway.processes" . | int) }}{{ end }}
 {{- with $v.log.format }}{{ $_ := set $out "log_format" . }}{{ end }}
 {{- if $v.metrics.enabled }}{{ $_ := set $out "metrics_listen" (printf "%s:%d" $v.listenHost (int $v.ports.metrics)) }}{{ end }}
 {{- with $v.tracing.otlpEndpoint }}{{ $_ := set $out "otlp_endpoint" . }}{{ end }}
@@ -139,7 +140,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end }}
 {{- if $v.allowInsecure }}{{ $_ := set $out "allow_insecure" true }}{{ end }}
 {{- range $name, $value := $v.config }}
-{{- if or (hasKey $out $name) (has $name (list "node_id" "peers" "join" "advertise")) }}
+{{- if or (hasKey $out $name) (has $name (list "node_id" "peers" "join" "advertise" "processes")) }}
 {{- fail (printf "config.%s: the chart sets it itself; use the chart's own value for it" $name) }}
 {{- end }}
 {{- $_ := set $out $name $value }}
@@ -237,7 +238,7 @@ capabilities:
   drop: [ALL]
 {{- end }}
 
-{{/* One settings file for each of the 14 nodes that there can be, so that adding a node changes nothing for the others. */}}
+{{/* One settings file for each of the 128 nodes that there can be, so that adding a node changes nothing for the others. */}}
 {{- define "spillway.files" -}}
 {{- $settings := include "spillway.settings" . | fromJson }}
 {{- $name := include "spillway.fullname" . }}
@@ -256,7 +257,7 @@ capabilities:
 {{- $peers = append $peers (printf "%s-%d=%s:%d/%s:%d" $name $ordinal $host $peer $host $client) }}
 {{- end }}
 {{- end }}
-{{- range $ordinal := until 14 }}
+{{- range $ordinal := until 128 }}
 {{ $name }}-{{ $ordinal }}.toml: |
   node_id = "{{ $name }}-{{ $ordinal }}"
   {{- if and (lt $ordinal $founders) (gt $founders 1) }}

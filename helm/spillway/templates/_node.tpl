@@ -94,6 +94,12 @@ containers:
         containerPort: {{ int $v.ports.client }}
       - name: peer
         containerPort: {{ int $v.ports.peer }}
+      {{- range untilStep 1 (include "spillway.processes" . | int) 1 }}
+      - name: client-{{ . }}
+        containerPort: {{ add $v.ports.client (mul 100 .) }}
+      - name: peer-{{ . }}
+        containerPort: {{ add $v.ports.peer (mul 100 .) }}
+      {{- end }}
       - name: probe
         containerPort: {{ int $v.ports.probe }}
       {{- if $v.metrics.enabled }}

@@ -54,7 +54,7 @@ spec:
 ---
 {{- end }}
 {{- if and $v.tls.peers.enabled (not $v.tls.peers.secretName) }}
-# All nodes share this certificate. It names every node that there can be, by id and by address, so that scaling up needs no new one.
+# All nodes share this certificate. It names at least 14, by id and by address, so that a small cluster grows without a new one.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
@@ -72,7 +72,7 @@ spec:
     rotationPolicy: Always
   usages: {{ toJson $usages }}
   dnsNames:
-    {{- range $ordinal := until 14 }}
+    {{- range $ordinal := until (max 14 $v.replicas | int) }}
     - {{ $name }}-{{ $ordinal }}
     - {{ $name }}-{{ $ordinal }}.{{ $domain }}
     {{- end }}

@@ -18,7 +18,7 @@ spec:
   # The port for probes needs no rule: kubelet reaches the pods on its own machine whatever a policy says.
   ingress:
     - ports:
-        - port: client
+        {{- include "spillway.processPorts" (dict "name" "client" "root" $) | nindent 8 }}
       {{- with $v.networkPolicy.clientsFrom }}
       from:
         {{- toYaml . | nindent 8 }}
@@ -27,7 +27,7 @@ spec:
               {{- include "spillway.selector" $ | nindent 14 }}
       {{- end }}
     - ports:
-        - port: peer
+        {{- include "spillway.processPorts" (dict "name" "peer" "root" $) | nindent 8 }}
       from:
         - podSelector:
             matchLabels:
@@ -43,8 +43,8 @@ spec:
   {{- if $v.networkPolicy.egress }}
   egress:
     - ports:
-        - port: peer
-        - port: client
+        {{- include "spillway.processPorts" (dict "name" "peer" "root" $) | nindent 8 }}
+        {{- include "spillway.processPorts" (dict "name" "client" "root" $) | nindent 8 }}
       to:
         - podSelector:
             matchLabels:

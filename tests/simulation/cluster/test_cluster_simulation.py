@@ -10,7 +10,7 @@ import pytest
 
 from tests.simulation.__main__ import REPLAY, some
 from tests.simulation.cluster.mutations import first_failure
-from tests.simulation.cluster.world import World
+from tests.simulation.cluster.world import Options, World
 from tests.simulation.likely import likely
 
 ROOT = Path(__file__).parents[3]
@@ -48,3 +48,15 @@ def test_a_seed_is_a_run(number: int, applications: bool) -> None:
         world.run()
     assert world.options.applications is applications
     assert f"trace {world.digest};".encode() in trace and trace.count(b"\n") > 100
+
+
+@pytest.mark.interpreted
+@pytest.mark.timeout(600)
+def test_a_hundred_nodes() -> None:
+    """A hundred nodes keep the same promises. Seven vote in the meta group, and all others follow it."""
+    world = World(1, Options(nodes=100, shards=32, seconds=2.0, producers=2, consumers=1, messages=40, pause=0.05, operator=False,
+                             success=1.0, hang=0.0, faults={"kill_leader": 1.0, "kill": 1.0, "alone": 1.0}))
+    counts = world.run()
+    meta = world.configurations.last(0)[1]
+    assert (len(meta.voters), len(meta.learners)) == (7, 93)
+    assert counts["fault: kill_leader"] and counts["acknowledged"] >= 40

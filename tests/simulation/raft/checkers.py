@@ -198,6 +198,7 @@ class OneChangeAtATime:
     def __init__(self) -> None:
         self._committed: dict[int, dict[int, Configuration]] = {}
         self._seen: set[tuple[int, int, int]] = set()
+        self._looked: dict[tuple[str, int], object] = {}
 
     def last(self, group: int) -> tuple[int, Configuration | None]:
         """Returns the index of the last configuration that is known to be committed, and the configuration."""
@@ -213,6 +214,10 @@ class OneChangeAtATime:
             known = self._committed.setdefault(number, {})
             if group.configuration != journal.configuration or index > journal.last:
                 raise Violation(f"{where} goes by the configuration of entry {index}, its log ends at {journal.last}")
+            state = node.life, commit, index, journal.last, group.engine.term, group.engine.state, len(known)
+            if self._looked.get((node.name, number)) == state:
+                continue
+            self._looked[node.name, number] = state
             missed = [i for i in known if index < i <= commit]
             if missed:
                 raise Violation(f"{where} goes by the configuration of entry {index}, and has committed {missed}")

@@ -33,12 +33,12 @@ class Leader:
         return GetDestinationResponse()
 
 
-def follower(known: dict[str, Any], leader: Leader, rows: Any = None) -> MetaLeader:
+def follower(known: dict[str, Any], leader: Leader) -> MetaLeader:
     """Returns a node's view of the meta group: it knows some destinations, and another node leads."""
     async def find_meta() -> str:
         return "n2"
 
-    meta: Any = SimpleNamespace(get=known.get, rows=rows)
+    meta: Any = SimpleNamespace(get=known.get)
     leaders: Any = SimpleNamespace(own="n1", find_meta=find_meta)
     links: Any = SimpleNamespace(to=lambda node_id: SimpleNamespace(admin=leader))
     return MetaLeader(meta, leaders, links, peer=False)

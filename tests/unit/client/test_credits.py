@@ -284,3 +284,32 @@ def test_the_last_credit_serves_slow_nodes_as_often_as_quick_ones(late: float) -
                 served[node] += 1
                 settle_at = now + 0.1
     assert served["slow"] >= 0.4 * served["quick"] and back <= 0.1 * sum(served.values()), (served, back)
+
+
+def _at_rest(splitter: CreditSplitter[int], now: float) -> float:
+    """Plans until nothing more is due, and returns the time then."""
+    for _ in range(100):
+        splitter.plan(now)
+        assert splitter.free_messages >= 0
+        if (due := splitter.wake_time(now)) is None:
+            return now
+        now = due + 0.001
+    raise AssertionError("credit keeps moving")
+
+
+@pytest.mark.parametrize(("credit", "reserve"), [(1, 0), (16, 0), (256, 1), (8000, 40)])
+def test_credit_goes_where_nodes_say_that_work_is(credit: int, reserve: int) -> None:
+    """Among a hundred dry nodes no credit moves. One with work gets all but the reserves at once, and those if it needs them."""
+    splitter: CreditSplitter[int] = CreditSplitter(credit, 1 << 20)
+    for node in range(100):
+        splitter.add(node, 0.0)
+        splitter.hinted(node, True, 0.0)
+    now = _at_rest(splitter, 0.0)
+    assert {splitter.unused(node)[0] for node in range(100)} == {reserve}
+
+    splitter.hinted(77, False, now)
+    splitter.plan(now)
+    assert splitter.unused(77)[0] == credit - 99 * reserve
+    splitter.delivered(77, credit - 99 * reserve, 1, now)
+    _at_rest(splitter, now)
+    assert splitter.unused(77)[0] == 99 * reserve

@@ -55,6 +55,8 @@ tests:
         values: '5x120'
       - series: 'spillway_streams_limit{job="spillway",instance="a"}'
         values: '100x120'
+      - series: 'spillway_processes{job="spillway",instance="a"}'
+        values: '1x120'
       - series: 'process_open_fds{job="spillway",instance="a"}'
         values: '5x120'
       - series: 'process_max_fds{job="spillway",instance="a"}'
@@ -148,6 +150,8 @@ tests:
         values: '95x120'
       - series: 'spillway_streams_limit{job="spillway",instance="a"}'
         values: '100x120'
+      - series: 'spillway_processes{job="spillway",instance="a"}'
+        values: '2x120'
       - series: 'process_open_fds{job="spillway",instance="a"}'
         values: '95x120'
       - series: 'process_max_fds{job="spillway",instance="a"}'
@@ -231,6 +235,8 @@ tests:
           - labels: '{alertname="SpillwayNodeDown"}'
             value: 1
           - labels: '{alertname="SpillwayPeersMissing"}'
+            value: 1
+          - labels: '{alertname="SpillwayProcessDown"}'
             value: 1
           - labels: '{alertname="SpillwayProduceRefused"}'
             value: 1

@@ -34,6 +34,7 @@ log = logging.getLogger(__name__)
 
 HAND_OVER_SECONDS = 0.5  # between two rounds of changes of leader, as each change makes a shard wait for a moment
 SHARDS_PER_STEP = 16  # a process takes one such step at a time for every so many of its shards, which are the smaller the more there are
+PAIRS_AT_ONCE = 16_384  # of nodes and shards; placing more anew can take so long that it would cost the leadership
 MOVES_MAX = 1  # new replicas at a time, over all groups that a node leads: each may need a copy of a whole shard
 
 
@@ -153,20 +154,25 @@ class Placement:
     # The meta group's leader
 
     def elsewhere(self, members: Mapping[str, d.Member], now: float) -> dict[int, list[str]]:
-        """Returns the shards that belong elsewhere if these are the nodes: shard -> node ids. Takes 0.1 s with 1024 shards."""
+        """Returns the shards that belong elsewhere if these are the nodes: shard -> node ids."""
+        return self._placing(members, now)()
+
+    def _placing(self, members: Mapping[str, d.Member], now: float) -> Callable[[], dict[int, list[str]]]:
+        """Returns the slow part of `elsewhere`, which may run in a thread."""
         config = self._context.config
         stay = self._presence.there(members, now)
         if len(stay) < config.replicas:
             stay = [m for m in members.values() if m.leaving == d.STAYS]
-        if not stay:
-            return {}
-        homes = self.homes()
-        sites = [Site(m.node_id, m.zone, m.host) for m in stay]
-        if (sites, self._processes(), homes) == self._last:  # most news of a node, such as its version, moves nothing
-            return {}
-        placed = place(sites, config.shards, min(config.replicas, len(stay)), homes, self._processes())
-        self._last = sites, self._processes(), placed
-        return {shard: nodes for shard, nodes in placed.items() if homes.get(shard) != nodes}
+        sites, processes, homes = [Site(m.node_id, m.zone, m.host) for m in stay], self._processes(), self.homes()
+
+        def find() -> dict[int, list[str]]:
+            if not sites or (sites, processes, homes) == self._last:  # most news of a node, such as its version, moves nothing
+                return {}
+            placed = place(sites, config.shards, min(config.replicas, len(sites)), homes, processes)
+            self._last = sites, processes, placed
+            return {shard: nodes for shard, nodes in placed.items() if homes.get(shard) != nodes}
+
+        return find
 
     def _processes(self) -> int:
         """Returns how many processes a typical node has."""
@@ -188,7 +194,13 @@ class Placement:
         given = directory.nodes_revision, self._processes(), frozenset(m.node_id for m in self._presence.there(directory.members, now))
         if given == self._placed:
             return
-        changed = self.elsewhere(directory.members, now)
+        members = dict(directory.members)
+        if len(members) * self._context.config.shards <= PAIRS_AT_ONCE:
+            changed = self.elsewhere(members, now)
+        else:
+            changed = await asyncio.get_running_loop().run_in_executor(None, self._placing(members, now))
+            if directory.nodes_revision != given[0]:
+                return
         if changed:
             log.info("%d shards are placed anew", len(changed))
             await meta.settle(changed)

@@ -1,0 +1,27 @@
+{{/* A quantity of Kubernetes, such as 1500m or 2Gi, rounded down to a whole number. */}}
+{{- define "spillway.whole" -}}
+{{- $unit := regexFind "[A-Za-z]*$" (toString .) }}
+{{- $units := dict "" 1 "m" 0.001 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- mulf (toString . | trimSuffix $unit) (get $units $unit) | int64 }}
+{{- end }}
+
+{{/* How many processes a node has. The chart works that out, as a pod without a limit sees all cores of its machine. */}}
+{{- define "spillway.processes" -}}
+{{- $v := .Values }}
+{{- $count := default "auto" $v.processes }}
+{{- if eq (toString $count) "auto" }}
+{{- $limits := default dict (default dict $v.resources).limits }}
+{{- $requests := default dict (default dict $v.resources).requests }}
+{{- $count = include "spillway.whole" (coalesce $limits.cpu $requests.cpu 1) }}
+{{- with $limits.memory }}{{ $count = min $count (div (include "spillway.whole" .) 536870912) }}{{ end }}
+{{- end }}
+{{- max 1 (min $count $v.shards 64) }}
+{{- end }}
+
+{{/* Ports of a network policy for all processes, given the name of the first one's port. Each pod declares those that it has. */}}
+{{- define "spillway.processPorts" -}}
+- port: {{ .name }}
+{{- range untilStep 1 (min 64 .root.Values.shards | int) 1 }}
+- port: {{ $.name }}-{{ . }}
+{{- end }}
+{{- end }}
