@@ -171,14 +171,15 @@ def test_one_more_node_changes_nothing_for_the_others() -> None:
     assert chart().version not in text and "helm.sh/chart" not in json.dumps(one) and "app.kubernetes.io/version" not in json.dumps(one)
 
 
-def test_peers_certificate_names_every_node(tmp_path: Path) -> None:
-    """The peers' certificate names every node by its id and its host, including nodes that do not run yet."""
-    objects = render(ALL_TLS)
+@pytest.mark.parametrize(("replicas", "named"), [(3, 14), (128, 128)])
+def test_peers_certificate_names_every_node(tmp_path: Path, replicas: int, named: int) -> None:
+    """The peers' certificate names every node by its id and its host, and up to the fourteenth also those that do not run yet."""
+    objects = render({**ALL_TLS, "replicas": replicas})
     names = find(objects, "Certificate", "queue-spillway-peers-tls")["spec"]["dnsNames"]
     for ordinal, path in files(ALL_TLS, tmp_path):
         settings = tomllib.loads(path.read_text())
         host = (settings.get("advertise") or settings["peers"][ordinal].partition("=")[2]).partition(":")[0]
-        assert settings["node_id"] in names and host in names
+        assert (settings["node_id"] in names and host in names) == (ordinal < named)
     clients = find(objects, "Certificate", "queue-spillway-clients-tls")["spec"]["dnsNames"]
     assert {"queue-spillway.queues.svc.cluster.local", "*.queue-spillway-nodes.queues.svc.cluster.local",
             "queue.example.com"} <= set(clients)

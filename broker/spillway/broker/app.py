@@ -78,10 +78,11 @@ PEER_OPTIONS = [*CLIENT_OPTIONS, ("grpc.max_receive_message_length", 64 << 20), 
 class App:
     """Builds the parts of one node's process, and starts and stops them."""
 
-    def __init__(self, config: NodeConfig, process: Process = ONLY) -> None:
-        """Opens the stores. Raises DataDirError, StoreRefused, StorageFailed or ConfigError."""
+    def __init__(self, config: NodeConfig, process: Process = ONLY, shards_of_older: int = 0) -> None:
+        """Opens the stores. `shards_of_older`: see shard_count.Found. Raises DataDirError, StoreRefused, StorageFailed or ConfigError."""
         self.config = config
         self.process = process
+        self._shards_of_older = shards_of_older
         self.ending = asyncio.Event()
         """Is set when the process is to stop."""
         self.removed = False
@@ -221,9 +222,9 @@ class App:
         if why := features.refusal(peer.feature_level or features.LEVEL_MIN, self.node.levels.own):
             self.host.fatal(StoreRefused(why))
             return why
-        if peer.shard_count not in (0, self.config.shards):
-            return (f"node {peer.node_id!r} has {peer.shard_count} shards, and node {self.config.node_id!r} has {self.config.shards}: "
-                    "start the new one with the --shards of the other, and an empty data_dir")
+        if (shards := peer.shard_count or self._shards_of_older) not in (0, self.config.shards):
+            return (f"node {peer.node_id!r} has {shards} shards, and node {self.config.node_id!r} has {self.config.shards}: "
+                    "start the new one with the --shards of the other")
         why = features.refusal(self.node.meta.directory.level, features.said(peer.feature_min, peer.feature_max))
         return why and f"node {peer.node_id!r}: {why}"
 

@@ -1,7 +1,8 @@
 """Divides a data directory among the processes of its node.
 
 The first process has its stores at the top, as a node of one process does. Each other one has a folder `process-N`. `node.json` says how
-many there are. While that number changes it also has the new one, so that the next start finishes what a crash has interrupted.
+many there are. While that number changes it also has the new one, so that the next start finishes what a crash has interrupted. And it
+says up to which number there may be empty folders: no other folder is ever deleted.
 """
 from __future__ import annotations
 
@@ -21,6 +22,7 @@ from spillway.broker.errors import DataDirError
 from spillway.cluster.errors import REPLACE_HINT
 from spillway.cluster.raft.journal import JournalStore
 from spillway.cluster.regroup import regroup
+from spillway.cluster.state_store import StateStore
 from spillway.contract.processes import PROCESSES_MAX
 
 log = logging.getLogger(__name__)
@@ -60,18 +62,21 @@ def locked(config: NodeConfig) -> Iterator[None]:
 
 
 def processes_in(config: NodeConfig) -> int:
-    """Returns among how many processes a claimed directory is divided. Raises DataDirError."""
-    return _numbers(Path(config.data_dir))[0]
+    """Returns among how many processes the directory is divided, or is being divided. Raises DataDirError."""
+    return max(_numbers(datadir.claim(config)))
 
 
 def divisible(config: NodeConfig) -> bool:
     """Returns whether the node is part of a cluster whose nodes all know processes. Raises DataDirError or StoreRefused."""
     path = datadir.claim(config)
-    if _numbers(path) != (1, 1):
+    if _numbers(path) != (1, 1) or folder_of(path, 1).exists():
         return True
-    if datadir.format_of(path) < features.PROCESSES:
-        return False
-    with closing(JournalStore(path / "log", config.cluster, config.node_id)) as journal:
+    return datadir.format_of(path) >= features.PROCESSES and has_taken_part(config)
+
+
+def has_taken_part(config: NodeConfig) -> bool:
+    """Returns whether the node has ever been in a cluster with this directory. Raises StoreRefused."""
+    with closing(JournalStore(Path(config.data_dir) / "log", config.cluster, config.node_id)) as journal:
         return journal.node.formed or journal.node.recovering
 
 
@@ -80,13 +85,15 @@ def divide(config: NodeConfig, count: int) -> None:
     path = datadir.claim(config)
     now, begun = _numbers(path)
     if max(now, begun) > 1:
-        check_stores(path, range(now))
+        check_stores(path, range(max(now, begun)))
 
     try:
         if begun != now:
             _change(config, path, now, begun)
         _remove_unused(path, begun)
         if count != begun:
+            datadir.note(path, folders=max(begun, count))
+            _create(config, path, range(begun, count))
             datadir.note(path, processes_next=count)
             _change(config, path, begun, count)
             _remove_unused(path, count)
@@ -101,23 +108,36 @@ def check_stores(path: Path, numbers: range) -> None:
             raise DataDirError(f"{store} is missing or empty, and the other stores are of no use without it. {REPLACE_HINT}")
 
 
-def _change(config: NodeConfig, path: Path, before: int, after: int) -> None:
-    log.info("changing the number of processes from %d to %d; this copies the shards that change their process", before, after)
-    folders = [folder_of(path, number) for number in range(max(before, after))]
-    for folder in folders[before:]:
-        for name in ("log", "state"):
-            (folder / name).mkdir(parents=True, exist_ok=True)
+def _create(config: NodeConfig, path: Path, numbers: range) -> None:
+    """Makes empty stores for new processes, durably."""
+    for folder in (folder_of(path, number) for number in numbers):
+        JournalStore(folder / "log", config.cluster, config.node_id).close()
+        StateStore(folder / "state").close()
         datadir.sync_folder(folder)
     datadir.sync_folder(path)
 
+
+def _change(config: NodeConfig, path: Path, before: int, after: int) -> None:
+    log.info("changing the number of processes from %d to %d; this copies the shards that change their process", before, after)
+    folders = [folder_of(path, number) for number in range(max(before, after))]
     regroup(folders, before, after, config.cluster, config.node_id, config.shards)
     datadir.note(path, processes=after if after > 1 else None, processes_next=None)
 
 
 def _remove_unused(path: Path, count: int) -> None:
+    folders = datadir.read(path).get("folders")
     for number in range(count, PROCESSES_MAX):
-        if folder_of(path, number).exists():
-            shutil.rmtree(folder_of(path, number))
+        folder = folder_of(path, number)
+        if not folder.exists():
+            continue
+        if not isinstance(folders, int) or number >= folders:
+            raise DataDirError(f"{folder} may have shards, but {path / datadir.FILE} does not count it. If that file is an older copy, set "
+                               '"processes" in it to the number that the node ran last')
+        shutil.rmtree(folder)
+
+    if folders is not None:
+        datadir.sync_folder(path)
+        datadir.note(path, folders=None)
 
 
 def _numbers(path: Path) -> tuple[int, int]:

@@ -23,7 +23,7 @@ from spillway.broker.errors import ConfigError, DataDirError
 from spillway.broker.exit_codes import EXIT_CONFIG, EXIT_DATA, EXIT_REMOVED
 from spillway.broker.ports import check_free
 from spillway.broker.probes import LIVENESS, NodeProbes, Probes, ProbeServer
-from spillway.broker.shard_count import shard_count
+from spillway.broker.shard_count import with_shards
 from spillway.broker.supervisor import STOPS, Job, Supervisor
 from spillway.cluster.errors import StorageFailed, StoreRefused
 from spillway.contract.processes import ONLY, Process, address_of, process_id
@@ -39,22 +39,22 @@ LEVEL_SECONDS = 10.0  # how long a node that is otherwise ready waits for its cl
 POLL_SECONDS = 0.05
 
 
-def run_alone(config: NodeConfig, finds_shards: bool) -> int:
-    """Runs a node in this process until SIGTERM or SIGINT. Returns the exit code. `finds_shards`: no setting names their number."""
+def run_alone(config: NodeConfig, shards_named: bool) -> int:
+    """Runs a node in this process until SIGTERM or SIGINT. Returns the exit code. `shards_named`: a setting names their number."""
     async def main() -> int:
         probes = Probes()
         # This comes before the stores are opened: a node that still reads a long log then answers that it has not started.
-        with ProbeServer(probes, config.probe_listen) if config.probe_listen else nullcontext():
-            complete = await _with_shards(config, finds_shards)
-            with layout.locked(complete):
-                layout.divide(complete, 1)
-                await _serve(complete, ONLY, probes, lambda: True)
+        with ProbeServer(probes, config.probe_listen) if config.probe_listen else nullcontext(), layout.locked(config):
+            complete, _ = await with_shards(config, shards_named)
+            probes.reset(started=layout.processes_in(complete) > 1)  # see NodeProbes.prepares
+            layout.divide(complete, 1)
+            await _serve(complete, ONLY, probes, lambda: True)
         return 0
 
     return _exit_code(main)
 
 
-def run_supervised(config: NodeConfig, finds_shards: bool, wanted: int, begin: Callable[[int | None], None]) -> int:
+def run_supervised(config: NodeConfig, shards_named: bool, wanted: int, begin: Callable[[int | None], None]) -> int:
     """Runs a node in up to `wanted` processes until SIGTERM or SIGINT. Returns the exit code. Each new process first calls `begin`, with
     its number if it is a broker."""
     probes, supervisor = NodeProbes(wanted), Supervisor()
@@ -65,14 +65,15 @@ def run_supervised(config: NodeConfig, finds_shards: bool, wanted: int, begin: C
 
     try:
         with layout.locked(config):
-            prepare = partial(_prepare, config, finds_shards, wanted, probes)
-            jobs = [Job("the process that prepares the stores", partial(main, None, prepare), once=True)]
+            prepare = partial(_prepare, config, shards_named, wanted, probes)
+            jobs = [Job("the process that prepares the stores", partial(main, None, prepare), partial(_hangs, probes.of[0]), once=True)]
             if config.probe_listen:
                 jobs.append(Job("the process that answers probes", partial(main, None, partial(_answer, probes, config)), last=True))
             supervisor.run(jobs)
 
             if supervisor.code is None:
-                config, count = msgspec.structs.replace(config, shards=datadir.shards_in(config)), layout.processes_in(config)
+                config = msgspec.structs.replace(config, shards=datadir.shards_in(config))
+                count = layout.processes_in(config)
                 probes.begin(count)
                 jobs = []
                 for number, own in enumerate(probes.of[:count]):
@@ -102,10 +103,6 @@ def _refused(error: Exception) -> int:
     return EXIT_CONFIG if isinstance(error, ConfigError) else EXIT_DATA
 
 
-async def _with_shards(config: NodeConfig, finds_shards: bool) -> NodeConfig:
-    return msgspec.structs.replace(config, shards=await shard_count(config)) if finds_shards else config
-
-
 async def _answer(probes: NodeProbes, config: NodeConfig) -> int:
     """Answers the node's probes until the supervisor ends this process."""
     for number in STOPS:
@@ -115,9 +112,10 @@ async def _answer(probes: NodeProbes, config: NodeConfig) -> int:
     return 0
 
 
-async def _prepare(config: NodeConfig, finds_shards: bool, wanted: int, probes: NodeProbes) -> int:
+async def _prepare(config: NodeConfig, shards_named: bool, wanted: int, probes: NodeProbes) -> int:
     """Divides the stores among as many processes as the node can have now. Returns the exit code."""
-    config = await _with_shards(config, finds_shards)
+    probes.prepares()
+    config, shards_of_older = await with_shards(config, shards_named)
     count = min(wanted, config.shards)
     if count < wanted:
         log.warning("this node runs %d processes instead of %d, as there are only as many shards", count, wanted)
@@ -128,7 +126,7 @@ async def _prepare(config: NodeConfig, finds_shards: bool, wanted: int, probes: 
 
     if not layout.divisible(config):
         log.info("this node starts its %d processes once its cluster has formed", count)
-        app = App(config)
+        app = App(config, shards_of_older=shards_of_older)
         if await _run(app, probes.of[0], partial(_await_level, app), clients=False):
             return EXIT_REMOVED if app.removed else 0
         for number in STOPS:
@@ -138,7 +136,7 @@ async def _prepare(config: NodeConfig, finds_shards: bool, wanted: int, probes: 
                         "restart this one", count, features.PROCESSES)
             return 0
 
-    probes.divides()
+    probes.prepares()
     layout.divide(config, count)
     return 0
 

@@ -46,7 +46,7 @@ def serve(argv: list[str]) -> int:
     except BrokerError as error:
         print(f"spillway serve: {error}", file=sys.stderr)
         return EXIT_CONFIG
-    return _run(config, finds_shards="shards" not in values)
+    return _run(config, shards_named="shards" in values)
 
 
 def dev(argv: list[str]) -> int:
@@ -69,7 +69,7 @@ def dev(argv: list[str]) -> int:
         return _run(config)
 
 
-def _run(config: NodeConfig, finds_shards: bool = False) -> int:
+def _run(config: NodeConfig, shards_named: bool = True) -> int:
     """Runs a node until SIGTERM or SIGINT. Returns the exit code."""
     has_tls = bool(config.tls_cert or config.peer_tls_cert)
     if has_tls:
@@ -91,9 +91,9 @@ def _run(config: NodeConfig, finds_shards: bool = False) -> int:
     allow_files()
     gc.freeze()
     if (processes := processes_of(config)) > 1:
-        return lifecycle.run_supervised(config, finds_shards, processes, begin)
+        return lifecycle.run_supervised(config, shards_named, processes, begin)
     begin(None)
-    return lifecycle.run_alone(config, finds_shards)
+    return lifecycle.run_alone(config, shards_named)
 
 
 def show_config(argv: list[str]) -> int:

@@ -130,8 +130,8 @@ class NodeProbes:
         self._count = ctypes.c_int.from_buffer(mmap.mmap(-1, ctypes.sizeof(ctypes.c_int)))
         self._count.value = 1
 
-    def divides(self) -> None:
-        """Counts the node as started while its stores are divided. That may take longer than a startup probe waits."""
+    def prepares(self) -> None:
+        """Counts the node as started while it waits for its cluster, or divides its stores. No startup probe waits so long."""
         self.of[0].reset(started=True)
 
     def begin(self, count: int) -> None:

@@ -2,13 +2,17 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+import logging
+from pathlib import Path
+from typing import NamedTuple
 
 import grpc
-from spillway.broker import datadir
+import msgspec
+from spillway.broker import datadir, layout
 from spillway.broker.config import NodeConfig, members_of
+from spillway.broker.core import features
 from spillway.broker.cores import processes_of
-from spillway.broker.errors import Unavailable
+from spillway.broker.errors import DataDirError, Unavailable
 from spillway.broker.runtime.links import channel_at
 from spillway.broker.security import peers_tls
 from spillway.cluster.transport.tls import TlsFiles
@@ -16,27 +20,64 @@ from spillway.contract.limits import SHARDS_MAX
 from spillway.v1.cluster_service_pb2 import GetTopologyRequest
 from spillway.v1.cluster_service_pb2_grpc import ClusterServiceStub
 
-ASK_SECONDS = 2.0
+log = logging.getLogger(__name__)
+
+ASK_SECONDS, AGAIN_SECONDS = 2.0, 0.5
 ASKED_MAX = 7
 
 
-async def shard_count(config: NodeConfig) -> int:
-    """Returns the number that the data directory has, else that of the node's cluster, else the default for a new one. Raises
-    ConfigError."""
-    if stored := datadir.shards_in(config):
-        return stored
+class Found(NamedTuple):
+    """Holds the settings with their number of shards."""
 
+    config: NodeConfig
+    of_older: int = 0
+    """The number to assume for nodes whose version does not tell theirs; 0: the same."""
+
+
+async def with_shards(config: NodeConfig, named: bool) -> Found:
+    """Completes the settings. Unless they have `named` a number, takes that of the data directory, else that of the node's cluster, else
+    the default for each process. Raises ConfigError, DataDirError or StoreRefused."""
+    stored = datadir.shards_in(config)
+    if stored and not _is_unused(msgspec.structs.replace(config, shards=stored)):
+        return Found(config if named else msgspec.structs.replace(config, shards=stored))
+
+    told = config.shards if named else await _of_cluster(config)
+    shards = told or min(SHARDS_MAX, config.shards * processes_of(config))
+    if stored and stored != shards:
+        try:
+            datadir.note(Path(config.data_dir), shards=shards)
+        except OSError as error:
+            raise DataDirError(f"data_dir {config.data_dir} cannot be written: {error.strerror}") from None
+    return Found(msgspec.structs.replace(config, shards=shards), 0 if told else config.shards)
+
+
+def _is_unused(config: NodeConfig) -> bool:
+    """Returns whether a directory's number may still change, as after a cluster has refused it."""
+    path = datadir.claim(config)
+    return datadir.format_of(path) == features.LEVEL_MIN and (path / "log").exists() and not layout.has_taken_part(config)
+
+
+async def _of_cluster(config: NodeConfig) -> int:
+    """Returns the number that other nodes name, or 0. A node of several processes that joins waits for it, as it would guess wrong."""
     addresses = config.join or [peer.peer_address for peer in members_of(config).values() if peer.node_id != config.node_id]
     tls = peers_tls(config)
-    told = await asyncio.gather(*(_ask(address, config.cluster, tls) for address in addresses[:ASKED_MAX]))
-    return next(filter(None, told), min(SHARDS_MAX, config.shards * processes_of(config)))
+    while True:
+        told = max(await asyncio.gather(*(_ask(address, config, tls) for address in addresses[:ASKED_MAX])), default=0)
+        if told or not config.join or processes_of(config) == 1:
+            return told
+        await asyncio.sleep(AGAIN_SECONDS)
 
 
-async def _ask(address: str, cluster: str, tls: TlsFiles | None) -> int:
-    """Returns the number of shards that a node of the cluster names, or 0."""
-    with suppress(Unavailable, grpc.aio.AioRpcError):
+async def _ask(address: str, config: NodeConfig, tls: TlsFiles | None) -> int:
+    """Returns the number that a node names; 0 if it does not answer, and the default if it will not say."""
+    try:
         async with await channel_at(address, tls) as channel:
             topology = (await ClusterServiceStub(channel).GetTopology(GetTopologyRequest(), timeout=ASK_SECONDS)).topology
-        if topology.cluster == cluster and topology.shard_count <= SHARDS_MAX:
-            return int(topology.shard_count)
+        return min(int(topology.shard_count), SHARDS_MAX) if topology.cluster == config.cluster else config.shards
+    except grpc.aio.AioRpcError as error:
+        if error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
+            return config.shards
+        log.info("asked %s for the number of shards: %s", address, error.details())
+    except Unavailable as error:
+        log.info("asked %s for the number of shards: %s", address, error)
     return 0

@@ -51,7 +51,8 @@ def place(nodes: Iterable[Site | str], shards: int, replicas: int,
 
     A shard gets `replicas` different nodes, or all nodes if there are fewer. Two of its replicas share a zone only if there are too few
     zones. As far as zones allow, any two nodes differ by at most one replica, and by at most one preferred leader. The order of `nodes`
-    does not matter. For nodes of several `processes`, those differences hold between their processes of the same number instead.
+    does not matter. For nodes of several `processes`, those differences hold between their processes of the same number instead, if
+    there is a shard for each process.
 
     `previous` is the present placement: replicas and leaders stay unless one of these rules moves them. Raises ValueError if there are no
     nodes, shards or replicas, or if two nodes have one id."""
@@ -66,8 +67,10 @@ def place(nodes: Iterable[Site | str], shards: int, replicas: int,
     domains = [(site.zone or f"\0{site.node_id}", site.host or f"\0{site.node_id}") for site in sites]
     kept = [[numbers[node] for node in (previous or {}).get(shard, ()) if node in numbers] for shard in range(1, shards + 1)]
     placed: dict[int, list[str]] = {}
-    for process in range(min(processes, shards)):
-        some = slice(process, None, processes)
+    # Each part needs a shard for every node. A smaller one would count as even while some nodes have nothing.
+    parts = max(n for n in range(1, processes + 1) if n == 1 or (processes % n == 0 and shards // n >= len(sites)))
+    for part in range(parts):
+        some = slice(part, None, parts)
         homes = _place(sites, distances[some], domains, kept[some], replicas)
         placed.update(zip(range(1, shards + 1)[some], homes, strict=True))
     return dict(sorted(placed.items()))

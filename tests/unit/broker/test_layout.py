@@ -12,7 +12,7 @@ from spillway.broker import datadir, layout
 from spillway.broker.config import NodeConfig, check_ports, load
 from spillway.broker.cores import cores
 from spillway.broker.errors import ConfigError, DataDirError
-from spillway.broker.shard_count import shard_count
+from spillway.broker.shard_count import with_shards
 from spillway.cluster.errors import StorageFailed, StoreRefused
 from spillway.cluster.placement import place
 from spillway.cluster.raft.disk import RocksDisk
@@ -77,6 +77,19 @@ def test_a_change_may_break_off_at_any_write(tmp_path: Path, monkeypatch, before
     assert fails_at > 8
 
 
+def test_no_folder_with_shards_is_deleted_or_made_anew(tmp_path: Path) -> None:
+    """Neither an older copy of node.json nor a folder that is deleted in the middle of a change goes unnoticed."""
+    config = filled(tmp_path)
+    layout.divide(config, 2)
+    datadir.note(tmp_path, processes=None)
+    with pytest.raises(DataDirError, match="process-1 may have shards"):
+        layout.divide(config, 1)
+    datadir.note(tmp_path, processes=2, processes_next=3)
+    with pytest.raises(DataDirError, match="process-2/log is missing"):
+        layout.divide(config, 1)
+    check(tmp_path, 2)
+
+
 def test_two_nodes_do_not_share_a_directory(tmp_path: Path, monkeypatch) -> None:
     """The second one is refused even while no store is open."""
     monkeypatch.setattr(layout, "LOCK_TRIES", 1)
@@ -117,10 +130,16 @@ def test_each_process_needs_ports_of_its_own(settings: dict, says: str) -> None:
 
 
 async def test_a_new_cluster_has_sixteen_shards_for_each_process(tmp_path: Path) -> None:
-    """An existing directory keeps its number."""
-    assert [await shard_count(NodeConfig(data_dir=str(tmp_path), processes=count)) for count in (1, 4)] == [16, 64]
+    """A directory keeps its number once it has been in a cluster, and not before."""
+    async def found(processes: int) -> int:
+        return (await with_shards(NodeConfig(data_dir=str(tmp_path), processes=processes), named=False)).config.shards
+
+    assert (await found(1), await found(4)) == (16, 64)
+    datadir.claim(NodeConfig(data_dir=str(tmp_path)))
+    JournalStore(tmp_path / "log", "spillway", "n1").close()
+    await with_shards(NodeConfig(data_dir=str(tmp_path), shards=SHARDS), named=True)
     filled(tmp_path)
-    assert await shard_count(NodeConfig(data_dir=str(tmp_path), processes=4)) == SHARDS
+    assert await found(4) == SHARDS
 
 
 def test_processes_are_partners_exactly_if_they_share_a_group() -> None:
@@ -128,6 +147,15 @@ def test_processes_are_partners_exactly_if_they_share_a_group() -> None:
     for ours, theirs in itertools.product(range(1, 13), repeat=2):
         pairs = {(number, other) for number in range(ours) for other in Process(number, ours).partners(theirs)}
         assert pairs == {(group % ours, group % theirs) for group in range(ours * theirs)}
+
+
+@pytest.mark.parametrize("processes", [8, 16])
+def test_a_new_node_gets_its_part_of_few_shards(processes: int) -> None:
+    """That holds even if the cluster has more processes than shards."""
+    homes = None
+    for count in range(1, 10):
+        homes = place([f"n{number}" for number in range(count)], 16, 3, homes, processes)
+        assert len({nodes[0] for nodes in homes.values()}) == count
 
 
 def test_shards_are_spread_evenly_over_processes() -> None:

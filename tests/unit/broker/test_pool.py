@@ -86,6 +86,16 @@ async def test_nothing_counts_twice_while_the_hub_changes() -> None:
     assert await tree.rounds(8, own) == {name: {b"d": Tally(size=4)} for name in own}
 
 
+async def test_a_new_hub_does_not_lift_budgets() -> None:
+    """Everybody keeps the last total until the new hub has heard from the others."""
+    tree = Tree(3, 2)
+    own = {name: {b"d": Tally(size=1)} for name in tree.pools}
+    before = await tree.rounds(5, own)
+    tree.hubs = dict.fromkeys(tree.hubs, "n0")
+    for _ in range(6):
+        assert (await tree.rounds(1, own))["n2/1"] == before["n2/1"]
+
+
 async def test_a_gate_is_closed_for_the_others_only() -> None:
     """The process that closed it must not be held up by its own report. A damaged report changes nothing."""
     tree = Tree(3, 2)

@@ -12,7 +12,7 @@ from spillway.broker.core.scheduler import Consumer, Scheduler
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.consumers import Sink
 from spillway.broker.runtime.leaders import POLL_SECONDS
-from spillway.broker.runtime.links import Links
+from spillway.broker.runtime.links import Links, raise_own_cancellation
 from spillway.broker.runtime.members import Members
 from spillway.broker.runtime.reroute import Reroute, parsed
 from spillway.cluster.errors import WireInvalid
@@ -24,13 +24,6 @@ log = logging.getLogger(__name__)
 
 WITHDRAWN_SECONDS = 1.0  # how long leases may still come that were granted on credit which the client has taken back since
 LEASES_END_SECONDS = 2.0  # how long other nodes' leases may still come for a consumer that is gone: they are given back
-
-
-def _raise_own_cancellation() -> None:
-    """Raises CancelledError if this task was cancelled. Call it when a gRPC call raised that: a link that closes cancels only the call."""
-    task = asyncio.current_task()
-    if task is None or task.cancelling():
-        raise asyncio.CancelledError
 
 
 class _LeaseStream:
@@ -75,7 +68,7 @@ class _LeaseStream:
             except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.UsageError, grpc.aio.InternalError):
                 return  # the reader sees the end of the stream
             except asyncio.CancelledError:
-                _raise_own_cancellation()
+                raise_own_cancellation()
                 return
 
     def end(self) -> None:
@@ -302,7 +295,7 @@ class LeaseProxy:
             except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.UsageError):
                 pass
             except asyncio.CancelledError:
-                _raise_own_cancellation()
+                raise_own_cancellation()
             except WireInvalid as error:
                 log.warning("a lease stream to node %s is opened again: %s", peer, error)
             finally:

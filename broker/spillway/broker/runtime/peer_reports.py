@@ -198,7 +198,7 @@ class PeerReports:
         clock = self._context.clock
         while True:
             await self._await_round()
-            if len(self._members.processes) == 1:
+            if len(self._members.processes) == 1 and not self._others and not self._gates.closed_elsewhere:
                 continue
 
             begin = clock.monotonic()

@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
-from statistics import median_low
 
 from spillway.broker.core import directory as d
 from spillway.broker.core import features
@@ -175,8 +174,8 @@ class Placement:
         return find
 
     def _processes(self) -> int:
-        """Returns how many processes a typical node has."""
-        return median_low([count for node_id, count in self._members.counts.items() if node_id in self._members] or [1])
+        """Returns how many processes the largest node has. A node that joins has one at first, which must move nothing."""
+        return max((count for node_id, count in self._members.counts.items() if node_id in self._members), default=1)
 
     async def settle(self, now: float) -> None:
         """Tells the meta group who the nodes are, once, and then where shards belong whenever that changes."""

@@ -27,6 +27,7 @@ log = logging.getLogger(__name__)
 REPEAT_SECONDS = 1.0  # a report that has not changed is sent again this often, unless it is empty
 FORGET_SECONDS = 3.0  # without news from below
 TOTAL_SECONDS = 10.0  # without news from above; long enough to replace a hub, as without totals each node takes the whole of a limit
+GATHER_SECONDS = 2.5  # a new hub waits up to this long for reports: a total of too few would lift limits and budgets everywhere
 CALL_SECONDS = 0.02  # of rest after a round, for each node or process that reports to one place
 LARGE_BYTES = 16 << 10  # others get a turn after a report of this size
 
@@ -58,6 +59,7 @@ class Pool:
 
         self._below: dict[str, _Heard] = {}
         self._above: _Heard | None = None
+        self._gathers_until = 0.0
         self._sent: dict[tuple[str, bool], _Sent] = {}  # by (process, whether downwards)
         self._calling: set[tuple[str, bool]] = set()
         self._flags: set[tuple[bytes, bool, bool]] = set()  # gates and questions in the last report upwards
@@ -103,11 +105,15 @@ class Pool:
         now, members, upstream = self._now(), self._members, self.upstream()
         self._below = {sender: heard for sender, heard in self._below.items() if now - heard.at < FORGET_SECONDS}
         self._sent = {way: sent for way, sent in self._sent.items() if now - sent.at < TOTAL_SECONDS}
-        if self._above is not None and (upstream is None or now - self._above.at >= TOTAL_SECONDS):
+        if upstream is not None and self._above is not None:
+            self._gathers_until = now + GATHER_SECONDS
+        gathers = upstream is None and now < self._gathers_until
+        hub = upstream is None and not gathers
+        if self._above is not None and (hub or now - self._above.at >= TOTAL_SECONDS):
             self._above = None
 
         below = list(members.siblings) if members.process.first else []
-        if upstream is None:
+        if hub:
             below += [node for node in members.others() if self._links.in_touch(node)]
         parts = {sender: heard.request.tallies if (heard := self._below.get(sender)) else b"" for sender in below}
         total = dict(own)
@@ -120,12 +126,13 @@ class Pool:
             flags = {(scope, one.closed > 0, one.opened > 0) for scope, one in total.items() if one.closed or one.opened or one.asked}
             if self._send(upstream, False, tallies.encode(total), b"", urgent=flags != self._flags):
                 self._flags = flags
-            if (above := self._above) is not None:
-                tallies.add(total, tallies.without(_decoded(above.request.tallies), _decoded(above.request.included)))
+        if (above := self._above) is not None:
+            tallies.add(total, tallies.without(_decoded(above.request.tallies), _decoded(above.request.included)))
 
-        whole = tallies.encode(total) if parts else b""
-        for receiver, part in parts.items():
-            self._send(receiver, True, whole, part)
+        if parts and not gathers:
+            whole = tallies.encode(total)
+            for receiver, part in parts.items():
+                self._send(receiver, True, whole, part)
         return tallies.without(total, own)
 
     def _send(self, to: str, down: bool, data: bytes, included: bytes, urgent: bool = False) -> bool:

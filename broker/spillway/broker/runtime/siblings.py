@@ -17,7 +17,7 @@ from spillway.broker.config import Peer
 from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.crowding import Crowding
 from spillway.broker.runtime.leaders import Leaders, Seen
-from spillway.broker.runtime.links import Links
+from spillway.broker.runtime.links import Links, raise_own_cancellation
 from spillway.broker.runtime.members import Members
 from spillway.broker.runtime.meta import DIRECTORY_ROWS, MetaRuntime
 from spillway.broker.runtime.topology import Topology
@@ -203,6 +203,8 @@ class Siblings:
                 await self._follow_once()
             except (grpc.aio.AioRpcError, grpc.aio.UsageError, grpc.aio.InternalError, asyncio.InvalidStateError, Unavailable) as error:
                 log.debug("the stream to the node's first process ended: %s", error)
+            except asyncio.CancelledError:
+                raise_own_cancellation()
             await asyncio.sleep(AGAIN_SECONDS)
 
     async def _follow_once(self) -> None:

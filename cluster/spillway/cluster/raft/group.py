@@ -652,6 +652,8 @@ class RaftGroup:
         committed, the change may be lost. Raises ChangeRefused; see `membership` for the reasons."""
         if self.serving:
             self.rouse()
+            if change.node_id in self.configuration.learners and change.node_id in self._progress:
+                self._send_entries(change.node_id, beat=True)  # it gets no regular heartbeats, and must have answered lately
         configuration = self.membership.check(change, self.transferring)
         index = self.journal.last + 1
         self.journal.add(CONFIGURATION + configuration.encode(), index, self.engine.term)

@@ -211,7 +211,7 @@ class RaftHost:
         """Tells whether this node has a replica of a group that was founded with these voters. Call it before you add groups."""
         if group in self.store.node.dropped:
             return False
-        return self.node_id in founders if self.store.founding else self.store.has_replica(group)
+        return (self.store.founding and self.node_id in founders) or self.store.has_replica(group)
 
     def add_group(self, group: int, members: list[str], machine: GroupMachine) -> None:
         """Adds a replica of a group to this node. It starts once the cluster has formed, or in the next turn if that has happened.
