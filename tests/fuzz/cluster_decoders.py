@@ -65,7 +65,7 @@ def _frame(*messages: dict[str, Any], term: int = TERM) -> bytes:
 
 
 def _decode_frame(data: bytes) -> None:
-    messages, claims, complete, _ = wire.decode_frame(data)
+    messages, claims, complete, *_ = wire.decode_frame(data)
     for group, message in messages:
         again = encoded(group, message["sender_term"], message)
         expect(wire.decode(again) == message, message)
@@ -406,6 +406,7 @@ def _hello(data: bytes) -> None:
     hellos: dict[str, Hello] = {}
     transport = GrpcTransport(Hello, "c", "n1", {"n2": "127.0.0.1:1", "n3": "127.0.0.1:2"}, None)
     transport._handlers = Handlers(lambda peer, epoch, hello: hellos.update({peer: hello}), lambda *frame: None, lambda *gone: None)
+    transport._start_dial = lambda peer: None  # a hello may name further processes to call
     transport._open("", Hello.FromString(data))
     decide("n1", "abc", ["n1", "n2", "n3"], hellos)
 

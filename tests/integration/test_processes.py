@@ -11,7 +11,7 @@ from pathlib import Path
 
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from spillway.client import Client, Record
+from spillway.client import Client, Record, TokenScope
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, Settlement
 
 from demo.ports import free_ports
@@ -121,7 +121,9 @@ async def test_processes_share_their_nodes_certificates_and_tokens(tmp_path: Pat
     nodes = SecureCluster(tmp_path, 2, ["--processes", "2", "--shards", "4"])
     try:
         await asyncio.to_thread(nodes.start)
-        async with Client(nodes.addresses, token_file=str(nodes.admin_token_file), **nodes.trust) as client, traffic(client):
+        async with Client(nodes.addresses, token_file=str(nodes.admin_token_file), **nodes.trust) as admin:
+            _, token = await admin.admin.create_token("all", [TokenScope(action, "*") for action in ("produce", "lease", "admin")])
+        async with Client(nodes.addresses, token=token, **nodes.trust) as client, traffic(client):
             await well(client, "n1", "n2")
             assert len(await pids(client)) == 4
     finally:

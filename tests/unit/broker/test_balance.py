@@ -297,6 +297,14 @@ class Host:
         return to in self.able
 
 
+class Known(dict):
+    """The members, none of which has said how many processes it has."""
+
+    def __init__(self, members: dict) -> None:
+        super().__init__(members)
+        self.counts: dict[str, int] = {}
+
+
 class Parts:
     """The parts of node n1, which leads all groups. `homes` names nodes by their digits, and `answers` has what other nodes say."""
 
@@ -318,7 +326,7 @@ class Parts:
         levels: Any = SimpleNamespace(require_members=lambda: None)
         leaders: Any = SimpleNamespace(of=self.leaders.get)
         unused: Any = None
-        self.placement = Placement(context, {}, self.meta, host, SimpleNamespace(counts={}), self.presence, self.shards,  # type: ignore[arg-type]
+        self.placement = Placement(context, {}, self.meta, host, Known(directory.members), self.presence, self.shards,  # type: ignore[arg-type]
                                    self, unused)  # type: ignore[arg-type]
         self.joining = Joining(context, self.meta, host, unused, self.presence, levels, self.placement, leaders, unused,  # type: ignore[arg-type]
                                self)  # type: ignore[arg-type]
@@ -407,7 +415,7 @@ async def test_where_shards_belong_is_found_when_something_has_changed(monkeypat
     of.presence._seen.update(dict.fromkeys(["n1", "n2", "n3"], 10.0))
     for _ in range(3):
         await of.placement.settle(10.0)
-    assert found[1:] == [["n1", "n2", "n3"]] * 2, "n4 is away for too long; what follows from it holds"
+    assert found[1:] == [["n1", "n2", "n3"]], "n4 is away for too long; what follows from it is not placed again"
     assert settled == [{shard for shard, nodes in homes.items() if "4" in nodes}]
 
 

@@ -180,7 +180,7 @@ class Node:
         self.touch = True
         self.links = Links(self.members, self.in_touch, self.leader_of)
         shards = Shards(lambda number: None)
-        leaders = Leaders("n1", self, shards, None)  # type: ignore[arg-type]
+        leaders = Leaders(self.members, self, shards, None)  # type: ignore[arg-type]
         leaders.of = self.leader_of  # type: ignore[method-assign]
         context: Any = SimpleNamespace(config=SimpleNamespace(shards=2))
         self.reroute = Reroute(context, shards, leaders, self.links, self.members)
@@ -198,7 +198,7 @@ class Node:
     async def status(self, node_id: str) -> GetNodeStatusResponse | None:
         """Returns what another node says about itself."""
         unused: Any = None
-        return await NodeStatus(SimpleNamespace(node_id="n1"), unused, unused, self, unused, unused, self.links).of(node_id)  # type: ignore[arg-type]
+        return await NodeStatus(SimpleNamespace(node_id="n1"), unused, unused, self, unused, unused, self.links, self.members).of(node_id)  # type: ignore[arg-type]
 
 
 @pytest.fixture

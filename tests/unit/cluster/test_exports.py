@@ -193,7 +193,7 @@ async def test_few_run_at_once(made: Made, monkeypatch: pytest.MonkeyPatch) -> N
 
 async def test_broken_ones_are_kept_within_bounds(made: Made, monkeypatch: pytest.MonkeyPatch) -> None:
     """The number of kept exports is limited, and so is their time, because they keep the files of their moment on the disk."""
-    monkeypatch.setattr(exports, "RESUME_SECONDS", 0.01)
+    monkeypatch.setattr(exports, "RESUME_SECONDS", 1.0)
     sending = Exports(made, FAST)
 
     async def broken(group: int) -> None:

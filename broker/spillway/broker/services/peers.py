@@ -19,7 +19,6 @@ from spillway.peer.v1 import member_service_pb2, share_service_pb2
 log = logging.getLogger(__name__)
 
 SIBLINGS = "/spillway.peer.v1.ProcessService/"
-TOPOLOGY = "/spillway.v1.ClusterService/GetTopology"
 EXCHANGES = "/spillway.peer.v1.PeerService/"  # this service compares the names itself, in the hello
 
 
@@ -52,8 +51,6 @@ class PeerNames(grpc.aio.ServerInterceptor):
         if isinstance(request, member_service_pb2.JoinRequest) and not self._passed_on(names, context):
             joins = request.member.node_id
             return "" if joins in names else f"the certificate names {said}, but the node that wants to join is {joins[:80]!r}"
-        if method == TOPOLOGY:  # a node that is about to join asks for the number of shards
-            return ""
         if method.startswith(SIBLINGS) and self._members.own.node_id not in names:
             return f"the certificate names {said}, but only this node's own processes may make this call"
         if self._members.complete and self._members.keys().isdisjoint(names):  # a node that is joining does not know the others yet
