@@ -11,7 +11,7 @@ from bench.nodes import Nodes
 from bench.usage import exact_cpu_seconds, pss_bytes, rss_bytes
 
 LOADED = ((1, 1, 16), (1, 2, 16), (1, 1, 64), (1, 1, 256), (1, 1, 1024), (3, 1, 16), (3, 1, 64))  # nodes, processes of each, shards
-IDLE = ((1, 1, 16), (1, 1, 1024), (1, 2, 16), (3, 2, 16), (3, 16, 1024))
+IDLE = ((1, 1, 16), (1, 1, 1024), (3, 2, 16), (3, 16, 1024))
 QUEUES = 10_000
 SETTLE_SECONDS = 15.0  # after the last work, until pulses are rare and write buffers are given back
 

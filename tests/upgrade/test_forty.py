@@ -33,7 +33,8 @@ async def test_four_nodes_become_forty_processes(previous: Release, tmp_path: Pa
         async def so() -> bool:
             found = await client.cluster.status()
             own = next(node for node in found.nodes if node.id == node_id)
-            return settled(found, *cluster.nodes) and [one.reachable for one in own.processes] == [True] * processes
+            answers = [one.reachable for one in own.processes] or [own.reachable]  # an older node that is asked lists no processes
+            return settled(found, *cluster.nodes) and answers == [True] * processes
         await until(f"{node_id} runs {processes} processes", so, 120)
 
     try:
