@@ -15,7 +15,6 @@ from demo.http_server import Handler, Request, Server, response
 
 PAYLOAD_BYTES = 1024
 BATCH = 1_000
-CREATED_AT_ONCE = 64
 TENANTS_OF_A_DESTINATION = 100
 FLOOD_CONNECTIONS = 64
 _SENT_AT = struct.Struct("=d")
@@ -96,12 +95,8 @@ async def backlog(counters: Counters, addresses: list[str], port: int, destinati
                   idle: int) -> dict[str, Any]:
     """Creates the destinations and stores the messages. Messages are spread evenly over queues, and queues over destinations."""
     padding = bytes(PAYLOAD_BYTES - _PLACE.size)
-    numbers = iter(range(destinations + idle))
-
-    async def create() -> None:
-        for number in numbers:
-            await client.admin.create_destination(Destination(f"d{number}", http=HttpTarget(
-                f"http://127.0.0.1:{port}/{number}", allow_private_addresses=True)))
+    wanted = [Destination(f"d{number}", http=HttpTarget(f"http://127.0.0.1:{port}/{number}", allow_private_addresses=True))
+              for number in range(destinations + idle)]
 
     def record(number: int) -> Record:
         queue = number % queues
@@ -111,7 +106,9 @@ async def backlog(counters: Counters, addresses: list[str], port: int, destinati
     async with Client(addresses) as client, client.producer() as producer:
         await client.wait_ready(30)
         start = time.monotonic()
-        await asyncio.gather(*(create() for _ in range(CREATED_AT_ONCE)))
+        for stored in await client.admin.update_destinations(wanted, create=True):
+            if isinstance(stored, Exception):
+                raise stored
         created = time.monotonic() - start
         for first in range(0, messages, BATCH):
             await producer.send_many([record(number) for number in range(first, min(first + BATCH, messages))], timeout=60)
