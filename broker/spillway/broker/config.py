@@ -323,7 +323,7 @@ def _validate_security(config: NodeConfig) -> None:
 
 
 def check_ports(config: NodeConfig, processes: int) -> None:
-    """Raises ConfigError unless each of so many processes has ports of its own."""
+    """Raises ConfigError if the ports of the processes are out of range, or clash with other settings."""
     used = {split_address(name, address): name for name in ("metrics_listen", "probe_listen") if (address := getattr(config, name))}
     for name in ("listen", "peer_listen"):
         host, first = split_address(name, getattr(config, name))

@@ -131,11 +131,11 @@ class NodeProbes:
         self._count.value = 1
 
     def prepares(self) -> None:
-        """Counts the node as started while it waits for its cluster, or divides its stores. No startup probe waits so long."""
+        """Counts the node as started while it waits for its cluster, or divides its stores. Both can outlast a startup probe."""
         self.of[0].reset(started=True)
 
     def begin(self, count: int) -> None:
-        """Notes that so many processes start now."""
+        """Notes that `count` processes are starting."""
         self._count.value = count
         self.of[0].reset()
 

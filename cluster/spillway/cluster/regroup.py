@@ -18,7 +18,7 @@ from spillway.cluster.raft.journal import JournalStore
 from spillway.cluster.state_store import StateStore, ranges_of
 
 BATCH_BYTES = 1 << 20
-COMPACT_BYTES = 16 << 20  # after so much of one group has moved, its old room is freed at once
+COMPACT_BYTES = 16 << 20  # after a group of at least this size has moved, its old disk space is freed at once
 
 
 class _Rows(NamedTuple):

@@ -52,7 +52,7 @@ def without(total: Tallies, part: Tallies) -> Tallies:
 
 
 def encode(tallies: Tallies) -> bytes:
-    """Returns tallies as bytes, which are empty if there are none."""
+    """Encodes tallies. An empty table becomes empty bytes."""
     return msgspec.msgpack.encode(tallies) if tallies else b""
 
 

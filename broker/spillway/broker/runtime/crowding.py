@@ -17,8 +17,8 @@ from spillway.broker.runtime.shards import Shards
 
 log = logging.getLogger(__name__)
 
-TOLD_PART = 16  # what a node's processes do not tell each other adds up to at most one part in so many of the room
-TOLD_MAX = 256  # destinations that one of them tells of
+TOLD_PART = 16  # processes report only large sizes to each other; the rest adds up to at most 1/16 of the room
+TOLD_MAX = 256  # destinations in one such report
 
 
 class Crowding:

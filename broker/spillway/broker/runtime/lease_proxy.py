@@ -127,7 +127,7 @@ class LeaseProxy:
 
     @property
     def wants_hints(self) -> bool:
-        """Whether there are so many processes that they should say where work is."""
+        """Whether the cluster is large enough to ask its processes where work waits."""
         return len(self._network.members.processes) >= HINTS_FROM
 
     def dry_here(self, dry: bool) -> None:

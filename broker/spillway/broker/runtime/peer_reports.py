@@ -215,7 +215,7 @@ class PeerReports:
             await asyncio.sleep(min(most, max(least, 20 * (clock.monotonic() - begin))))
 
     async def _await_round(self) -> None:
-        """Waits for news, or until a regular round is due. There is none while an idle process has nothing to report or to forget."""
+        """Waits for news, or until a regular round is due. An idle process with nothing to report or forget skips regular rounds."""
         lull = self._context.lull
         while lull.idle() and self._pooled() and self.pool.silent and not self._news.is_set() and not self._gates.closed_elsewhere:
             await lull.pause(SHARE_SECONDS)

@@ -32,8 +32,8 @@ from spillway.contract.backup import META_GROUP
 log = logging.getLogger(__name__)
 
 HAND_OVER_SECONDS = 0.5  # between two rounds of changes of leader, as each change makes a shard wait for a moment
-SHARDS_PER_STEP = 16  # a process takes one such step at a time for every so many of its shards, which are the smaller the more there are
-PAIRS_AT_ONCE = 16_384  # of nodes and shards; placing more anew can take so long that it would cost the leadership
+SHARDS_PER_STEP = 16  # a process may run one hand-over and one move at a time for every 16 of its shards
+PAIRS_AT_ONCE = 16_384  # nodes times shards; a larger placement runs in a thread, so that the leader keeps sending heartbeats
 MOVES_MAX = 1  # new replicas at a time, over all groups that a node leads: each may need a copy of a whole shard
 
 

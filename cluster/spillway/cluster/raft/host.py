@@ -644,7 +644,7 @@ class RaftHost:
             self._woken[number] = None
 
     def vouch(self, leads: dict[int, int]) -> None:
-        """Also claims what the node's other processes lead: group -> term. A node whose process for a group is down hears of it so."""
+        """Also claims what the node's other processes lead: group -> term. This reaches nodes whose own process for a group is down."""
         if leads != self._vouched:
             self._vouched, self._claims_due = leads, True
             self._enqueue("", 0, lambda: None)
