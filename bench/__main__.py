@@ -119,8 +119,8 @@ def several_processes(directory: Path, quick: bool) -> dict[str, Any]:
 
 def large_clusters(directory: Path, quick: bool) -> list[dict[str, Any]]:
     """Runs workload o: clusters of 40 and 100 processes."""
-    return [large.measure(directory / f"o-{nodes}", nodes, each, 8.0 if quick else 20.0, restarts=nodes * each <= 40)
-            for nodes, each in (((5, 8),) if quick else ((5, 8), (3, 34)))]
+    return [large.measure(directory / f"o-{nodes}", nodes, each, 8.0 if quick else 20.0, restarts=(nodes, each) == (5, 8))
+            for nodes, each in (((5, 8),) if quick else ((5, 8), (40, 1), (3, 34)))]
 
 
 WORKLOADS: dict[str, Callable[[Path, bool], Any]] = {

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 from spillway.broker.core import directory as d
-from spillway.broker.core import rows
+from spillway.broker.core import rows, tallies
 from spillway.broker.core.access import ADMIN, LEASE, Grants, Scope, Token
 from spillway.broker.core.entry import (
     ACK,
@@ -213,6 +213,12 @@ def _older(key: bytes, value: bytes) -> bytes:
     return value if kept is None else msgspec.msgpack.encode(msgspec.msgpack.decode(value)[:kept])
 
 
+def _tallies(data: bytes) -> None:
+    part, total = tallies.decode(data), tallies.decode(data)
+    tallies.add(total, part)
+    tallies.encode(tallies.without(total, part))
+
+
 def _promise(data: bytes) -> None:
     promise = decode_promise(data)
     expect(decode_promise(encode_promise(promise)) == promise, promise)
@@ -352,6 +358,8 @@ def decoders() -> list[Decoder]:
         Decoder("meta-entry", plain(_command), corrupt, (d.encode_command(COMMANDS), *(d.encode_command([c]) for c in COMMANDS)),
                 (*_DIRECTORY, "spillway.broker.core.policy")),
         Decoder("meta-rows", plain(_directory), corrupt, _directory_samples(), _DIRECTORY),
+        Decoder("tallies", plain(_tallies), corrupt, (tallies.encode({b"d\0t": tallies.Tally(1, NOW, 2, 3, 1, DUE, 1, 1)}),),
+                ("spillway.broker.core.tallies",)),
         Decoder("filter", plain(_filter_text), (FilterError,), tuple(text.encode() for text in FILTERS),
                 ("spillway.broker.core.filters",)),
     ]

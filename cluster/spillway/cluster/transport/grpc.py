@@ -20,6 +20,7 @@ from google.protobuf.message import DecodeError
 from spillway.cluster.errors import ClusterError, PeerRefused, SnapshotBroken
 from spillway.cluster.snapshots import Position
 from spillway.cluster.transport.base import Handlers, process_in
+from spillway.cluster.transport.patience import Patience
 from spillway.cluster.transport.tls import TlsFiles, TlsInvalid, certified_names, speaks_tls
 from spillway.contract.processes import ONLY, PROCESSES_MAX, Process, address_of, node_of, process_id
 from spillway.peer.v1 import peer_service_pb2_grpc
@@ -119,6 +120,7 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
         self._foreign = foreign
         self._tls = tls
         self._probed: dict[str, float] = {}  # peer -> when `_probe` last checked it
+        self._patience = Patience()
         self._handlers: Handlers | None = None
         self._connections: dict[str, _Connection] = {}
         self._epoch = 0
@@ -317,26 +319,31 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
         """Delivers frames until the stream ends, falls silent, or brings one of unknown shape."""
         assert self._handlers is not None
         frame, clock = self._handlers.frame, asyncio.get_running_loop().time
-        patience = SILENCE_SECONDS
+        pause, patience = 0, self._silence_seconds(connection.peer)
         try:
-            async with asyncio.timeout(SILENCE_SECONDS) as silence:
+            async with asyncio.timeout(patience) as silence:
                 renew_at = 0.0  # a new timer for each message would cost as much as reading it
                 while not connection.closed and (message := await read()) is not grpc.aio.EOF:
                     if (now := clock()) >= renew_at:
                         renew_at = now + SILENCE_SECONDS / 30
+                        patience = self._silence_seconds(connection.peer) + pause
                         silence.reschedule(renew_at + patience)
                     for data in message.frames:
-                        if not connection.closed and (pause := frame(connection.peer, connection.epoch, data)) is not None:
-                            patience = SILENCE_SECONDS + pause
+                        if not connection.closed and (said := frame(connection.peer, connection.epoch, data)) is not None:
+                            pause, patience = said, patience - pause + said
                             silence.reschedule(renew_at + patience)
         except TimeoutError:
             log.warning("node %s has been silent for %.1f s", connection.peer, patience)
+            self._patience.timed_out(connection.peer, clock())
         except ClusterError as error:
             log.warning("node %s: %s", connection.peer, error)
         except grpc.aio.AioRpcError:
             pass
         finally:
             self._close(connection)
+
+    def _silence_seconds(self, peer: str) -> float:
+        return SILENCE_SECONDS * self._patience.factor(peer, asyncio.get_running_loop().time())
 
     async def _await_loneliness(self, peer: str) -> None:
         """Waits until a peer that should call this node has not been connected for a while."""
@@ -360,7 +367,7 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
                 hello = self._hello()
                 hello.called = node_of(peer)
                 await call.write(ExchangeRequest(hello=hello))
-                async with asyncio.timeout(SILENCE_SECONDS):
+                async with asyncio.timeout(self._silence_seconds(peer)):
                     first = await call.read()
                 if first is not grpc.aio.EOF:
                     connection = self._open(peer, first.hello)
@@ -380,7 +387,9 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
             except grpc.aio.AioRpcError as error:
                 if error.code() is grpc.StatusCode.FAILED_PRECONDITION:
                     self._refused_by(peer, error)
-            except (grpc.aio.UsageError, asyncio.InvalidStateError, TimeoutError):
+            except TimeoutError:
+                self._patience.timed_out(peer, asyncio.get_running_loop().time())
+            except (grpc.aio.UsageError, asyncio.InvalidStateError):
                 pass
             except asyncio.CancelledError:
                 # Also comes if the reader has timed out: it cancels the call, and a write that is stuck in the call then raises this.

@@ -231,15 +231,33 @@ async def speaks_tls(address: str) -> bool:
         return False
 
 
+class _Greeting(asyncio.Protocol):
+    """Waits for a server's first bytes, or for the end. asyncio's streams would also log a failed handshake as an unhandled error."""
+
+    def __init__(self) -> None:
+        self.over = asyncio.Event()
+        self.error: Exception | None = None
+
+    def data_received(self, data: bytes) -> None:
+        self.over.set()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if not self.over.is_set():
+            self.error = exc
+        self.over.set()
+
+
 async def _shake(address: str, context: ssl.SSLContext) -> Mapping[str, Any] | None:
     """Makes a TLS handshake with the server at an address. Returns its certificate, or None if nobody answers. Raises TlsInvalid."""
     host, _, port = address.rpartition(":")
-    writer: asyncio.StreamWriter | None = None
+    transport: asyncio.Transport | None = None
     try:
         async with asyncio.timeout(PROBE_SECONDS):
-            reader, writer = await asyncio.open_connection(host.strip("[]"), int(port), ssl=context)
-            found: Mapping[str, Any] = writer.get_extra_info("peercert") or {}
-            await reader.read(1)  # a server that refuses our certificate says so only now
+            transport, greeting = await asyncio.get_running_loop().create_connection(_Greeting, host.strip("[]"), int(port), ssl=context)
+            found: Mapping[str, Any] = transport.get_extra_info("peercert") or {}
+            await greeting.over.wait()  # a server that refuses our certificate says so only now
+            if greeting.error is not None:
+                raise greeting.error
             return found
 
     except ssl.SSLCertVerificationError as error:
@@ -251,8 +269,8 @@ async def _shake(address: str, context: ssl.SSLContext) -> Mapping[str, Any] | N
     except (OSError, TimeoutError):
         return None
     finally:
-        if writer is not None:
-            writer.transport.abort()
+        if transport is not None:
+            transport.abort()
 
 
 def _said(error: ssl.SSLError) -> str:

@@ -1,0 +1,25 @@
+"""Decides how long to wait for a peer that says nothing. Pure.
+
+On an overloaded machine, peers are late without being gone. Each connection that is given up costs a handshake, elections and repeated
+entries, which makes the overload worse. So a peer that timed out lately gets twice as long the next time, as in TCP (RFC 6298, 5.5).
+"""
+from __future__ import annotations
+
+FACTOR_MAX = 8
+FORGET_SECONDS = 60.0  # after the last timeout
+
+
+class Patience:
+    """Remembers which peers timed out lately. Times are in seconds."""
+
+    def __init__(self) -> None:
+        self._late: dict[str, tuple[int, float]] = {}  # peer -> (factor, when it timed out)
+
+    def factor(self, peer: str, now: float) -> int:
+        """Returns by how much to stretch the time limits for a peer."""
+        factor, at = self._late.get(peer, (1, now))
+        return factor if now - at < FORGET_SECONDS else 1
+
+    def timed_out(self, peer: str, now: float) -> None:
+        """Notes that a peer was waited for in vain."""
+        self._late[peer] = min(FACTOR_MAX, 2 * self.factor(peer, now)), now
