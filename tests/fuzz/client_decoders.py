@@ -156,31 +156,31 @@ def _produced(data: bytes) -> None:
     nothing."""
     response = ProduceResponse.FromString(data)
     made = producer.Producer(_router(), _CHANNELS, payload_bytes_max=1 << 20)
-    made._offer = made._blocked = lambda lane: None  # type: ignore[method-assign]
+    made._offer = made._blocked = lambda track: None  # type: ignore[method-assign]
     sink = _Sink()
     parts = []
     for shard in (1, 2):
-        lane = producer._Lane(shard, "p", lambda: "q")
+        track = producer._Track(shard, "p", lambda: "q")
         for position in range(ASKED // 2):
-            lane.add(Entry(b"body", sink, (shard - 1) * 2 + position))
-        parts.append((lane, lane.take(ASKED, 1 << 20, oversize=True)[0]))
+            track.add(Entry(b"body", sink, (shard - 1) * 2 + position))
+        parts.append((track, track.take(ASKED, 1 << 20, oversize=True)[0]))
     batch = producer._Request(b"", parts)
     stream: Any = object.__new__(producer._Stream)
     stream.producer, stream.address = made, "127.0.0.1:1"
     try:
         stream.check(batch, response)
     except InternalError:
-        expect(not sink.told and all(lane.in_flight for lane, _ in parts), response)
+        expect(not sink.told and all(track.in_flight for track, _ in parts), response)
         raise
     stream.answered(batch, response)
-    for lane, _ in parts:
+    for track, _ in parts:
         for _ in range(3):
-            if lane.stuck:
-                lane.resume()
-            lane.broken(entries) if (entries := lane.take(ASKED, 1 << 20, oversize=True)[0]) else None
-    for lane, _ in parts:
-        lane.fail_all(lambda sent: InternalError("over"))
-        expect(lane.idle, lane)
+            if track.stuck:
+                track.resume()
+            track.broken(entries) if (entries := track.take(ASKED, 1 << 20, oversize=True)[0]) else None
+    for track, _ in parts:
+        track.fail_all(lambda sent: InternalError("over"))
+        expect(track.idle, track)
     expect(sorted(sink.told) == list(range(ASKED)), sink.told)
 
 

@@ -95,7 +95,7 @@ class Stream:
             self._call = None
 
 
-class Lane:
+class Track:
     """Sends the records of one producer to one shard. They are numbered, sent in order, and repeated until each is stored."""
 
     def __init__(self, history: Writer, nodes: Nodes, by: str, shard: int) -> None:
@@ -147,20 +147,20 @@ async def plain_produce(history: Writer, by: str, addresses: list[str], per_seco
     """Sends to all its queues. Ends when everything is stored."""
     nodes = Nodes(addresses)
     numbers = Numbers(by, (PLAIN,), seed)
-    lanes = {shard: Lane(history, nodes, by, shard) for shard in range(1, shards + 1)}
+    tracks = {shard: Track(history, nodes, by, shard) for shard in range(1, shards + 1)}
 
     def sent(due: int) -> None:
         chosen = [numbers.next() for _ in range(due)]
         history.write(*({"kind": "sent", "q": queue, "n": number} for queue, number, _ in chosen))
         for queue, number, payload in chosen:
-            lanes[shard_of(queue_key(*queue), shards)].put(queue, number, payload)
+            tracks[shard_of(queue_key(*queue), shards)].put(queue, number, payload)
 
     await pace(sent, per_second, count)
-    while not all(lane.empty for lane in lanes.values()):
+    while not all(track.empty for track in tracks.values()):
         await asyncio.sleep(PAUSE_SECONDS)
-        _check(lane.task for lane in lanes.values())
-    for lane in lanes.values():
-        lane.task.cancel()
+        _check(track.task for track in tracks.values())
+    for track in tracks.values():
+        track.task.cancel()
     await nodes.close()
 
 

@@ -1,7 +1,7 @@
 """Sends records straight to the leader of each shard: in batches, in order, exactly once.
 
 A record goes out at once while nothing is in flight. While a request is in flight, the next one fills up.
-`sequencing.Lane` decides on numbers and retries; this module moves bytes and reports outcomes.
+`sequencing.Track` decides on numbers and retries; this module moves bytes and reports outcomes.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from spillway.client.errors import (
 )
 from spillway.client.model import Receipt, Record
 from spillway.client.retry import Backoff, Verdict, verdict_of
-from spillway.client.sequencing import Entry, Lane, Refusal
+from spillway.client.sequencing import Entry, Refusal, Track
 from spillway.client.streams import Batch, BatchStream, check_answer
 from spillway.client.topology import Router, Topology
 from spillway.contract.ids import SUFFIX_BYTES, unique_id
@@ -102,13 +102,13 @@ class _Many:
 class _Request(Batch):
     __slots__ = ("parts",)
 
-    def __init__(self, frame: bytes, parts: list[tuple[_Lane, list[Entry]]]) -> None:
+    def __init__(self, frame: bytes, parts: list[tuple[_Track, list[Entry]]]) -> None:
         super().__init__(frame)
         self.parts = parts
 
 
-class _Lane(Lane):
-    """Adds to a lane which stream carries it, and when it resumes."""
+class _Track(Track):
+    """Adds to a track which stream carries it, and when it resumes."""
 
     __slots__ = ("backoff", "queued", "stream", "timer")
 
@@ -125,7 +125,7 @@ class _Stream(BatchStream[_Request]):
 
     def __init__(self, address: str, producer: Producer) -> None:
         self.producer = producer
-        self.ready: deque[_Lane] = deque()
+        self.ready: deque[_Track] = deque()
         self.first_at: float | None = None  # when `ready` began to wait; for linger
         self.alarm = 0.0  # when a timer will wake the stream; for linger
         super().__init__(address, producer._router.health)
@@ -142,10 +142,10 @@ class _Stream(BatchStream[_Request]):
     def token(self) -> str:
         return self.producer._channels.token()
 
-    def offer(self, lane: _Lane) -> None:
-        """Queues a lane that has something to send."""
-        lane.queued = True
-        self.ready.append(lane)
+    def offer(self, track: _Track) -> None:
+        """Queues a track that has something to send."""
+        track.queued = True
+        self.ready.append(track)
         if self.first_at is None:
             self.first_at = self._loop.time()
         self.wake()
@@ -168,40 +168,40 @@ class _Stream(BatchStream[_Request]):
         return self._build()
 
     def _waiting(self) -> int:
-        return sum(lane.pending_bytes for lane in self.ready)
+        return sum(track.pending_bytes for track in self.ready)
 
     def _build(self) -> _Request | None:
         ready = self.ready
-        producer_id = next((lane.producer_id for lane in ready if lane.sendable), ready[0].producer_id)
+        producer_id = next((track.producer_id for track in ready if track.sendable), ready[0].producer_id)
         head = wire.produce_head(producer_id)
         pieces = [head]
-        parts: list[tuple[_Lane, list[Entry]]] = []
+        parts: list[tuple[_Track, list[Entry]]] = []
         records = RECORDS_PER_REQUEST_MAX
         room = FRAME_BYTES_SOFT_MAX - len(head)
         number = wire.number
 
         for _ in range(len(ready)):
-            lane = ready.popleft()
-            if lane.producer_id != producer_id or not lane.sendable:
-                if lane.sendable:
-                    ready.append(lane)
+            track = ready.popleft()
+            if track.producer_id != producer_id or not track.sendable:
+                if track.sendable:
+                    ready.append(track)
                 else:
-                    lane.queued = False
+                    track.queued = False
                 continue
 
-            entries, size = lane.take(records, room - wire.NUMBER_BYTES, oversize=not parts)
+            entries, size = track.take(records, room - wire.NUMBER_BYTES, oversize=not parts)
             if entries:
-                parts.append((lane, entries))
+                parts.append((track, entries))
                 for entry in entries:
                     pieces.append(entry.body)
                     pieces.append(number(entry.number))
                 room -= size + wire.NUMBER_BYTES * len(entries)
                 records -= len(entries)
 
-            if lane.sendable:
-                ready.append(lane)
+            if track.sendable:
+                ready.append(track)
             else:
-                lane.queued = False
+                track.queued = False
             if room <= wire.NUMBER_BYTES or not records:
                 break
 
@@ -220,7 +220,7 @@ class _Stream(BatchStream[_Request]):
         self.producer._broken(self, batches, error, final)
 
     def moved(self, batch: _Request) -> str:
-        return self.producer._router.moved([lane.shard for lane, _ in batch.parts], self.address)
+        return self.producer._router.moved([track.shard for track, _ in batch.parts], self.address)
 
 
 class Producer:
@@ -244,9 +244,9 @@ class Producer:
         self._router = router
         self._channels = channels
         self._loop = asyncio.get_running_loop()
-        self._lanes: dict[int, _Lane] = {}
+        self._tracks: dict[int, _Track] = {}
         self._streams: dict[str, _Stream] = {}
-        self._names: dict[tuple[str, str, str], tuple[_Lane, wire.QueueName]] = {}
+        self._names: dict[tuple[str, str, str], tuple[_Track, wire.QueueName]] = {}
 
         self._room = in_flight_bytes_max
         self._room_max = in_flight_bytes_max
@@ -256,7 +256,7 @@ class Producer:
         self._early = 0  # sends that came before the first topology and have not gone on yet
         self._entrance = asyncio.Lock()  # they wait here, in the order of their calls
 
-        self._flushes: list[tuple[dict[_Lane, int], asyncio.Future[None]]] = []
+        self._flushes: list[tuple[dict[_Track, int], asyncio.Future[None]]] = []
         self._hurry = 0  # flushes under way; nothing lingers during one
         self._closed = False  # whether new records are refused
         self._ending: asyncio.Future[None] = self._loop.create_future()  # done once `close` no longer waits for outcomes
@@ -266,7 +266,7 @@ class Producer:
         router.watch.listen(self._topology_changed)
 
     def __repr__(self) -> str:
-        waiting = sum(lane.accepted - lane.resolved for lane in self._lanes.values()) + self._in_line + self._early
+        waiting = sum(track.accepted - track.resolved for track in self._tracks.values()) + self._in_line + self._early
         return f"<Producer {self.producer_id}: {waiting} records unacknowledged, {self._room_max - self._room} bytes>"
 
     async def __aenter__(self) -> Producer:
@@ -309,17 +309,17 @@ class Producer:
     async def _send(self, record: Record, timeout: float | None) -> Receipt:
         deadline = None if timeout is None else self._loop.time() + timeout
         await self._ready(deadline)
-        lane, body = self._encode(record)
+        track, body = self._encode(record)
         future: asyncio.Future[Receipt] = self._loop.create_future()
         sink = _One(future)
 
         if self._take_room(len(body) + ENTRY_BYTES):
-            entry = self._accept(lane, body, sink, 0)
+            entry = self._accept(track, body, sink, 0)
         else:
             try:
                 async with asyncio.timeout_at(deadline), self._turn():
                     await self._room_for(len(body) + ENTRY_BYTES)
-                    entry = self._accept(lane, body, sink, 0)
+                    entry = self._accept(track, body, sink, 0)
             except TimeoutError:
                 raise SendTimeout("the buffer stayed full", outcome_unknown=False) from None
 
@@ -327,15 +327,15 @@ class Producer:
             try:
                 return await future
             except asyncio.CancelledError:
-                self._forget(lane, entry)
+                self._forget(track, entry)
                 raise
         try:
             async with asyncio.timeout_at(deadline):
                 return await future
         except TimeoutError:
-            raise self._timed_out(self._forget(lane, entry)) from None
+            raise self._timed_out(self._forget(track, entry)) from None
         except asyncio.CancelledError:
-            self._forget(lane, entry)
+            self._forget(track, entry)
             raise
 
     def send_nowait(self, destination: str, payload: bytes, *, tenant: str = "", key: str = "",
@@ -363,11 +363,11 @@ class Producer:
         return future
 
     def _send_nowait(self, record: Record) -> asyncio.Future[Receipt]:
-        lane, body = self._encode(record)
+        track, body = self._encode(record)
         if not self._take_room(len(body) + ENTRY_BYTES):
             raise BufferFull(f"{self._room_max - self._room} bytes are unacknowledged; the limit is {self._room_max}")
         future: asyncio.Future[Receipt] = self._loop.create_future()
-        self._accept(lane, body, _One(future), 0)
+        self._accept(track, body, _One(future), 0)
         return future
 
     async def send_many(self, records: Iterable[Record], *, timeout: float | None = None) -> list[Receipt]:
@@ -396,7 +396,7 @@ class Producer:
         await self._ready(deadline)
 
         encode = self._encode
-        encoded: list[tuple[_Lane, bytes]] = []
+        encoded: list[tuple[_Track, bytes]] = []
         try:
             for record in records:
                 encoded.append(encode(record))
@@ -450,7 +450,7 @@ class Producer:
             if self._in_line:
                 async with self._line:
                     pass
-            targets = {lane: lane.accepted for lane in self._lanes.values() if not lane.idle}
+            targets = {track: track.accepted for track in self._tracks.values() if not track.idle}
             if targets:
                 future: asyncio.Future[None] = self._loop.create_future()
                 self._flushes.append((targets, future))
@@ -476,18 +476,18 @@ class Producer:
             self._ending.set_result(None)
             self._vacated()  # a send that still waits for room raises Closed
             self._router.watch.forget(self._topology_changed)
-            for lane in self._lanes.values():
-                if lane.timer is not None:
-                    lane.timer.cancel()
+            for track in self._tracks.values():
+                if track.timer is not None:
+                    track.timer.cancel()
 
             streams = list(self._streams.values())
             await asyncio.gather(*(stream.close() for stream in streams))
             for stream in streams:
                 for batch in stream.in_flight:
-                    for lane, entries in batch.parts:
-                        lane.broken(entries)
-            for lane in self._lanes.values():
-                lane.fail_all(_closed_error)
+                    for track, entries in batch.parts:
+                        track.broken(entries)
+            for track in self._tracks.values():
+                track.fail_all(_closed_error)
 
     # Inner: accepting
 
@@ -521,55 +521,55 @@ class Producer:
         finally:
             known.cancel()
 
-    def _encode(self, record: Record) -> tuple[_Lane, bytes]:
+    def _encode(self, record: Record) -> tuple[_Track, bytes]:
         destination, payload, tenant, key, headers, id, delay, deliver_at, ttl, dedup_id = record
         options = b""
         if delay is not None or deliver_at is not None or ttl is not None or dedup_id:
             options = wire.record_options(delay, deliver_at, ttl, dedup_id)
         try:
-            lane, name = self._names[destination, tenant, key]
+            track, name = self._names[destination, tenant, key]
         except (KeyError, TypeError):  # TypeError: not a name, but something unhashable
-            lane, name = self._name_of(destination, tenant, key)
-        return lane, wire.record(name, payload, headers, id, options, self.payload_bytes_max)
+            track, name = self._name_of(destination, tenant, key)
+        return track, wire.record(name, payload, headers, id, options, self.payload_bytes_max)
 
-    def _name_of(self, destination: str, tenant: str, key: str) -> tuple[_Lane, wire.QueueName]:
+    def _name_of(self, destination: str, tenant: str, key: str) -> tuple[_Track, wire.QueueName]:
         name = wire.queue_name(destination, tenant, key, self._router.watch.current.shard_count)
-        lane = self._lanes.get(name.shard)
-        if lane is None:
-            lane = self._lanes[name.shard] = _Lane(name.shard, self.producer_id, self._fresh_id)
+        track = self._tracks.get(name.shard)
+        if track is None:
+            track = self._tracks[name.shard] = _Track(name.shard, self.producer_id, self._fresh_id)
         if len(self._names) >= NAMES_MAX:
             self._names.clear()
-        found = self._names[destination, tenant, key] = (lane, name)
+        found = self._names[destination, tenant, key] = (track, name)
         return found
 
-    def _accept(self, lane: _Lane, body: bytes, sink: _One | _Many, position: int) -> Entry:
+    def _accept(self, track: _Track, body: bytes, sink: _One | _Many, position: int) -> Entry:
         entry = Entry(body, sink, position)
-        lane.add(entry)
-        if not lane.queued:
-            self._offer(lane)
+        track.add(entry)
+        if not track.queued:
+            self._offer(track)
         return entry
 
-    async def _accept_many(self, encoded: list[tuple[_Lane, bytes]], many: _Many, entries: list[Entry]) -> None:
+    async def _accept_many(self, encoded: list[tuple[_Track, bytes]], many: _Many, entries: list[Entry]) -> None:
         """Accepts records as room becomes free, without another send's records in between."""
         accept = self._accept
-        for lane, body in encoded:
+        for track, body in encoded:
             if not self._take_room(len(body) + ENTRY_BYTES):
                 break
-            entries.append(accept(lane, body, many, len(entries)))
+            entries.append(accept(track, body, many, len(entries)))
         if len(entries) < len(encoded):
             async with self._turn():
-                for lane, body in encoded[len(entries):]:
+                for track, body in encoded[len(entries):]:
                     await self._room_for(len(body) + ENTRY_BYTES)
-                    entries.append(accept(lane, body, many, len(entries)))
+                    entries.append(accept(track, body, many, len(entries)))
 
-    def _forget_many(self, encoded: list[tuple[_Lane, bytes]], entries: list[Entry]) -> set[int]:
+    def _forget_many(self, encoded: list[tuple[_Track, bytes]], entries: list[Entry]) -> set[int]:
         """Drops the records that were never sent and returns their positions."""
-        return {entry.position for (lane, _), entry in zip(encoded, entries, strict=False) if self._forget(lane, entry)}
+        return {entry.position for (track, _), entry in zip(encoded, entries, strict=False) if self._forget(track, entry)}
 
-    def _forget(self, lane: _Lane, entry: Entry) -> bool:
+    def _forget(self, track: _Track, entry: Entry) -> bool:
         """Drops a record if it was never sent; returns whether it was dropped."""
         size = len(entry.body) + ENTRY_BYTES
-        dropped = lane.drop(entry, Closed("nobody waits for it now"))
+        dropped = track.drop(entry, Closed("nobody waits for it now"))
         if dropped:
             self._room += size
             self._vacated()
@@ -622,17 +622,17 @@ class Producer:
 
     # Inner: routing
 
-    def _offer(self, lane: _Lane) -> None:
-        """Queues a lane that has something to send at its leader's stream. If batches of the lane are still in flight on
+    def _offer(self, track: _Track) -> None:
+        """Queues a track that has something to send at its leader's stream. If batches of the track are still in flight on
         another stream, it waits for their answers, so that records keep their order."""
-        if lane.queued or not lane.sendable:
+        if track.queued or not track.sendable:
             return
-        stream = lane.stream
-        if stream is None or not lane.in_flight:
-            stream = lane.stream = self._stream(self._router.route(lane.shard))
-        elif stream.address != self._router.route(lane.shard):
+        stream = track.stream
+        if stream is None or not track.in_flight:
+            stream = track.stream = self._stream(self._router.route(track.shard))
+        elif stream.address != self._router.route(track.shard):
             return
-        stream.offer(lane)
+        stream.offer(track)
 
     def _stream(self, address: str) -> _Stream:
         stream = self._streams.get(address)
@@ -644,15 +644,15 @@ class Producer:
         if old.shard_count and old.shard_count != new.shard_count:
             log.error("the number of shards changed from %d to %d: this is another cluster",
                       old.shard_count, new.shard_count)
-        for lane in self._lanes.values():
-            if lane.queued and lane.stream is not None and lane.stream.address != self._router.route(lane.shard):
-                lane.stream.ready.remove(lane)
-                lane.queued = False
-            if lane.timer is not None and old.leader_of(lane.shard) != new.leader_of(lane.shard):
-                lane.timer.cancel()
-                self._resume(lane)  # the new leader is known, so there is no need to wait longer
+        for track in self._tracks.values():
+            if track.queued and track.stream is not None and track.stream.address != self._router.route(track.shard):
+                track.stream.ready.remove(track)
+                track.queued = False
+            if track.timer is not None and old.leader_of(track.shard) != new.leader_of(track.shard):
+                track.timer.cancel()
+                self._resume(track)  # the new leader is known, so there is no need to wait longer
             else:
-                self._offer(lane)
+                self._offer(track)
 
     # Inner: answers
 
@@ -664,35 +664,35 @@ class Producer:
         errors = response.errors
         start = 0
         if not errors:
-            for lane, entries in batch.parts:
+            for track, entries in batch.parts:
                 end = start + len(entries)
-                with _Freed(self, lane):
-                    lane.stored(entries, sequences[start:end])
-                lane.backoff.reset()
+                with _Freed(self, track):
+                    track.stored(entries, sequences[start:end])
+                track.backoff.reset()
                 start = end
-                if lane.blocked:
-                    self._blocked(lane)
-                elif not lane.queued:
-                    self._offer(lane)
+                if track.blocked:
+                    self._blocked(track)
+                elif not track.queued:
+                    self._offer(track)
         else:
             refusals = {item.index: Refusal(verdict_of(item.code), from_item_error(item)) for item in errors}
             self._warn(next(iter(refusals.values())).error)
             if any(refusal.verdict is Verdict.UNKNOWN for refusal in refusals.values()):
                 self._router.watch.suspect(stream.address, alive=True)  # another node may know a new leader
 
-            for lane, entries in batch.parts:
+            for track, entries in batch.parts:
                 end = start + len(entries)
                 refused = {i - start: refusals[i] for i in range(start, end) if i in refusals}
-                with _Freed(self, lane):
+                with _Freed(self, track):
                     if refused:
-                        lane.mixed(entries, sequences[start:end], refused)
+                        track.mixed(entries, sequences[start:end], refused)
                     else:
-                        lane.stored(entries, sequences[start:end])
+                        track.stored(entries, sequences[start:end])
                 start = end
-                if lane.blocked:
-                    self._blocked(lane)
+                if track.blocked:
+                    self._blocked(track)
                 else:
-                    self._offer(lane)
+                    self._offer(track)
 
         if self._vacancy is not None:
             self._vacated()
@@ -707,45 +707,45 @@ class Producer:
         stream.ready.clear()
         stream.first_at = None
 
-        touched: dict[_Lane, None] = {}
+        touched: dict[_Track, None] = {}
         for batch in batches:
-            for lane, entries in batch.parts:
-                with _Freed(self, lane):
+            for track, entries in batch.parts:
+                with _Freed(self, track):
                     if final:
-                        lane.abort(entries, error)
+                        track.abort(entries, error)
                     else:
-                        lane.broken(entries)
-                touched[lane] = None
-        for lane in stranded:
-            lane.queued = False
-            touched[lane] = None
+                        track.broken(entries)
+                touched[track] = None
+        for track in stranded:
+            track.queued = False
+            touched[track] = None
 
-        for lane in touched:
-            if lane.blocked:
-                self._blocked(lane)
+        for track in touched:
+            if track.blocked:
+                self._blocked(track)
             else:
-                self._offer(lane)
+                self._offer(track)
         self._vacated()
         self._check_flushes()
 
-    def _blocked(self, lane: _Lane) -> None:
-        """Resumes a failed lane once all its batches are answered; pauses first if waiting may help."""
-        if not lane.stuck or lane.timer is not None:
+    def _blocked(self, track: _Track) -> None:
+        """Resumes a failed track once all its batches are answered; pauses first if waiting may help."""
+        if not track.stuck or track.timer is not None:
             return
-        if lane.impatient and lane.backoff.failures < 3:
-            lane.backoff.next()
-            self._resume(lane)
+        if track.impatient and track.backoff.failures < 3:
+            track.backoff.next()
+            self._resume(track)
         else:
-            lane.timer = self._loop.call_later(lane.backoff.next(), self._resume, lane)
+            track.timer = self._loop.call_later(track.backoff.next(), self._resume, track)
 
-    def _resume(self, lane: _Lane) -> None:
-        lane.timer = None
-        with _Freed(self, lane):
-            lane.resume()
-        if lane.blocked:
-            self._blocked(lane)
+    def _resume(self, track: _Track) -> None:
+        track.timer = None
+        with _Freed(self, track):
+            track.resume()
+        if track.blocked:
+            self._blocked(track)
         else:
-            self._offer(lane)
+            self._offer(track)
         self._vacated()
         self._check_flushes()
 
@@ -754,7 +754,7 @@ class Producer:
             return
         waiting = []
         for targets, future in self._flushes:
-            if all(lane.resolved >= target for lane, target in targets.items()):
+            if all(track.resolved >= target for track, target in targets.items()):
                 if not future.done():
                     future.set_result(None)
             else:
@@ -771,21 +771,21 @@ class Producer:
 
 
 class _Freed:
-    """Frees the buffer of the records that a lane resolves inside the block."""
+    """Frees the buffer of the records that a track resolves inside the block."""
 
-    __slots__ = ("bytes", "count", "lane", "producer")
+    __slots__ = ("bytes", "count", "producer", "track")
 
-    def __init__(self, producer: Producer, lane: _Lane) -> None:
+    def __init__(self, producer: Producer, track: _Track) -> None:
         self.producer = producer
-        self.lane = lane
+        self.track = track
 
     def __enter__(self) -> None:
-        self.bytes = self.lane.resolved_bytes
-        self.count = self.lane.resolved
+        self.bytes = self.track.resolved_bytes
+        self.count = self.track.resolved
 
     def __exit__(self, *_: object) -> None:
-        lane = self.lane
-        self.producer._room += lane.resolved_bytes - self.bytes + ENTRY_BYTES * (lane.resolved - self.count)
+        track = self.track
+        self.producer._room += track.resolved_bytes - self.bytes + ENTRY_BYTES * (track.resolved - self.count)
 
 
 def _closed_error(sent: bool) -> SpillwayError:

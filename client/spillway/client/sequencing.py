@@ -44,7 +44,7 @@ class Sink(Protocol):
 
 
 class Entry:
-    """Holds a record until its outcome is known. Only `Lane` changes it."""
+    """Holds a record until its outcome is known. Only `Track` changes it."""
 
     __slots__ = ("body", "first", "gap", "number", "position", "sent", "sink", "tainted")
 
@@ -69,11 +69,11 @@ class Refusal:
         self.error = error
 
 
-class Lane:
+class Track:
     """Tracks one producer's records for one shard, from acceptance to acknowledgement.
 
-    The driver takes batches while the lane is `sendable`. It reports what became of each, in order, by `stored`, `mixed`, `broken`
-    or `abort`. When the lane is `stuck`, the driver waits (unless it is `impatient`) and calls `resume`.
+    The driver takes batches while the track is `sendable`. It reports what became of each, in order, by `stored`, `mixed`, `broken`
+    or `abort`. When the track is `stuck`, the driver waits (unless it is `impatient`) and calls `resume`.
     """
 
     __slots__ = ("_barrier", "_fresh", "_holes", "_parked", "_resend", "_retry", "_tainted_max", "accepted", "acked",
@@ -103,7 +103,7 @@ class Lane:
 
     def __repr__(self) -> str:
         state = "blocked" if self.blocked else "barrier" if self._barrier else "open"
-        return (f"<Lane shard {self.shard} {state}: acked {self.acked}, next {self.next}, {self.in_flight} in flight, "
+        return (f"<Track shard {self.shard} {state}: acked {self.acked}, next {self.next}, {self.in_flight} in flight, "
                 f"{len(self.pending) + len(self._resend)} pending, {len(self._retry) + len(self._parked)} failed>")
 
     def add(self, entry: Entry) -> None:
@@ -237,7 +237,7 @@ class Lane:
         self.pending_bytes = 0
 
     def resume(self) -> None:
-        """Decides what is sent again, and under which numbers. Call it when the lane is `stuck`."""
+        """Decides what is sent again, and under which numbers. Call it when the track is `stuck`."""
         assert self.stuck, f"{self!r} is not stuck"
         self.blocked = self.impatient = False
         self._rewind()

@@ -27,7 +27,7 @@ from spillway.client.consumer import Consumer as ClientConsumer
 from spillway.client.lease_streams import LeaseStream as ClientStream
 from spillway.client.producer import Producer as ClientProducer
 from spillway.client.retry import Verdict
-from spillway.client.sequencing import Lane
+from spillway.client.sequencing import Track
 from spillway.client.settlements import Settlement
 from spillway.cluster.raft import wire
 
@@ -129,25 +129,25 @@ def _miscount() -> Any:
 
 def _gap_anywhere() -> Any:
     """The client takes every record that is out of sequence as a sign that its shard has forgotten the producer."""
-    mixed = Lane.mixed
+    mixed = Track.mixed
 
-    def everywhere(self: Lane, entries: Any, sequences: Any, refusals: Any) -> None:
+    def everywhere(self: Track, entries: Any, sequences: Any, refusals: Any) -> None:
         mixed(self, entries, sequences, refusals)
         for i, refusal in refusals.items():
             entries[i].gap = entries[i].first and refusal.verdict is Verdict.OUT_OF_SEQUENCE
-    return patch.object(Lane, "mixed", everywhere)
+    return patch.object(Track, "mixed", everywhere)
 
 
 def _new_numbers() -> Any:
     """The client gives records new numbers when it sends them again, as if no earlier copy were under way."""
-    rewind = Lane._rewind
+    rewind = Track._rewind
 
-    def anew(self: Lane) -> None:
+    def anew(self: Track) -> None:
         rewind(self)
         if self._resend and self.acked:
             self.producer_id = self._fresh()
             self.next, self.acked = 1, 0
-    return patch.object(Lane, "_rewind", anew)
+    return patch.object(Track, "_rewind", anew)
 
 
 def _overtake() -> Any:

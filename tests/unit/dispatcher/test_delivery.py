@@ -18,8 +18,8 @@ import pytest
 from aiohttp import ClientSession, hdrs, web
 from aiohttp.test_utils import TestServer
 from spillway.client.dispatcher.counts import Counts
+from spillway.client.dispatcher.courier import SLICE_SECONDS
 from spillway.client.dispatcher.dispatcher import Dispatcher
-from spillway.client.dispatcher.lane import SLICE_SECONDS
 from spillway.client.dispatcher.patterns import matcher
 from spillway.client.dispatcher.reports import state_of
 from spillway.client.dispatcher.sender import AddressForbidden
@@ -121,7 +121,7 @@ async def dispatching(broker: FakeBroker, **options: object) -> AsyncIterator[Di
 
 
 def urls(dispatcher: Dispatcher) -> dict[str, str]:
-    return {name: lane.target.url for name, lane in dispatcher.destinations.lanes()}
+    return {name: courier.target.url for name, courier in dispatcher.destinations.couriers()}
 
 
 def states(dispatcher: Dispatcher) -> dict[str, str | None]:
@@ -197,7 +197,7 @@ async def test_partial_run(receiver: Receiver, answer: web.Response, settlement:
                            monkeypatch: pytest.MonkeyPatch) -> None:
     """If a message of a run fails, those before it are acknowledged, and it is settled with its outcome. The rest goes back untouched,
     and is delivered in order later."""
-    monkeypatch.setattr("spillway.client.dispatcher.lane.SLICE_SECONDS", 1000.0)
+    monkeypatch.setattr("spillway.client.dispatcher.courier.SLICE_SECONDS", 1000.0)
     broker = FakeBroker(target(receiver, "a"))
     receiver.answers["/a"] += [web.Response(), web.Response(status=201), answer]
     broker.run_messages = 5
@@ -373,7 +373,7 @@ async def test_isolation(receiver: Receiver) -> None:
 
 async def test_lost_lease_stops_the_run(receiver: Receiver, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a lease is lost, no more of its messages are sent, because somebody else may have the queue by then."""
-    monkeypatch.setattr("spillway.client.dispatcher.lane.SLICE_SECONDS", 1000.0)
+    monkeypatch.setattr("spillway.client.dispatcher.courier.SLICE_SECONDS", 1000.0)
     receiver.handlers["/a"] = receiver.hang
     broker = FakeBroker(target(receiver, "a", concurrency_max=2))
     broker.run_messages = 3
@@ -706,7 +706,7 @@ async def test_private_address_parks_until_allowed(receiver: Receiver, caplog: p
         assert broker.settlements == [("t", "down", None, "address not allowed: 127.0.0.1 is loopback")] and not receiver.requests
         await spin(lambda: states(dispatcher)["a"] == "down")
         broker.configure(target(receiver, "a"))
-        await spin(lambda: dispatcher.destinations.lanes()[0][1].target == broker.known[0])
+        await spin(lambda: dispatcher.destinations.couriers()[0][1].target == broker.known[0])
         broker.unpark()
         await broker.until(lambda: not broker.left("a"))
     assert receiver.bodies("/a") == numbers(3)

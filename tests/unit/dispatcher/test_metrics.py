@@ -1,4 +1,4 @@
-"""Metrics of a dispatcher: they sum up lanes that come and go, in a bounded number of series."""
+"""Metrics of a dispatcher: they sum up couriers that come and go, in a bounded number of series."""
 from __future__ import annotations
 
 from types import SimpleNamespace
@@ -10,8 +10,8 @@ from spillway.client.dispatcher.totals import DESTINATIONS_MAX, Totals
 from spillway.contract.telemetry.metrics import Histogram
 
 
-def lane(delivered: int = 0) -> Any:
-    """Returns a lane that has delivered so many messages, each in 3 ms."""
+def courier(delivered: int = 0) -> Any:
+    """Returns a courier that has delivered so many messages, each in 3 ms."""
     latency = Histogram()
     for _ in range(delivered):
         latency.add(3)
@@ -27,7 +27,7 @@ class Destinations:
         self.running: dict[str, Any] = {}
         self.unusable = 0
 
-    def lanes(self) -> list[tuple[str, Any]]:
+    def couriers(self) -> list[tuple[str, Any]]:
         """See Measured."""
         return list(self.running.items())
 
@@ -37,13 +37,13 @@ class Destinations:
 
 
 async def test_totals_only_grow() -> None:
-    """A lane that ends leaves what it did, and one that begins again adds to it."""
+    """A courier that ends leaves what it did, and one that begins again adds to it."""
     destinations = Destinations()
-    destinations.running["d"] = lane(3)
+    destinations.running["d"] = courier(3)
     before = await destinations.told()
     destinations.totals.ended("d", destinations.running.pop("d"))
     between = await destinations.told()
-    destinations.running["d"] = lane(2)
+    destinations.running["d"] = courier(2)
     after = await destinations.told()
     key = ("spillway_dispatcher_outcomes_total", "d", "delivered")
     assert (before[key], between[key], after[key]) == (3, 3, 5)
@@ -54,11 +54,11 @@ async def test_totals_only_grow() -> None:
 async def test_series_are_bounded() -> None:
     """Destinations beyond those that have series of their own are summed up, and further ones add none."""
     destinations = Destinations()
-    destinations.running = {f"d{i}": lane(1) for i in range(DESTINATIONS_MAX + 30)}
+    destinations.running = {f"d{i}": courier(1) for i in range(DESTINATIONS_MAX + 30)}
     told = await destinations.told()
     assert told["spillway_dispatcher_outcomes_total", "other", "delivered"] == 30 == told["spillway_dispatcher_in_flight", "other"]
 
-    destinations.running.update({f"more{i}": lane(1) for i in range(500)})
+    destinations.running.update({f"more{i}": courier(1) for i in range(500)})
     again = await destinations.told()
     assert again.keys() == told.keys()
 

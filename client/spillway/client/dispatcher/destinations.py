@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from spillway.client.dispatcher.connecting import AddressCheck
 from spillway.client.dispatcher.connections import Connections
 from spillway.client.dispatcher.counts import Counts, total
-from spillway.client.dispatcher.lane import CLOSED, Lane
+from spillway.client.dispatcher.courier import CLOSED, Courier
 from spillway.client.dispatcher.sender import Sender
 from spillway.client.dispatcher.source import Broker, Target
 from spillway.client.dispatcher.totals import Totals
@@ -39,8 +39,8 @@ class ActiveDestination:
     def __init__(self, name: str) -> None:
         self.name = name
         self.etag = ""  # of the version in use; empty until it was read
-        self.lane: Lane | None = None  # None until it has had a target that can be used
-        self.sender: Sender | None = None  # the lane's
+        self.courier: Courier | None = None  # None until it has had a target that can be used
+        self.sender: Sender | None = None  # the courier's
         self.concurrency_max = 0  # requests that it may have at a time; 0 while it is not delivered
         self.unusable = ""  # why its target cannot be used
         self.busy_at = time.monotonic()  # when a lease last came, or a node first had something
@@ -49,14 +49,14 @@ class ActiveDestination:
 
         self.state: str | None = None  # as last reported; None until something was sent
         self.circuit = CLOSED  # as last reported
-        self.reported = Counts()  # of the lane, when its state was last looked at
+        self.reported = Counts()  # of the courier, when its state was last looked at
 
     def __repr__(self) -> str:
         return f"<ActiveDestination {self.name!r}: {self.state or 'new'}, {self.concurrency_max} requests at most>"
 
 
 class Destinations:
-    """Keeps the active destinations. Each has a lane and a sender of its own."""
+    """Keeps the active destinations. Each has a courier and a sender of its own."""
 
     def __init__(self, broker: Broker, connections: Connections, changed: Callable[[ActiveDestination], None],
                  address_check: AddressCheck | None = None, tracing: Tracing | None = None) -> None:
@@ -87,13 +87,13 @@ class Destinations:
             one = self.active[name] = ActiveDestination(name)
         return one
 
-    def lanes(self) -> list[tuple[str, Lane]]:
-        """Returns the lanes with their destinations' names."""
-        return [(name, one.lane) for name, one in self.active.items() if one.lane is not None]
+    def couriers(self) -> list[tuple[str, Courier]]:
+        """Returns the couriers with their destinations' names."""
+        return [(name, one.courier) for name, one in self.active.items() if one.courier is not None]
 
     def counts(self) -> Counts:
         """Returns what was done since the dispatcher started, for all destinations together."""
-        return total([self.totals.counts(), *(lane.counts for _, lane in self.lanes())])
+        return total([self.totals.counts(), *(courier.counts for _, courier in self.couriers())])
 
     @property
     def unusable(self) -> int:
@@ -108,14 +108,14 @@ class Destinations:
         if one.etag != etag:
             self._read(one)
 
-    async def lane(self, name: str) -> Lane | None:
-        """Returns the lane of a destination once its target is known, or None if it is not delivered."""
+    async def courier(self, name: str) -> Courier | None:
+        """Returns the courier of a destination once its target is known, or None if it is not delivered."""
         one = self.get(name)
         if not one.etag:
             self._read(one)
         if one.reading is not None:
             await asyncio.wait([one.reading])
-        return one.lane
+        return one.courier
 
     def _read(self, one: ActiveDestination) -> None:
         if one.reading is None:
@@ -135,7 +135,7 @@ class Destinations:
                 except SpillwayError as error:
                     if not warned:
                         log.warning("destination=%s cannot be read: %s; %s", one.name, error,
-                                    "going on with what is known" if one.lane is not None else "it is not delivered yet")
+                                    "going on with what is known" if one.courier is not None else "it is not delivered yet")
                     warned = True
                     await asyncio.sleep(pause)
                     pause = min(2 * pause, READ_SECONDS_MAX)
@@ -158,7 +158,7 @@ class Destinations:
         one.concurrency_max = 0
         if target is None:
             return
-        if one.lane is None or target != one.lane.target:
+        if one.courier is None or target != one.courier.target:
             try:
                 sender = Sender(target, self._connections, _USER_AGENT, self._address_check)
             except ValueError as error:
@@ -169,13 +169,13 @@ class Destinations:
         one.concurrency_max = target.concurrency_max
 
     def _send_with(self, one: ActiveDestination, target: Target, sender: Sender) -> None:
-        if one.lane is None:
-            one.lane = Lane(target, sender, tracing=self._tracing)
+        if one.courier is None:
+            one.courier = Courier(target, sender, tracing=self._tracing)
             log.debug("destination=%s started: concurrency_max=%d timeout=%gs", one.name, target.concurrency_max, target.timeout)
         else:
             assert one.sender is not None
             one.sender.close()
-            one.lane.change(target, sender)
+            one.courier.change(target, sender)
             log.info("destination=%s changed", one.name)
         one.sender = sender
 
@@ -186,13 +186,13 @@ class Destinations:
         stays."""
         before = time.monotonic() - IDLE_SECONDS
         for one in list(self.active.values()):
-            in_flight = one.lane is not None and one.lane.in_flight
+            in_flight = one.courier is not None and one.courier.in_flight
             if one.busy_at < before and one.reading is None and not in_flight and forget(one.name):
                 log.debug("destination=%s has nothing", one.name)
                 self._end(one)
 
     def close(self) -> None:
-        """Ends all lanes, and closes their connections."""
+        """Ends all couriers, and closes their connections."""
         for one in list(self.active.values()):
             self._end(one)
 
@@ -200,7 +200,7 @@ class Destinations:
         del self.active[one.name]
         if one.reading is not None:
             one.reading.cancel()
-        if one.lane is not None:
-            self.totals.ended(one.name, one.lane)
+        if one.courier is not None:
+            self.totals.ended(one.name, one.courier)
         if one.sender is not None:
             one.sender.close()

@@ -1,4 +1,4 @@
-"""Delivers all destinations that have an HTTP target: leases messages for free slots, and gives each lease to its destination's lane."""
+"""Delivers all destinations that have an HTTP target: leases messages for free slots, and gives each lease to its destination's courier."""
 from __future__ import annotations
 
 import asyncio
@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 from spillway.client.dispatcher.connecting import AddressCheck
 from spillway.client.dispatcher.connections import Connections, raise_file_limit
 from spillway.client.dispatcher.counts import Counts
+from spillway.client.dispatcher.courier import LEASE_SECONDS, Courier
 from spillway.client.dispatcher.destinations import ActiveDestination, Destinations
-from spillway.client.dispatcher.lane import LEASE_SECONDS, Lane
 from spillway.client.dispatcher.pace import STEP_SECONDS, Pace
 from spillway.client.dispatcher.patterns import matcher
 from spillway.client.dispatcher.reports import SUMMARY_SECONDS, Reporter
@@ -139,8 +139,8 @@ class Dispatcher:
 
     async def _finish(self) -> None:
         """Begins no more requests, waits for those under way, and gives them up after the grace."""
-        for _, lane in self.destinations.lanes():
-            lane.stopping = True
+        for _, courier in self.destinations.couriers():
+            courier.stopping = True
         try:
             if self._runs:
                 await asyncio.wait(list(self._runs.values()), timeout=self._grace_seconds)
@@ -149,8 +149,8 @@ class Dispatcher:
             if self._runs:
                 await asyncio.wait(list(self._runs.values()), timeout=SETTLE_SECONDS_MAX)
         finally:
-            for _, lane in self.destinations.lanes():
-                lane.stopping = self.stopping  # after a refused subscription, it goes on
+            for _, courier in self.destinations.couriers():
+                courier.stopping = self.stopping  # after a refused subscription, it goes on
 
     # Leases
 
@@ -187,21 +187,21 @@ class Dispatcher:
         the run; leave it out for a run that has no slot."""
         destination = self.destinations.get(run.destination)
         destination.busy_at = time.monotonic()
-        lane = destination.lane
-        if lane is None or lane.stopping or self.stopping:
+        courier = destination.courier
+        if courier is None or courier.stopping or self.stopping:
             run.release()
             self._done(run, node)
             return None
         self._reporter.unreported.add(destination)
-        task = self._runs[run] = asyncio.get_running_loop().create_task(self._deliver(destination, lane, run, node))
+        task = self._runs[run] = asyncio.get_running_loop().create_task(self._deliver(destination, courier, run, node))
         return task
 
-    async def _deliver(self, destination: ActiveDestination, lane: Lane, run: Run, node: str) -> None:
+    async def _deliver(self, destination: ActiveDestination, courier: Courier, run: Run, node: str) -> None:
         size = run.bytes  # read now, because it shrinks as messages are settled
         self._payload_bytes += size
         try:
-            await lane.deliver(run)
-        except Exception:  # a bug in one lane must not stop the others; once the lease expires, the queue goes on
+            await courier.deliver(run)
+        except Exception:  # a bug in one courier must not stop the others; once the lease expires, the queue goes on
             log.exception("destination=%s shard=%d token=%d: a run was dropped", run.destination, run.shard, run.fencing_token)
         finally:
             self._payload_bytes -= size
@@ -231,9 +231,9 @@ class Dispatcher:
             return
 
         for node, name, leases in self._slots.plan(self._pace.window, self._payload_bytes > PAYLOAD_BYTES_MAX):
-            lane = self.destinations.active[name].lane
-            assert lane is not None, "no slots are given without a target"
-            self._leases.ask(node, name, leases, lane.run_messages_max)
+            courier = self.destinations.active[name].courier
+            assert courier is not None, "no slots are given without a target"
+            self._leases.ask(node, name, leases, courier.run_messages_max)
 
         if self._pace.may_grow and self._slots.full(self._pace.window):
             asyncio.get_running_loop().call_later(STEP_SECONDS, self._plan_soon)

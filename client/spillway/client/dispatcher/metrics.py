@@ -1,6 +1,6 @@
 """Defines every metric of a dispatcher, and collects them.
 
-Lanes count in plain integers, which become samples only when somebody asks. `Totals` bounds how many destinations have series of their
+Couriers count in plain integers, which become samples only when somebody asks. `Totals` bounds how many destinations have series of their
 own; the others count as `other`.
 """
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from spillway.client.dispatcher.counts import NAMES, values
-from spillway.client.dispatcher.lane import CLOSED, Lane
+from spillway.client.dispatcher.courier import CLOSED, Courier
 from spillway.client.dispatcher.totals import Total, Totals
 from spillway.contract.telemetry import process
 from spillway.contract.telemetry.metrics import MILLISECOND_POWERS, Family, Metric, Sample, Value
@@ -42,18 +42,18 @@ class Measured(Protocol):
 
     @property
     def totals(self) -> Totals:
-        """What ended lanes did."""
+        """What ended couriers did."""
 
     @property
     def unusable(self) -> int:
         """How many destinations have a target that cannot be used."""
 
-    def lanes(self) -> list[tuple[str, Lane]]:
-        """Returns the lanes with their destinations' names."""
+    def couriers(self) -> list[tuple[str, Courier]]:
+        """Returns the couriers with their destinations' names."""
 
 
 class _Level:
-    """Sums up what the lanes of a label are doing now."""
+    """Sums up what the couriers of a label are doing now."""
 
     def __init__(self) -> None:
         self.in_flight = 0
@@ -61,12 +61,12 @@ class _Level:
         self.circuit_open = 0  # 1 if any of them is open
         self.failures_in_a_row = 0  # the most of all of them
 
-    def add(self, lane: Lane) -> None:
-        """Adds a lane."""
-        self.in_flight += lane.in_flight
-        self.concurrency_max += lane.target.concurrency_max
-        self.circuit_open = max(self.circuit_open, int(lane.circuit != CLOSED))
-        self.failures_in_a_row = max(self.failures_in_a_row, lane.failures_in_a_row)
+    def add(self, courier: Courier) -> None:
+        """Adds a courier."""
+        self.in_flight += courier.in_flight
+        self.concurrency_max += courier.target.concurrency_max
+        self.circuit_open = max(self.circuit_open, int(courier.circuit != CLOSED))
+        self.failures_in_a_row = max(self.failures_in_a_row, courier.failures_in_a_row)
 
 
 async def collect(destinations: Measured, reachable: bool) -> list[Family]:
@@ -76,12 +76,12 @@ async def collect(destinations: Measured, reachable: bool) -> list[Family]:
     def add(metric: Metric, value: Value, *labels: str) -> None:
         samples[metric].append((labels, value))
 
-    lanes = [(destinations.totals.label(name), lane) for name, lane in destinations.lanes()]
+    couriers = [(destinations.totals.label(name), courier) for name, courier in destinations.couriers()]
     totals = destinations.totals.copy()
     levels: dict[str, _Level] = {}
-    for label, lane in lanes:
-        totals.setdefault(label, Total()).add(lane.counts, lane.latency)
-        levels.setdefault(label, _Level()).add(lane)
+    for label, courier in couriers:
+        totals.setdefault(label, Total()).add(courier.counts, courier.latency)
+        levels.setdefault(label, _Level()).add(courier)
 
     for label, total in totals.items():
         for outcome, count in zip(NAMES, values(total.counts), strict=True):
@@ -93,7 +93,7 @@ async def collect(destinations: Measured, reachable: bool) -> list[Family]:
         add(CIRCUIT, level.circuit_open, label)
         add(FAILURES, level.failures_in_a_row, label)
 
-    add(DESTINATIONS, len(lanes))
+    add(DESTINATIONS, len(couriers))
     add(NOT_DELIVERED, destinations.unusable)
     add(REACHABLE, int(reachable))
     for metric, figure in process.values().items():

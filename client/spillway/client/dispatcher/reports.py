@@ -10,8 +10,8 @@ from dataclasses import asdict
 from datetime import UTC, datetime
 
 from spillway.client.dispatcher.counts import Counts
+from spillway.client.dispatcher.courier import CLOSED, Courier
 from spillway.client.dispatcher.destinations import ActiveDestination, Destinations
-from spillway.client.dispatcher.lane import CLOSED, Lane
 
 log = logging.getLogger("spillway.dispatcher")
 
@@ -24,7 +24,7 @@ DELIVERING, FAILING, THROTTLED, DOWN = "delivering", "failing", "throttled", "do
 
 
 def state_of(recent: Counts) -> str | None:
-    """Returns a destination's state by what its lane did lately, or None if that was nothing, so that the state stays what it was.
+    """Returns a destination's state by what its courier did lately, or None if that was nothing, so that the state stays what it was.
 
     One success outweighs any number of failures: some queues fail, but the destination works.
     """
@@ -61,8 +61,8 @@ class Reporter:
 
         unreported, self.unreported = self.unreported, set()
         for destination in unreported:
-            if destination.lane is not None:
-                _report(destination, destination.lane)
+            if destination.courier is not None:
+                _report(destination, destination.courier)
 
         if time.monotonic() >= self._summary_due:
             self._summary_due += self._summary_seconds
@@ -92,20 +92,20 @@ class Reporter:
         }
 
 
-def _report(destination: ActiveDestination, lane: Lane) -> None:
+def _report(destination: ActiveDestination, courier: Courier) -> None:
     """Logs a destination's state if it has changed."""
-    counts = lane.counts.copy()
+    counts = courier.counts.copy()
     state = state_of(counts.since(destination.reported)) or destination.state
     destination.reported = counts
-    circuit = lane.circuit
+    circuit = courier.circuit
     if (state, circuit) == (destination.state, destination.circuit):
         return
 
     # While a destination is down, each probe makes its circuit half-open for a moment. That is of interest for debugging only.
     level = logging.INFO if state == DELIVERING else logging.WARNING if state != destination.state else logging.DEBUG
     log.log(level, "destination=%s state=%s was=%s circuit=%s failures_in_a_row=%d until=%s%s", destination.name, state,
-            destination.state or "new", circuit, lane.failures_in_a_row, _until(lane),
-            "" if state == DELIVERING else f": {lane.last_failure}")
+            destination.state or "new", circuit, courier.failures_in_a_row, _until(courier),
+            "" if state == DELIVERING else f": {courier.last_failure}")
     destination.state, destination.circuit = state, circuit
 
 
@@ -114,28 +114,28 @@ def _moment(seconds: float | None) -> str | None:
     return None if seconds is None else datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds")
 
 
-def _until(lane: Lane) -> str:
+def _until(courier: Courier) -> str:
     """Returns until when nothing is sent, for a log line: for throttled tenants, when the last of them goes on."""
-    if lane.circuit != CLOSED:
+    if courier.circuit != CLOSED:
         return BACKOFF
-    throttled = lane.throttled_until()
+    throttled = courier.throttled_until()
     if not throttled:
         return "-"
     return _moment(max((seconds for seconds in throttled.values() if seconds is not None), default=None)) or BACKOFF
 
 
 def _status(name: str, destination: ActiveDestination) -> dict[str, object]:
-    lane = destination.lane
+    courier = destination.courier
     out: dict[str, object] = {"destination": name, "state": destination.state or "new"}
-    if lane is None:
+    if courier is None:
         return out
 
-    counts = asdict(lane.counts)
-    throttled = lane.throttled_until()
+    counts = asdict(courier.counts)
+    throttled = courier.throttled_until()
     known = [seconds for seconds in throttled.values() if seconds is not None]
     return {
-        **out, "circuit": lane.circuit, "failures_in_a_row": lane.failures_in_a_row, "last_status": lane.last_status,
-        "last_error": lane.last_failure or None, "last_error_time": _moment(lane.last_failure_at),
+        **out, "circuit": courier.circuit, "failures_in_a_row": courier.failures_in_a_row, "last_status": courier.last_status,
+        "last_error": courier.last_failure or None, "last_error_time": _moment(courier.last_failure_at),
         "throttled_tenants": len(throttled), "throttled_until": _moment(max(known, default=None)),
-        "in_flight": lane.in_flight, "concurrency_max": lane.target.concurrency_max,
+        "in_flight": courier.in_flight, "concurrency_max": courier.target.concurrency_max,
         "failed": counts["retried"] + counts["throttled"] + counts["down"] + counts["rejected"], "spared": 0, **counts}

@@ -9,8 +9,8 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
 
+from spillway.client.dispatcher.courier import LEASE_SECONDS
 from spillway.client.dispatcher.destinations import Destinations
-from spillway.client.dispatcher.lane import LEASE_SECONDS
 from spillway.client.dispatcher.source import Broker, Run
 from spillway.client.errors import SpillwayError
 
@@ -91,10 +91,10 @@ class StandIn:
     async def _consume(self, name: str) -> None:
         """Leases messages of one destination, for ever."""
         while True:
-            lane = await self._destinations.lane(name)
-            if lane is not None:
+            courier = await self._destinations.courier(name)
+            if courier is not None:
                 try:
-                    async with self._broker.consume(name, lane.target.concurrency_max, LEASE_SECONDS) as runs:
+                    async with self._broker.consume(name, courier.target.concurrency_max, LEASE_SECONDS) as runs:
                         await self._pass_on(runs)
                 except SpillwayError as error:
                     log.warning("destination=%s subscription ended: %s; trying again", name, error)

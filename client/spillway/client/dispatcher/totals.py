@@ -1,12 +1,12 @@
-"""Sums up what was done for each destination, over all the lanes that it had.
+"""Sums up what was done for each destination, over all the couriers that it had.
 
-Lanes end when their destination has nothing to deliver, and begin again from 0. Counters must only grow, so the sums of ended lanes are
+Couriers end when their destination has nothing to deliver, and begin again from 0. Counters must only grow, so the sums of ended couriers are
 kept. They are bounded: the first DESTINATIONS_MAX destinations have sums of their own, all others share one.
 """
 from __future__ import annotations
 
 from spillway.client.dispatcher.counts import Counts, total
-from spillway.client.dispatcher.lane import Lane
+from spillway.client.dispatcher.courier import Courier
 from spillway.contract.telemetry.metrics import SLOTS, Histogram
 
 DESTINATIONS_MAX = 256
@@ -14,7 +14,7 @@ OTHER = "other"
 
 
 class Total:
-    """Sums up lanes."""
+    """Sums up couriers."""
 
     def __init__(self) -> None:
         self.counts = Counts()
@@ -29,7 +29,7 @@ class Total:
 
 
 class Totals:
-    """Keeps the sums of lanes that have ended, by label."""
+    """Keeps the sums of couriers that have ended, by label."""
 
     def __init__(self) -> None:
         self._by_label: dict[str, Total] = {}
@@ -43,12 +43,12 @@ class Totals:
         self._by_label[destination] = Total()
         return destination
 
-    def ended(self, destination: str, lane: Lane) -> None:
-        """Adds what a lane did that has ended."""
-        self._by_label.setdefault(self.label(destination), Total()).add(lane.counts, lane.latency)
+    def ended(self, destination: str, courier: Courier) -> None:
+        """Adds what a courier did that has ended."""
+        self._by_label.setdefault(self.label(destination), Total()).add(courier.counts, courier.latency)
 
     def counts(self) -> Counts:
-        """Returns the sum of all lanes that have ended."""
+        """Returns the sum of all couriers that have ended."""
         return total(one.counts for one in self._by_label.values())
 
     def copy(self) -> dict[str, Total]:

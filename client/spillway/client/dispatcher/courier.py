@@ -43,7 +43,7 @@ LEASE_SECONDS = 30.0
 LEASE_MARGIN_SECONDS = 5.0  # beyond a request's timeout, for clocks that differ and for the settlement to arrive
 LATENCY_GAIN = 0.2  # weight of a new observation in the moving average
 TENANTS_REMEMBERED_MAX = 1024  # throttled tenants
-CLOSED, OPEN, HALF_OPEN = "closed", "open", "half-open"  # states of a lane's circuit
+CLOSED, OPEN, HALF_OPEN = "closed", "open", "half-open"  # states of a courier's circuit
 
 
 class Sends(Protocol):
@@ -53,7 +53,7 @@ class Sends(Protocol):
         """Returns the receiver's answer, or why there is none."""
 
 
-class Lane:
+class Courier:
     """Delivers the runs that it is given, to one destination.
 
     The `circuit` tells whether the endpoint can be reached. It is closed while it can. It opens when a request finds the endpoint down:
@@ -91,7 +91,7 @@ class Lane:
         self._refusals = Refusals()
 
     def __repr__(self) -> str:
-        return f"<Lane {self.target.destination!r}: {self.in_flight} requests under way, {self.counts}>"
+        return f"<Courier {self.target.destination!r}: {self.in_flight} requests under way, {self.counts}>"
 
     @property
     def circuit(self) -> str:
