@@ -18,12 +18,16 @@ from spillway.broker.core.entry import (
     REJECT,
     RETRY,
     VERSION,
+    Attempted,
     Enqueue,
     Entry,
     Expire,
     GateChange,
     Grant,
+    Keep,
+    Notes,
     Option,
+    PutSettings,
     Settle,
     Trim,
     decode_entry,
@@ -45,13 +49,14 @@ from spillway.broker.core.policy import (
     dead_reason,
     park_ms,
 )
+from spillway.broker.core.settings import Settings
 from spillway.broker.core.shard import Shard
 from spillway.broker.core.view import Checkpoint, MemoryView
 from spillway.broker.runtime.wire import run_parts
 from spillway.broker.services.destinations import destination_proto
 from spillway.broker.services.routes import route_proto
 from spillway.broker.services.tokens import token_proto
-from spillway.contract.hashing import PART
+from spillway.contract.hashing import BULK, PART
 from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import LeaseResponse
 
@@ -77,6 +82,10 @@ def _told() -> Log:
     log.enqueue(encode_promise(Promise(["d", "e"], ["f"], b"t\0k", BODY)), name=OUTBOX)
     log.apply([Enqueue("\x021", 0, [b"e\0t\0k"], [BODY], None, None, [5], 1 << 20)], gates=[GateChange(b"e", DUE, 1)])
     log.reject(1)
+    log.enqueue(BODY, name=QUEUE + BULK)
+    token = log.grant(1, QUEUE + BULK)
+    log.apply(settles=[Settle(token, 1, log.shard.leases[token].floor, ACK, 0, "")], notes=Notes(
+        [PutSettings(b"d\0t", rows.encode_row(Settings(1, weight=2.0)))], [Attempted(b"d\0t", [b"1"], [b"2"])], [Keep(b"d", 1000, 1000)]))
     log.grant(2)
     log.checkpoint()
     log.grant(1, b"d\0t2\0")

@@ -27,8 +27,8 @@ from spillway.broker.runtime.lease_proxy import LeaseProxy
 from spillway.broker.runtime.pacing import TURN_BYTES
 from spillway.broker.runtime.reroute import _Acks, _Records
 from spillway.broker.services import gates, names, pages
-from spillway.broker.services.dead_letters import _position
 from spillway.broker.services.destinations import destination_proto, parse_destination
+from spillway.broker.services.pages import shard_position
 from spillway.broker.services.produce import Intake
 from spillway.broker.services.queue import QueueService, _ack_response, _check_subscribe, _parse_lease, _produce_response
 from spillway.broker.services.routes import parse_route, route_proto
@@ -347,7 +347,7 @@ def _text(data: bytes) -> str | None:
 def _token(data: bytes) -> None:
     if (text := _text(data)) is None:
         return
-    for read in (pages.token_bytes, pages.token_name, gates._key_of_token, lambda text: _position(text, 16)):
+    for read in (pages.token_bytes, pages.token_name, gates._key_of_token, lambda text: shard_position(text, 16)):
         try:
             read(text)
         except RequestError:

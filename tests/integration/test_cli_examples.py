@@ -29,7 +29,7 @@ PAGE = (ROOT / "docs" / "policies.md").read_text()
 SECONDS_MAX = 90.0
 # These commands have examples that need messages.
 FILLED = {"consume", "dead-letter", "explain", "find", "gates", "park", "pause", "peek", "purge", "queues", "resume", "retry", "stuck",
-          "tenant", "top", "unpark"}
+          "tenant", "top", "unpark", "attempts", "replay"}
 GOES_ON = re.compile(r"spillway (serve|dev|dispatch)\b|--watch")  # these run until they are ended
 SAYS = {"serve": "serves ", "dev": "serves ", "dispatch": "destinations=", "cluster": "cluster 'spillway'"}  # printed once it works
 
@@ -52,6 +52,7 @@ class World:
         self.directory.mkdir()
         for name, text in {"policy.toml": re.findall(r"^```toml\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)[0],
                            "events.jsonl": '{"payload": "from a file", "tenant": "acme", "key": "user-1"}\n', "invoice.pdf": "%PDF",
+                           "tenants.jsonl": '{"name": "beta", "http": {"url": "https://beta.example/events"}}\n',
                            "orders.csv": "customer,total\nZoë,3\n",
                            "node.toml": 'data_dir = "node-data"\nshards = 2\n'}.items():
             (self.directory / name).write_text(text)
@@ -147,6 +148,10 @@ def test_examples_of_help_work(world: World, group: str) -> None:
     if group == "route":
         world.fill()
         world.type("spillway destination apply -f policy.toml && spillway route apply -f policy.toml")
+    if group == "tenant":
+        world.type("spillway destination apply hooks --url-per-tenant")
+    if group == "replay":
+        world.type("spillway destination apply billing --keep-delivered 3d")
     if group == "cluster":
         world.type("spillway cluster status --until-healthy --timeout 60s")
     if group == "backup":

@@ -150,6 +150,10 @@ def request_of(name: str) -> Any:
         case "FindMessage":
             request.shard, request.sequence = 1, 1 << 20
             request.ClearField("key")
+        case "ListAttempts":
+            request.tenant = "acme"
+        case "RecordAttempts":
+            request.tenants.add(destination="crm", tenant="acme")
         case "CreateToken":
             request.scopes.add(action=token_pb2.TOKEN_ACTION_LEASE, destinations="crm")
     return request

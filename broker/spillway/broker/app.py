@@ -30,6 +30,7 @@ from spillway.broker.services.peers import PeerNames
 from spillway.broker.services.principal import TOKEN_CHARACTERS_MAX, AdminFile, Authenticator, Limits
 from spillway.broker.services.process import ProcessService
 from spillway.broker.services.quotas import Quotas
+from spillway.broker.services.settings import SettingsService
 from spillway.broker.services.share import ShareService
 from spillway.broker.serving import admin_service, cluster_service, explain_of, intake_of, member_service, queue_service
 from spillway.broker.telemetry.collect import Collector
@@ -50,6 +51,7 @@ from spillway.peer.v1.member_service_pb2 import JoinRequest
 from spillway.peer.v1.member_service_pb2_grpc import add_MemberServiceServicer_to_server
 from spillway.peer.v1.peer_service_pb2 import Hello
 from spillway.peer.v1.process_service_pb2_grpc import add_ProcessServiceServicer_to_server
+from spillway.peer.v1.settings_service_pb2_grpc import add_SettingsServiceServicer_to_server
 from spillway.peer.v1.share_service_pb2_grpc import add_ShareServiceServicer_to_server
 from spillway.v1 import admin_service_pb2, cluster_service_pb2, queue_service_pb2
 from spillway.v1.admin_service_pb2 import ExplainRequest
@@ -252,6 +254,7 @@ class App:
         self.peer_server.add_generic_rpc_handlers((queue_service(self.node, peer=True).handler(),))
         admin_service(self.node, peer=True).add_to(self.peer_server)
         add_ClusterServiceServicer_to_server(cluster_service(self.node, peer=True), self.peer_server)
+        add_SettingsServiceServicer_to_server(SettingsService(self.node.settings, self.node.meta), self.peer_server)
         add_ShareServiceServicer_to_server(ShareService(self.node.reports), self.peer_server)
         add_IncidentServiceServicer_to_server(IncidentService(self.events), self.peer_server)
         add_MemberServiceServicer_to_server(member_service(self.node), self.peer_server)

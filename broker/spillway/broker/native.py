@@ -21,7 +21,7 @@ _PACKAGES = {
     "broker.core": "gates producers queue rows scopes",
     "broker.core.scheduler": "demands flows index limits names scheduler",
     "broker.core.shard": "effects intake leases queues shard usage",
-    "broker.runtime": "arrivals calls consumers granting inbox leases pacing settling shard wire",
+    "broker.runtime": "arrivals bundle bundling calls consumers granting inbox leases notes pacing runs settling shard wire",
     "broker.services": "acks plain",
     "cluster.raft": "group guard journal outgoing progress wire",
 }

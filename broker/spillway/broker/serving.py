@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from spillway.broker.runtime.node import Node
 from spillway.broker.services.admin import AdminService
+from spillway.broker.services.attempts import Attempts
 from spillway.broker.services.audit import Audit
 from spillway.broker.services.catalogue import Catalogue
 from spillway.broker.services.causes import Causes
@@ -19,10 +20,12 @@ from spillway.broker.services.overview import Overview
 from spillway.broker.services.produce import Intake
 from spillway.broker.services.queue import QueueService
 from spillway.broker.services.queues import Queues
+from spillway.broker.services.replay import Replay
 from spillway.broker.services.routes import Routes
 from spillway.broker.services.shard_leaders import ShardLeaders
 from spillway.broker.services.stats import Stats
 from spillway.broker.services.stuck import StuckQueues
+from spillway.broker.services.tenants import Tenants
 from spillway.broker.services.tokens import Tokens
 from spillway.broker.services.top_tenants import TopTenants
 
@@ -56,11 +59,13 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
     stats = Stats(leader, shards, scheduler, gates, now_ms)
     overview = Overview(node.meta, shards, stats, scheduler, gates, now_ms)
     explain = explain_of(node, peer)
+    tenants = Tenants(leader, shards, node.settings)
     return AdminService(
-        Catalogue(leader, node.context.config.payload_bytes_max, overview.report), stats, overview, explain,
+        Catalogue(leader, node.context.config.payload_bytes_max, overview.report, tenants.exist), stats, overview, explain,
         Find(leader, shards, explain, node.spare_time, now_ms), Messages(leader, shards), Queues(leader, shards),
         StuckQueues(leader, shards, gates, node.levels, now_ms), DeadLetters(leader, shards), TopTenants(leader, shards),
-        OperatedGates(leader, shards, gates, now_ms), Routes(leader), Tokens(leader, now_ms))
+        OperatedGates(leader, shards, gates, now_ms), Routes(leader), Tokens(leader, now_ms), tenants, Attempts(leader, shards, now_ms),
+        Replay(node.context, leader, shards, node.disk))
 
 
 def cluster_service(node: Node, peer: bool = False) -> ClusterService:

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from spillway.client.client import Client
     from spillway.client.cluster import Cluster
     from spillway.client.consumer import Consumer, ConsumerState
+    from spillway.client.endpoints import Batch, Certificates, Endpoint, OAuth2
     from spillway.client.errors import (
         AlreadyExists,
         BackupError,
@@ -46,7 +47,9 @@ if TYPE_CHECKING:
     )
     from spillway.client.leases import LeasedMessage, LeasedRun, Settlement
     from spillway.client.model import (
+        Attempt,
         BackupProgress,
+        BulkRecord,
         ClusterStatus,
         DeadLetter,
         Destination,
@@ -81,6 +84,8 @@ if TYPE_CHECKING:
         RouteTarget,
         StallCause,
         StuckQueue,
+        Tenant,
+        TenantChange,
         TenantStats,
         Token,
         TokenScope,
@@ -102,6 +107,7 @@ _HOMES = {
     "spillway.client.client": "Client",
     "spillway.client.cluster": "Cluster",
     "spillway.client.consumer": "Consumer ConsumerState",
+    "spillway.client.endpoints": "Batch Certificates Endpoint OAuth2",
     "spillway.client.errors": (
         "AlreadyExists BackupError BufferFull Closed Conflict DestinationNotFound Forked InternalError InvalidArgument "
         "NodeNotFound NotFound OutcomeUnknown OverBudget PartialFailure PermissionDenied ResourceExhausted RouteNotFound SendTimeout "
@@ -111,7 +117,8 @@ _HOMES = {
         "BackupProgress ClusterStatus DeadLetter Destination DestinationOrder DestinationReport DestinationStats DestinationsReport "
         "Explanation Failure FailureKind FoundMessage Gap Gate GateCause GivenUp GroupReport HttpTarget MessageFate NodeReport NodeState "
         "Peek PeekedMessage Problem ProcessReport Purged Receipt Record RedriveProgress ReplicaReport Retried Route RouteTarget "
-        "StallCause StuckQueue TenantStats Token TokenScope TopTenants WaitingQueue WayOut WayOutKind"),
+        "Attempt BulkRecord "
+        "StallCause StuckQueue Tenant TenantChange TenantStats Token TokenScope TopTenants WaitingQueue WayOut WayOutKind"),
     "spillway.client.outcomes": "Down Outcome Reject Release Retry Throttled",
     "spillway.client.policy": "AdaptiveLimit DeliveryPolicy Limit NackPolicy Retention TenantPolicy",
     "spillway.client.producer": "Producer",
@@ -136,9 +143,13 @@ __all__ = [
     "AdaptiveLimit",
     "Admin",
     "AlreadyExists",
+    "Attempt",
     "BackupError",
     "BackupProgress",
+    "Batch",
     "BufferFull",
+    "BulkRecord",
+    "Certificates",
     "Client",
     "Closed",
     "Cluster",
@@ -155,6 +166,7 @@ __all__ = [
     "DestinationStats",
     "DestinationsReport",
     "Down",
+    "Endpoint",
     "Explanation",
     "Failure",
     "FailureKind",
@@ -179,6 +191,7 @@ __all__ = [
     "NodeReport",
     "NodeState",
     "NotFound",
+    "OAuth2",
     "Outcome",
     "OutcomeUnknown",
     "OverBudget",
@@ -209,6 +222,8 @@ __all__ = [
     "StaleLease",
     "StallCause",
     "StuckQueue",
+    "Tenant",
+    "TenantChange",
     "TenantPolicy",
     "TenantStats",
     "Throttled",

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 import grpc
 from spillway.client import many, older
+from spillway.client.admin_tenants import TenantCalls
 from spillway.client.admin_wire import (
     count,
     dead_letter_from_pb,
@@ -28,7 +29,7 @@ from spillway.client.admin_wire import (
     token_from_pb,
     waiting_from_pb,
 )
-from spillway.client.calls import TIMEOUT_SECONDS, Calls, translated
+from spillway.client.calls import TIMEOUT_SECONDS, translated
 from spillway.client.connection import Channels, answers
 from spillway.client.errors import (
     DestinationNotFound,
@@ -81,7 +82,7 @@ PAGE_SIZE, STATS_PAGE_SIZE = 100, 1000
 T = TypeVar("T")
 
 
-class Admin(Calls):
+class Admin(TenantCalls):
     """Makes the calls of AdminService.
 
     All calls go to one node as long as it answers, so they see what this client has changed. That node may learn a moment later what was
@@ -468,29 +469,6 @@ class Admin(Calls):
             raise NotFound(str(error)) from None  # it is no destination that is missing
 
     # Inner
-
-    async def _pages(self, method: Callable[[Any], Any], request: Any, timeout: float) -> AsyncIterator[Any]:
-        """Yields the pages of a list, each with a `timeout` of its own. A caller who asks for the second page probably wants the rest, too.
-        So from then on, the next page is fetched while the caller works on the present one."""
-        def fetch() -> Awaitable[Any]:
-            return self._call(lambda stub, seconds: method(stub)(request, timeout=seconds), timeout)
-
-        page = await fetch()
-        yield page
-        ahead: asyncio.Future[Any] | None = None
-        try:
-            while request.page_token or page.next_page_token:
-                if ahead is None:
-                    request.page_token = page.next_page_token
-                    page = await fetch()
-                else:
-                    page = await ahead
-                request.page_token = page.next_page_token
-                ahead = asyncio.ensure_future(fetch()) if request.page_token else None
-                yield page
-        finally:
-            if ahead is not None:
-                ahead.cancel()
 
     async def _call_of_route(self, call: Callable[[Any, float], Awaitable[T]], timeout: float) -> T:
         try:

@@ -14,8 +14,10 @@ from typing import Any, TypeVar
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
-from spillway.client.errors import InternalError, InvalidArgument
+from spillway.client.endpoints import Batch, Certificates, Endpoint, OAuth2
+from spillway.client.errors import InternalError, InvalidArgument, wrong_type
 from spillway.client.model import (
+    Attempt,
     DeadLetter,
     Destination,
     DestinationReport,
@@ -35,6 +37,7 @@ from spillway.client.model import (
     RouteTarget,
     StallCause,
     StuckQueue,
+    Tenant,
     Token,
     TokenScope,
     WaitingQueue,
@@ -44,7 +47,8 @@ from spillway.client.model import (
 from spillway.client.policy import CLASSES, NackPolicy
 from spillway.contract.policy import BYTES, COUNT, COUNT_MAX, FIELDS, NACK_POLICY, NUMBER, SECONDS, SWITCH, TENANTS, Field, given, put
 from spillway.v1 import admin_service_pb2 as pb
-from spillway.v1 import token_pb2
+from spillway.v1 import history_pb2, http_pb2, token_pb2
+from spillway.v1.queue_service_pb2 import Outcome
 
 ACTIONS = {token_pb2.TOKEN_ACTION_PRODUCE: "produce", token_pb2.TOKEN_ACTION_LEASE: "lease", token_pb2.TOKEN_ACTION_ADMIN: "admin"}
 STATUS_OUTCOMES = {
@@ -137,13 +141,15 @@ def destination_to_pb(destination: Destination | str) -> pb.Destination:
     out = pb.Destination(name=destination.name, etag=destination.etag)
     _policy_to_pb("destination.policy", "DeliveryPolicy", destination.policy, out.policy)
     if (http := destination.http) is not None:
-        out.http.url = http.url
+        _endpoint_to_pb("destination.http", http, out.http)
         out.http.concurrency_max = count("destination.http.concurrency_max", http.concurrency_max)
-        out.http.headers.update(http.headers)
-        out.http.signing_secrets.extend(http.signing_secrets)
         out.http.allow_private_addresses = http.allow_private_addresses
         out.http.redirects_max = count("destination.http.redirects_max", http.redirects_max)
         out.http.content_type = http.content_type
+        out.http.method = "" if http.method == "POST" else http.method
+        out.http.url_per_tenant = http.url_per_tenant
+        if http.batch is not None:
+            out.http.batch.CopyFrom(_batch_to_pb("destination.http.batch", http.batch))
         for status, outcome in http.statuses.items():
             if outcome not in STATUS_OUTCOMES:
                 raise InvalidArgument(f'destination.http.statuses["{status}"]', f"{outcome!r} is not one of {', '.join(STATUS_OUTCOMES)}")
@@ -155,7 +161,7 @@ def destination_to_pb(destination: Destination | str) -> pb.Destination:
 
 def ignored(sent: pb.Destination, stored: pb.Destination) -> list[str]:
     """Returns warnings about fields that are missing in what was stored, because the node is too old to know them."""
-    fields = [f"http.{field}" for field in ("statuses", "content_type") if getattr(sent.http, field) and not getattr(stored.http, field)]
+    fields = [f"http.{field}" for field in given(sent.http) if field not in given(stored.http)]
     fields += [f"policy.{field.name}" for field in _LATER if field.proto in given(sent.policy) and field.proto not in given(stored.policy)]
     return [f"destination.{field}: the node is too old for it and left it out; upgrade every node, then apply it again" for field in fields]
 
@@ -192,11 +198,13 @@ def destination_from_pb(found: pb.Destination, warnings: Iterable[str] = ()) -> 
     http = None
     if found.HasField("http"):
         names = {number: name for name, number in STATUS_OUTCOMES.items()}
+        own = endpoint_from_pb(found.http)
         http = HttpTarget(
-            found.http.url, _seconds_of(found.http, "timeout"), found.http.concurrency_max or None, dict(found.http.headers),
-            tuple(found.http.signing_secrets), found.http.allow_private_addresses, found.http.redirects_max or None,
+            own.url, _seconds_of(found.http, "timeout"), found.http.concurrency_max or None, own.headers,
+            own.signing_secrets, found.http.allow_private_addresses, found.http.redirects_max or None,
             {status: names.get(outcome, str(outcome)) for status, outcome in sorted(found.http.statuses.items())},
-            found.http.content_type)
+            found.http.content_type, found.http.method or "POST", own.oauth2, own.tls, own.secrets, _batch_from_pb(found.http),
+            found.http.url_per_tenant)
     return Destination(found.name, _policy_from_pb("DeliveryPolicy", found.policy), http, found.etag, tuple(warnings))
 
 
@@ -216,6 +224,80 @@ def _value_from_pb(field: Field, value: Any) -> Any:
     if field.kind == TENANTS:
         return {tenant: _policy_from_pb("TenantPolicy", own) for tenant, own in sorted(value.items())}
     return _policy_from_pb(field.kind, value) if field.kind in FIELDS else value
+
+
+# Endpoints and tenants
+
+
+def _endpoint_to_pb(path: str, http: Endpoint | HttpTarget, out: http_pb2.Endpoint | pb.HttpTarget) -> None:
+    """Writes the fields that endpoints and targets have in common."""
+    try:
+        out.url = http.url
+        out.headers.update(http.headers)
+        out.signing_secrets.extend(http.signing_secrets)
+        out.secrets.update(http.secrets)
+        if (login := http.oauth2) is not None:
+            out.oauth2.CopyFrom(http_pb2.OAuth2(token_url=login.token_url, client_id=login.client_id, client_secret=login.client_secret,
+                                                parameters=login.parameters, credentials_in_body=login.credentials_in_body))
+        if (tls := http.tls) is not None:
+            out.tls.CopyFrom(http_pb2.Certificates(certificate=tls.certificate, key=tls.key, ca=tls.ca))
+    except (TypeError, UnicodeError):
+        raise InvalidArgument(path, "its URL, headers and secrets must be text that UTF-8 can encode") from None
+
+
+def endpoint_from_pb(found: http_pb2.Endpoint | pb.HttpTarget) -> Endpoint:
+    """Translates an endpoint, or the same fields of a target."""
+    login = tls = None
+    if found.HasField("oauth2"):
+        one = found.oauth2
+        login = OAuth2(one.token_url, one.client_id, one.client_secret, dict(one.parameters), one.credentials_in_body)
+    if found.HasField("tls"):
+        tls = Certificates(found.tls.certificate, found.tls.key, found.tls.ca)
+    return Endpoint(found.url, dict(found.headers), tuple(found.signing_secrets), login, tls, dict(found.secrets))
+
+
+def _batch_to_pb(path: str, batch: Batch) -> http_pb2.Batch:
+    return http_pb2.Batch(
+        messages_max=count(f"{path}.messages_max", batch.messages_max), bytes_max=count(f"{path}.bytes_max", batch.bytes_max),
+        wait=duration(f"{path}.wait", batch.wait or 0), lines=batch.lines, wrapper=batch.wrapper, envelope=batch.envelope,
+        partial=batch.partial, failed=batch.failed, failed_item=batch.failed_item)
+
+
+def _batch_from_pb(http: pb.HttpTarget) -> Batch | None:
+    if not http.HasField("batch"):
+        return None
+    one = http.batch
+    return Batch(one.messages_max, one.bytes_max, _seconds(one.wait), one.lines, one.wrapper, one.envelope, one.partial, one.failed,
+                 one.failed_item)
+
+
+def tenant_to_pb(path: str, tenant: Tenant) -> pb.Tenant:
+    """Translates the settings of a tenant."""
+    if not isinstance(tenant, Tenant):
+        raise wrong_type(path, tenant, "a Tenant")
+    try:
+        out = pb.Tenant(name=tenant.name, disabled=tenant.disabled, filter=tenant.filter)
+    except (TypeError, UnicodeError):
+        raise InvalidArgument(path, "name and filter must be text that UTF-8 can encode, and disabled a bool") from None
+    if tenant.http is not None:
+        _endpoint_to_pb(f"{path}.http", tenant.http, out.http)
+    if tenant.policy is not None:
+        _policy_to_pb(f"{path}.policy", "TenantPolicy", tenant.policy, out.policy)
+    return out
+
+
+def tenant_from_pb(found: pb.Tenant) -> Tenant:
+    """Translates the settings of a tenant."""
+    return Tenant(found.name, endpoint_from_pb(found.http) if found.HasField("http") else None,
+                  _policy_from_pb("TenantPolicy", found.policy) if found.HasField("policy") else None, found.disabled, found.filter)
+
+
+def attempt_from_pb(one: history_pb2.Attempt) -> Attempt:
+    """Translates an attempt."""
+    outcome = Outcome.Name(one.outcome).removeprefix("OUTCOME_").lower() if one.outcome in Outcome.values() else str(one.outcome)
+    start = Timestamp(seconds=one.start_unix_ms // 1000, nanos=one.start_unix_ms % 1000 * 1_000_000)
+    return Attempt(moment(start), one.duration_ms / 1000, one.status or None, outcome, one.answer, one.key,
+                   one.message_id or f"{one.shard}-{one.sequence}", one.shard, one.sequence, one.messages, one.failed)
 
 
 # Routes

@@ -7,7 +7,7 @@ are tried in turn.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Container
+from collections.abc import AsyncIterator, Awaitable, Callable, Container
 from typing import Any, TypeVar
 
 import grpc
@@ -52,6 +52,29 @@ class Calls:
                 turn += 1
                 await asyncio.sleep(min(backoff.next(), max(deadline - loop.time(), 0)))
         raise last
+
+    async def _pages(self, method: Callable[[Any], Any], request: Any, timeout: float) -> AsyncIterator[Any]:
+        """Yields the pages of a list, each with a `timeout` of its own. A caller who asks for the second page probably wants the rest, too.
+        So from then on, the next page is fetched while the caller works on the present one."""
+        def fetch() -> Awaitable[Any]:
+            return self._call(lambda stub, seconds: method(stub)(request, timeout=seconds), timeout)
+
+        page = await fetch()
+        yield page
+        ahead: asyncio.Future[Any] | None = None
+        try:
+            while request.page_token or page.next_page_token:
+                if ahead is None:
+                    request.page_token = page.next_page_token
+                    page = await fetch()
+                else:
+                    page = await ahead
+                request.page_token = page.next_page_token
+                ahead = asyncio.ensure_future(fetch()) if request.page_token else None
+                yield page
+        finally:
+            if ahead is not None:
+                ahead.cancel()
 
     async def _attempt(self, turn: int, older: set[str], call: Callable[..., Awaitable[T]], *arguments: Any) -> T:
         """Makes a call at one node: with each `turn`, at the next one that is up. `call` gets the node's stub as its first argument.

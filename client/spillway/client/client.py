@@ -134,7 +134,7 @@ class Client:
                  credit_bytes: int = CREDIT_BYTES, run_messages_max: int = 0, lease_seconds: float | None = None,
                  lease_total_max: float = LEASE_TOTAL_SECONDS,
                  on_stale: Callable[[LeasedRun, SpillwayError], None] | None = None,
-                 close_timeout: float = 10.0) -> Consumer:
+                 close_timeout: float = 10.0, endpoints: bool = False) -> Consumer:
         """Makes a consumer.
 
         `destinations` are names, or patterns in which '*' stands for any run of characters. `name` is shown to
@@ -142,17 +142,17 @@ class Client:
         `run_messages_max` is the longest run in one lease (0: the destination's policy), `lease_seconds` how long a
         lease lasts before it is extended (None: the destination's policy), `lease_total_max` for how many seconds it
         is extended at most. `on_stale(run, error)` is called when a settlement that nobody awaits is refused; by
-        default that is logged.
+        default that is logged. With `endpoints`, runs come with their tenant's endpoint, which needs an admin scope.
         """
         router, channels = self._open()
         names = texts("destinations", destinations)
         return self._kept(Consumer(router, channels, names, name=name, credit_messages=credit_messages,
                                    credit_bytes=credit_bytes, run_messages_max=run_messages_max,
                                    lease_seconds=lease_seconds, lease_total_max=lease_total_max, on_stale=on_stale,
-                                   close_timeout=close_timeout, tracing=self._tracing))
+                                   close_timeout=close_timeout, tracing=self._tracing, endpoints=endpoints))
 
     def on_demand(self, destinations: Sequence[str], listener: Listener, *, name: str = "", lease_seconds: float | None = None,
-                  http_only: bool = False) -> OnDemandConsumer:
+                  http_only: bool = False, endpoints: bool = False) -> OnDemandConsumer:
         """Makes a consumer for a program that passes on messages of very many destinations. `listener` is told which of them have
         messages, and only leases come that the program asks for. `http_only` leaves out destinations without an HTTP target. The other
         options are those of `consumer`."""
@@ -160,7 +160,7 @@ class Client:
 
         router, channels = self._open()
         return self._kept(OnDemandConsumer(router, channels, destinations, listener, name=name, lease_seconds=lease_seconds,
-                                           http_only=http_only, tracing=self._tracing))
+                                           http_only=http_only, endpoints=endpoints, tracing=self._tracing))
 
     def _open(self) -> tuple[Router, Channels]:
         if self._process not in (0, os.getpid()):

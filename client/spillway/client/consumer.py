@@ -74,7 +74,7 @@ class Consumer:
                  credit_messages: int = CREDIT_MESSAGES, credit_bytes: int = CREDIT_BYTES, run_messages_max: int = 0,
                  lease_seconds: float | None = None, lease_total_max: float = LEASE_TOTAL_SECONDS,
                  on_stale: Callable[[LeasedRun, SpillwayError], None] | None = None, close_timeout: float = 10.0,
-                 tracing: Tracing | None = None) -> None:
+                 tracing: Tracing | None = None, endpoints: bool = False) -> None:
         _check(destinations, name, credit_messages, credit_bytes, run_messages_max, lease_seconds, lease_total_max, self.destinations_max)
         self.channels = channels
         self.destinations = tuple(destinations)
@@ -87,6 +87,7 @@ class Consumer:
         self.tracing = tracing
         self._router = router
         self._run_messages_max = run_messages_max
+        self._endpoints = endpoints
         self._lease_seconds = lease_seconds
         self._close_timeout = close_timeout
         self._loop = asyncio.get_running_loop()
@@ -213,7 +214,7 @@ class Consumer:
         subscribe = pb.Subscribe(destinations=self.destinations, consumer=self.name,
                                  credit=pb.Credit(messages=max(messages, 0), bytes=max(bytes, 0)),
                                  run_messages_max=self._run_messages_max, local_only=local_only, session=self.session,
-                                 stream=opening.number, streams_open=opening.delivering,
+                                 stream=opening.number, streams_open=opening.delivering, endpoints=self._endpoints,
                                  hints=local_only and len(self._router.watch.current.nodes) >= HINTS_FROM,
                                  held=[pb.HeldLease(shard=r.shard, fencing_token=r.fencing_token) for r in opening.held])
         if self._lease_seconds is not None:
@@ -397,6 +398,7 @@ class Consumer:
                 size = messages[0].message.ByteSize() if count == 1 else sum([m.message.ByteSize() for m in messages])
                 runs.append(LeasedRun(self, one, count, size))
 
+        self._arrived(runs)
         surplus, ready, doubtful = self._holdings.deliver(stream, runs, now, time.time(), closing=self._closed)
         for run in surplus:
             run.release()
@@ -407,6 +409,9 @@ class Consumer:
         if self._extend_timer is None:
             self._schedule_extend()
         self.replan()
+
+    def _arrived(self, runs: list[LeasedRun]) -> None:
+        """Lets a subclass see the runs of a frame, in order, before any is handed out."""
 
     def _hand_out(self, runs: list[LeasedRun]) -> None:
         """Offers runs to handlers."""

@@ -110,6 +110,21 @@ class LeasedRun(Lease):
         return self._pb.key
 
     @property
+    def lane(self) -> str:
+        """The queue's lane: "live" or "bulk"."""
+        return "bulk" if self._pb.lane == pb.LANE_BULK else "live"
+
+    @property
+    def endpoint(self) -> bytes:
+        """The tenant's serialized `Endpoint`, if it has one and the consumer asked for that."""
+        return self._pb.endpoint
+
+    @property
+    def followers(self) -> int:
+        """How many of the next runs of its frame form a bundle with it. For the consumer."""
+        return self._pb.followers
+
+    @property
     def gap(self) -> Gap | None:
         """Messages before this run that went to the dead letters since the last delivery."""
         if not self._pb.HasField("gap"):
@@ -138,7 +153,7 @@ class LeasedRun(Lease):
         """Returns one of its messages as a run of its own."""
         whole = self._pb
         return pb.LeasedRun(shard=whole.shard, fencing_token=whole.fencing_token, destination=whole.destination, tenant=whole.tenant,
-                            key=whole.key, messages=[whole.messages[position]], expire_unix_ms=whole.expire_unix_ms,
+                            key=whole.key, lane=whole.lane, messages=[whole.messages[position]], expire_unix_ms=whole.expire_unix_ms,
                             gap=whole.gap if whole.HasField("gap") and not position else None)
 
     def seconds_left(self) -> float:
@@ -314,6 +329,11 @@ class LeasedMessage:
     def key(self) -> str:
         """The queue's key."""
         return self.run.key
+
+    @property
+    def lane(self) -> str:
+        """The queue's lane: "live" or "bulk"."""
+        return self.run.lane
 
     @property
     def shard(self) -> int:

@@ -7,7 +7,9 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import NamedTuple
 
-from spillway.client.policy import DeliveryPolicy
+from spillway.client.endpoints import Batch, Certificates, Endpoint, OAuth2
+from spillway.client.errors import InvalidArgument
+from spillway.client.policy import DeliveryPolicy, TenantPolicy
 
 
 class Record(NamedTuple):
@@ -23,6 +25,19 @@ class Record(NamedTuple):
     deliver_at: datetime | None = None  # when it may be delivered; an aware datetime; give either this or `delay`
     ttl: float | None = None  # seconds for which it may be delivered, from when the broker gets it; 1 ms to 366 days
     dedup_id: str = ""  # within the destination's dedup window, no second record with this id is stored in the queue
+
+
+class BulkRecord(Record):
+    """A record in the bulk lane, which is for imports. The tenant's live messages overtake it, also those with the same key."""
+
+    __slots__ = ()
+
+
+def record_type(lane: str) -> type[Record]:
+    """Returns the type of the records in a lane. Raises InvalidArgument."""
+    if lane not in ("live", "bulk"):
+        raise InvalidArgument("lane", f'{lane!r} is neither "live" nor "bulk"')
+    return Record if lane == "live" else BulkRecord
 
 
 class Receipt(NamedTuple):
@@ -47,7 +62,7 @@ class HttpTarget:
     """Says where the HTTP dispatcher sends a destination's messages. None takes the broker's default. Its `repr` leaves out what may
     be secret."""
 
-    url: str  # http:// or https://
+    url: str = ""  # http:// or https://; empty only with `url_per_tenant`
     timeout: float | None = None  # seconds per request; 100 ms to 10 min, default 10 s
     concurrency_max: int | None = None  # how many requests a dispatcher makes at a time; 1 to 1024, default 16
     headers: Mapping[str, str] = field(default_factory=dict, hash=False, repr=False)  # sent with every request; up to 64, 8 KiB in all
@@ -59,6 +74,13 @@ class HttpTarget:
     # "retry", "throttle" (the tenant waits), "park" (the destination waits) and "dead_letter".
     statuses: Mapping[str, str] = field(default_factory=dict, hash=False)
     content_type: str = ""  # for messages without a Content-Type header; "": chosen by the payload, as JSON, text or bytes
+    method: str = "POST"  # or "PUT" or "PATCH"
+    oauth2: OAuth2 | None = None
+    tls: Certificates | None = None
+    # Secrets that only dispatchers have: name -> "file:PATH" or "env:SPILLWAY_SECRET_...". Other fields use one as ${name}.
+    secrets: Mapping[str, str] = field(default_factory=dict, hash=False)
+    batch: Batch | None = None
+    url_per_tenant: bool = False  # only tenants have URLs, and `concurrency_max` counts for each
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +92,44 @@ class Destination:
     http: HttpTarget | None = None
     etag: str = ""  # identifies what was read; an update with it fails if somebody else has changed the destination since
     warnings: tuple[str, ...] = field(default=(), compare=False)  # after a change: what was stored but will not work
+
+
+@dataclass(frozen=True, slots=True)
+class Tenant:
+    """Holds the settings of one tenant in a destination. What is unset comes from the destination."""
+
+    name: str
+    http: Endpoint | None = None
+    policy: TenantPolicy | None = None  # its weight, limit and budget
+    disabled: bool = False  # its messages wait
+    filter: str = ""  # CEL, as in a RouteTarget; messages that do not pass are deleted
+
+
+@dataclass(frozen=True, slots=True)
+class TenantChange:
+    """Says what `update_tenants` did with one tenant."""
+
+    name: str
+    created: bool
+    differences: tuple[str, ...]  # from the settings that it had, for people, without secrets
+    warnings: tuple[str, ...]  # what was stored but will not work
+
+
+@dataclass(frozen=True, slots=True)
+class Attempt:
+    """Describes one request to a receiver. Of a batch it names the first message that failed, or else the first one."""
+
+    start_time: datetime
+    seconds: float
+    status: int | None  # None: no answer came
+    outcome: str  # "ack", "retry", "throttled", "down", "reject" or "release"
+    answer: str  # how the answer began, or why there was no answer
+    key: str
+    message_id: str  # the producer's id, or "shard-sequence"
+    shard: int
+    sequence: int
+    messages: int  # in the request
+    failed: int  # how many of them were not delivered
 
 
 @dataclass(frozen=True, slots=True)

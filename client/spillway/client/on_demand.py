@@ -43,8 +43,8 @@ class Listener(Protocol):
     def unused(self, node: str, destination: str, leases: int) -> None:
         """Reports that leases that were asked for will not come."""
 
-    def came(self, node: str, run: LeasedRun) -> None:
-        """Hands over a lease that was asked for."""
+    def came(self, node: str, run: LeasedRun, *followers: LeasedRun) -> None:
+        """Hands over a lease that was asked for. In a bundle others follow, of which some may have ended already."""
 
     def ended(self, node: str) -> None:
         """Tells the program to forget what it asked of a node, and what the node said."""
@@ -86,10 +86,11 @@ class _NoCredits(Credits[LeaseStream]):
 class _Asked:
     """Counts what was asked for of one destination since the last request."""
 
-    __slots__ = ("leases", "run_messages_max", "taken_back")
+    __slots__ = ("bundle", "leases", "run_messages_max", "taken_back")
 
     def __init__(self) -> None:
         self.leases = self.taken_back = self.run_messages_max = 0
+        self.bundle: pb.BundleDemand | None = None
 
 
 class OnDemandConsumer(Consumer):
@@ -98,15 +99,17 @@ class OnDemandConsumer(Consumer):
     destinations_max = DEMAND_DESTINATIONS_MAX
 
     def __init__(self, router: Router, channels: Channels, destinations: Sequence[str], listener: Listener, *, name: str = "",
-                 lease_seconds: float | None = None, http_only: bool = False, tracing: Tracing | None = None) -> None:
+                 lease_seconds: float | None = None, http_only: bool = False, tracing: Tracing | None = None,
+                 endpoints: bool = False) -> None:
         self._listener = listener
         self._http_only = http_only
         self._asked: defaultdict[LeaseStream, dict[str, _Asked]] = defaultdict(dict)  # by destination; not sent yet
         self._able: set[LeaseStream] = set()  # streams whose nodes can lease on demand
         self._since: dict[LeaseStream, float] = {}  # stream whose node has not said whether it can -> when it opened
-        super().__init__(router, channels, destinations, name=name, lease_seconds=lease_seconds, tracing=tracing)
+        self._bundles: dict[LeasedRun, list[LeasedRun]] = {}  # of runs that have yet to pass `_hand_out`; empty once handed over
+        super().__init__(router, channels, destinations, name=name, lease_seconds=lease_seconds, tracing=tracing, endpoints=endpoints)
 
-    def ask(self, node: str, destination: str, leases: int, run_messages_max: int = 0) -> None:
+    def ask(self, node: str, destination: str, leases: int, run_messages_max: int = 0, bundle: pb.BundleDemand | None = None) -> None:
         """Asks a node for more leases; a negative number takes some back. `Listener.unused` is told of those that will not come."""
         stream = self._streams.get(node)
         if stream is None:
@@ -114,7 +117,7 @@ class OnDemandConsumer(Consumer):
         asked = self._asked[stream].setdefault(destination, _Asked())
         if leases > 0:
             asked.leases += leases
-            asked.run_messages_max = run_messages_max
+            asked.run_messages_max, asked.bundle = run_messages_max, bundle
         else:
             asked.taken_back -= leases
         stream.wake()
@@ -156,7 +159,8 @@ class OnDemandConsumer(Consumer):
             if unsent := min(one.leases, one.taken_back):  # the node will never answer these
                 self._listener.unused(stream.node, destination, unsent)
             if leases := one.leases - one.taken_back:
-                demands.append(pb.DestinationDemand(destination=destination, leases=leases, run_messages_max=one.run_messages_max))
+                demands.append(pb.DestinationDemand(destination=destination, leases=leases, run_messages_max=one.run_messages_max,
+                                                    bundle=one.bundle))
         if asked:
             stream.wake()
         return pb.LeaseRequest(demand=pb.Demand(destinations=demands)) if demands else None
@@ -196,12 +200,29 @@ class OnDemandConsumer(Consumer):
     def _credits(self, messages: int, bytes: int) -> Credits[LeaseStream]:
         return _NoCredits()
 
+    def _arrived(self, runs: list[LeasedRun]) -> None:
+        if self._bundles:  # of doubtful runs, which may have been lost since
+            self._bundles = {run: bundle for run, bundle in self._bundles.items() if not run.ended}
+        at = 0
+        while at < len(runs):
+            if followers := runs[at].followers:
+                bundle = runs[at:at + 1 + followers]
+                self._bundles.update(dict.fromkeys(bundle, bundle))
+            at += 1 + followers
+
     def _hand_out(self, runs: list[LeasedRun]) -> None:
+        """Hands a whole bundle over with the first of its runs that is certain."""
         for run in runs:
-            if not run.ended:
-                if self.tracing is not None:
-                    self.tracing.received(run, self.name, time.time_ns())
+            bundle = self._bundles.pop(run, None)
+            if run.ended:
+                continue
+            if self.tracing is not None:
+                self.tracing.received(run, self.name, time.time_ns())
+            if bundle is None:
                 self._listener.came(self._holdings.live[run].node, run)
+            elif bundle:
+                self._listener.came(self._holdings.live[run].node, *bundle)
+                bundle.clear()
 
     def _check_leases(self) -> None:
         super()._check_leases()

@@ -110,6 +110,10 @@ class DeliveryPolicy:
     backoff_factor: float | None = None
     # Draw this part of the wait at random (0 to 1, default 1)
     backoff_jitter: float | None = None
+    # Keep delivered messages for this long, so that spillway replay can send them again (1 s to 366 days)
+    keep_delivered: float | None = None
+    # With keep_delivered: keep at most this much, by default 1 GiB. Each shard gets an equal part, and drops its oldest
+    keep_delivered_bytes_max: int | None = None
 
 
 CLASSES: dict[str, type] = {one.__name__: one for one in (Limit, Retention, TenantPolicy, AdaptiveLimit, DeliveryPolicy)}

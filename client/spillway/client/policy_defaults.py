@@ -6,6 +6,7 @@ from typing import Any
 
 from spillway.client.model import Destination, HttpTarget
 from spillway.client.policy import CLASSES, DeliveryPolicy, NackPolicy
+from spillway.contract.limits import BATCH_BYTES, BATCH_MESSAGES
 from spillway.contract.policy import FIELDS, NACK_POLICY, TENANTS
 
 FILLED_MAX = 1000  # policies that are remembered; in a large file, many destinations have the same one
@@ -49,6 +50,9 @@ def _filled_policy(kind: str, given: Any) -> Any:
 def _filled_http(given: HttpTarget) -> HttpTarget:
     changes = {field.name: getattr(DEFAULT_HTTP, field.name) for field in fields(given)
                if (value := getattr(given, field.name)) is None or (value == 0 and value is not False)}
+    if (batch := given.batch) is not None:
+        changes["batch"] = replace(batch, messages_max=batch.messages_max or BATCH_MESSAGES, bytes_max=batch.bytes_max or BATCH_BYTES,
+                                   wait=batch.wait or 0.0)
     return replace(given, **changes, headers=dict(sorted(given.headers.items())), statuses=dict(sorted(given.statuses.items())))
 
 

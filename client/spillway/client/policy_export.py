@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import fields, is_dataclass
 from typing import Any
 
-from spillway.client.model import Destination, Route, RouteTarget
+from spillway.client.model import Destination, Route, RouteTarget, Tenant
 from spillway.client.policy_defaults import DEFAULT_HTTP, DEFAULT_POLICY, filled
 
 
@@ -21,6 +21,13 @@ def _destination(one: Destination) -> dict[str, Any]:
     table = {"name": one.name, **_table(one.policy, DEFAULT_POLICY)}
     if one.http is not None:
         table["http"] = _table(one.http, DEFAULT_HTTP)
+    return table
+
+
+def tenant_table(one: Tenant) -> dict[str, Any]:
+    """Returns what a file must say so that `tenant apply` stores the same settings."""
+    table = {"name": one.name, **_table(one, Tenant(one.name))}
+    table.update(table.pop("policy", {}))
     return table
 
 

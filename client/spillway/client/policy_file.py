@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from spillway.client.admin_wire import STATUS_OUTCOMES
+from spillway.client.endpoints import Batch, Certificates, Endpoint, OAuth2
 from spillway.client.errors import InvalidArgument
-from spillway.client.model import Destination, HttpTarget, Route, RouteTarget
-from spillway.client.policy import CLASSES, DeliveryPolicy, NackPolicy
+from spillway.client.model import Destination, HttpTarget, Route, RouteTarget, Tenant
+from spillway.client.policy import CLASSES, DeliveryPolicy, NackPolicy, TenantPolicy
 from spillway.client.policy_text import read_tables
 from spillway.contract.policy import BYTES, COUNT, FIELDS, NACK_POLICY, NUMBER, SECONDS, SWITCH, TENANTS
 
@@ -181,10 +182,24 @@ def _part(kind: str) -> Parse:
     return _struct(CLASSES[kind], _policy_keys(kind))
 
 
+def _http(path: str, value: Any) -> HttpTarget:
+    table = _table(path, value)
+    return HttpTarget(**_fields(path, table, _HTTP, () if table.get("url_per_tenant") else ("url",)))
+
+
+_ENDPOINT: dict[str, Parse] = {
+    "url": _text, "headers": _mapping(_text), "signing_secrets": _texts, "secrets": _mapping(_text),
+    "oauth2": _struct(OAuth2, {"token_url": _text, "client_id": _text, "client_secret": _text, "parameters": _mapping(_text),
+                               "credentials_in_body": _flag}, ("token_url", "client_id")),
+    "tls": _struct(Certificates, {"certificate": _text, "key": _text, "ca": _text})}
 _HTTP: dict[str, Parse] = {
-    "url": _text, "timeout": _duration, "concurrency_max": _whole, "headers": _mapping(_text), "signing_secrets": _texts,
-    "allow_private_addresses": _flag, "redirects_max": _whole, "statuses": _statuses, "content_type": _text}
-_DESTINATION: dict[str, Parse] = {"name": _text, "http": _struct(HttpTarget, _HTTP, ("url",)), **_policy_keys("DeliveryPolicy")}
+    **_ENDPOINT, "timeout": _duration, "concurrency_max": _whole, "allow_private_addresses": _flag, "redirects_max": _whole,
+    "statuses": _statuses, "content_type": _text, "method": lambda path, value: _text(path, value).upper(), "url_per_tenant": _flag,
+    "batch": _struct(Batch, {"messages_max": _whole, "bytes_max": _size, "wait": _duration, "lines": _flag, "wrapper": _text,
+                             "envelope": _flag, "partial": _flag, "failed": _text, "failed_item": _text})}
+_DESTINATION: dict[str, Parse] = {"name": _text, "http": _http, **_policy_keys("DeliveryPolicy")}
+_TENANT: dict[str, Parse] = {"name": _text, "http": _struct(Endpoint, _ENDPOINT), "disabled": _flag, "filter": _text,
+                             **_policy_keys("TenantPolicy")}
 _TARGET = _struct(RouteTarget, {"destination": _text, "filter": _text, "skip_over_budget": _flag}, ("destination",))
 
 
@@ -221,6 +236,13 @@ def load_routes(path: Path) -> dict[str, Route]:
              for where, table in _tables(path, "route").items()}
     _unique(path, {where: one.source for where, one in found.items()}, "source")
     return found
+
+
+def parse_tenant(table: Any) -> Tenant:
+    """Returns the tenant that a table describes. Raises InvalidArgument naming the key."""
+    given = _fields("", _table("", table), _TENANT, ("name",))
+    policy = {field.name: given.pop(field.name) for field in FIELDS["TenantPolicy"] if field.name in given}
+    return Tenant(**given, policy=TenantPolicy(**policy) if policy else None)
 
 
 def other_tables(path: Path, kind: str, tables: Any = None) -> bool:

@@ -29,7 +29,7 @@ def _json(path: Path, text: str) -> Any:
     """Parses JSON, also what `destination show --secrets -o json` prints: there, null means that a key is not given, and the policy is an
     object of its own."""
     try:
-        found = parse_json(text, object_pairs_hook=_unique)
+        found = parse_json(text, object_pairs_hook=unique_pairs)
     except ValueError as error:
         raise InvalidArgument(str(path), f"it is not JSON: {error}") from None
     if isinstance(found, list):
@@ -41,7 +41,7 @@ def _json(path: Path, text: str) -> Any:
     return _flat(found)
 
 
-def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def unique_pairs(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """Makes an object without its nulls. Raises ValueError for a repeated name, which TOML refuses, too."""
     found: dict[str, Any] = {}
     for name, value in pairs:

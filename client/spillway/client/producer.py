@@ -33,7 +33,7 @@ from spillway.client.errors import (
     from_item_error,
     wrong_type,
 )
-from spillway.client.model import Receipt, Record
+from spillway.client.model import BulkRecord, Receipt, Record, record_type
 from spillway.client.retry import Backoff, Verdict, verdict_of
 from spillway.client.sequencing import Entry, Refusal, Track
 from spillway.client.streams import Batch, BatchStream, check_answer
@@ -285,11 +285,11 @@ class Producer:
 
     async def send(self, destination: str, payload: bytes, *, tenant: str = "", key: str = "",
                    headers: Mapping[str, str] | None = None, id: str = "", delay: float | None = None,
-                   deliver_at: datetime | None = None, ttl: float | None = None, dedup_id: str = "",
+                   deliver_at: datetime | None = None, ttl: float | None = None, dedup_id: str = "", lane: str = "live",
                    timeout: float | None = None) -> Receipt:
         """Stores one message. Returns once a majority of its shard's replicas has it on disk.
 
-        `Record` explains `delay`, `deliver_at`, `ttl` and `dedup_id`. `timeout` is in seconds and covers the whole send; without one, it
+        `Record` and `BulkRecord` explain the options. `timeout` is in seconds and covers the whole send; without one, it
         waits for as long as the cluster cannot be reached. Also waits while `in_flight_bytes_max` is reached.
 
         Raises InvalidArgument, DestinationNotFound, OverBudget or PermissionDenied if the message is refused; then it is not stored.
@@ -298,7 +298,7 @@ class Producer:
         """
         if timeout is not None:
             check_seconds("timeout", timeout)
-        record = Record(destination, payload, tenant, key, headers, id, delay, deliver_at, ttl, dedup_id)
+        record = record_type(lane)(destination, payload, tenant, key, headers, id, delay, deliver_at, ttl, dedup_id)
         if self._tracing is None:
             return await self._send(record, timeout)
         with self._tracing.sending(record) as sending:
@@ -340,7 +340,8 @@ class Producer:
 
     def send_nowait(self, destination: str, payload: bytes, *, tenant: str = "", key: str = "",
                     headers: Mapping[str, str] | None = None, id: str = "", delay: float | None = None,
-                    deliver_at: datetime | None = None, ttl: float | None = None, dedup_id: str = "") -> asyncio.Future[Receipt]:
+                    deliver_at: datetime | None = None, ttl: float | None = None, dedup_id: str = "",
+                    lane: str = "live") -> asyncio.Future[Receipt]:
         """Works as `send`, but returns a future of the receipt at once. Raises BufferFull instead of waiting. Raises Unavailable
         until the first topology has arrived (see `Client.wait_ready`) and the sends that waited for it have gone on."""
         if self._closed:
@@ -349,7 +350,7 @@ class Producer:
             raise Unavailable("the topology is not known yet; await Client.wait_ready() first")
         if self._early:
             raise Unavailable("sends that waited for the topology are about to go on, and must not be overtaken; try again in a moment")
-        record = Record(destination, payload, tenant, key, headers, id, delay, deliver_at, ttl, dedup_id)
+        record = record_type(lane)(destination, payload, tenant, key, headers, id, delay, deliver_at, ttl, dedup_id)
         if self._tracing is None:
             return self._send_nowait(record)
         sending = self._tracing.sending(record)
@@ -526,6 +527,8 @@ class Producer:
         options = b""
         if delay is not None or deliver_at is not None or ttl is not None or dedup_id:
             options = wire.record_options(delay, deliver_at, ttl, dedup_id)
+        if isinstance(record, BulkRecord):
+            options += wire.IN_BULK_LANE
         try:
             track, name = self._names[destination, tenant, key]
         except (KeyError, TypeError):  # TypeError: not a name, but something unhashable

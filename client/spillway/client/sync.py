@@ -165,21 +165,21 @@ class Producer:
 
     def send(self, destination: str, payload: bytes, *, tenant: str = "", key: str = "",
              headers: Mapping[str, str] | None = None, id: str = "", delay: float | None = None,
-             deliver_at: datetime | None = None, ttl: float | None = None, dedup_id: str = "",
+             deliver_at: datetime | None = None, ttl: float | None = None, dedup_id: str = "", lane: str = "live",
              timeout: float | None = None) -> Receipt:
         """See `spillway.client.Producer.send`."""
         loop, producer = self._here()
         return loop.run(producer.send(destination, payload, tenant=tenant, key=key, headers=headers, id=id, delay=delay,
-                                      deliver_at=deliver_at, ttl=ttl, dedup_id=dedup_id, timeout=timeout))
+                                      deliver_at=deliver_at, ttl=ttl, dedup_id=dedup_id, lane=lane, timeout=timeout))
 
     def submit(self, destination: str, payload: bytes, *, tenant: str = "", key: str = "",
                headers: Mapping[str, str] | None = None, id: str = "", delay: float | None = None,
-               deliver_at: datetime | None = None, ttl: float | None = None, dedup_id: str = "",
+               deliver_at: datetime | None = None, ttl: float | None = None, dedup_id: str = "", lane: str = "live",
                timeout: float | None = None) -> concurrent.futures.Future[Receipt]:
         """Works as `send`, but returns a future at once. It never waits for room in the buffer, so limit the number of futures."""
         loop, producer = self._here()
         return loop.submit(producer.send(destination, payload, tenant=tenant, key=key, headers=headers, id=id, delay=delay,
-                                         deliver_at=deliver_at, ttl=ttl, dedup_id=dedup_id, timeout=timeout))
+                                         deliver_at=deliver_at, ttl=ttl, dedup_id=dedup_id, lane=lane, timeout=timeout))
 
     def send_many(self, records: Iterable[Record], *, timeout: float | None = None) -> list[Receipt]:
         """See `spillway.client.Producer.send_many`."""
@@ -301,6 +301,11 @@ class _Settles:
     def key(self) -> str:
         """The queue's key."""
         return self._leased.key
+
+    @property
+    def lane(self) -> str:
+        """The queue's lane: "live" or "bulk"."""
+        return self._leased.lane
 
     @property
     def shard(self) -> int:

@@ -1,15 +1,18 @@
 """Makes admin calls without asyncio; see `spillway.client.sync`."""
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from datetime import datetime
 from typing import Any, TypeVar
 
 from spillway.client import client as aio
 from spillway.client.admin import FIND_TIMEOUT_SECONDS, PURGE_TIMEOUT_SECONDS, REDRIVE_TIMEOUT_SECONDS
+from spillway.client.admin_tenants import REPLAY_TIMEOUT_SECONDS
 from spillway.client.calls import TIMEOUT_SECONDS
 from spillway.client.errors import SpillwayError
 from spillway.client.loop_thread import LoopThread
 from spillway.client.model import (
+    Attempt,
     DeadLetter,
     Destination,
     DestinationOrder,
@@ -27,6 +30,8 @@ from spillway.client.model import (
     Retried,
     Route,
     StuckQueue,
+    Tenant,
+    TenantChange,
     Token,
     TokenScope,
     TopTenants,
@@ -212,6 +217,33 @@ class Admin:
     def revoke_token(self, token_id: str, *, timeout: float = TIMEOUT_SECONDS) -> None:
         """See `spillway.client.Admin.revoke_token`."""
         self._loop.run(self._admin.revoke_token(token_id, timeout=timeout))
+
+    def update_tenants(self, destination: str, tenants: Iterable[Tenant], *, dry_run: bool = False,
+                       timeout: float = TIMEOUT_SECONDS) -> list[TenantChange]:
+        """See `spillway.client.Admin.update_tenants`."""
+        return self._loop.run(self._admin.update_tenants(destination, list(tenants), dry_run=dry_run, timeout=timeout))
+
+    def delete_tenants(self, destination: str, names: Iterable[str], *, timeout: float = TIMEOUT_SECONDS) -> int:
+        """See `spillway.client.Admin.delete_tenants`."""
+        return self._loop.run(self._admin.delete_tenants(destination, names if isinstance(names, str) else list(names), timeout=timeout))
+
+    def get_tenant(self, destination: str, name: str, *, timeout: float = TIMEOUT_SECONDS) -> Tenant | None:
+        """See `spillway.client.Admin.get_tenant`."""
+        return self._loop.run(self._admin.get_tenant(destination, name, timeout=timeout))
+
+    def list_tenants(self, destination: str, *, secrets: bool = False, timeout: float = TIMEOUT_SECONDS) -> list[Tenant]:
+        """See `spillway.client.Admin.list_tenants`."""
+        return self._listed(self._admin.list_tenants(destination, secrets=secrets, timeout=timeout))
+
+    def attempts(self, destination: str, tenant: str, *, timeout: float = TIMEOUT_SECONDS) -> list[Attempt]:
+        """See `spillway.client.Admin.attempts`."""
+        return self._loop.run(self._admin.attempts(destination, tenant, timeout=timeout))
+
+    def replay(self, destination: str, tenant: str | None = None, key: str | None = None, *, since: datetime | None = None,
+               until: datetime | None = None, message_id: str = "", dry_run: bool = False, timeout: float = REPLAY_TIMEOUT_SECONDS) -> int:
+        """See `spillway.client.Admin.replay`."""
+        return self._loop.run(self._admin.replay(destination, tenant, key, since=since, until=until, message_id=message_id, dry_run=dry_run,
+                                                 timeout=timeout))
 
     def _listed(self, found: AsyncIterator[T]) -> list[T]:
         async def listed() -> list[T]:

@@ -29,6 +29,7 @@ from spillway.v1 import message_pb2
 
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f]")
 RECORD_BYTES_MAX = FRAME_BYTES_MAX - 1024  # leaves room for a producer id in the frame
+IN_BULK_LANE = b"\x50\x02"  # lane = 10 of a ProduceRecord
 
 _NUMBER = struct.Struct("<BQ")  # producer_sequence = 4, fixed64
 NUMBER_BYTES = _NUMBER.size

@@ -7,6 +7,7 @@ from xxhash import xxh3_64_intdigest
 
 SEPARATOR = b"\0"
 PART: Final = b"\1"  # an unordered destination has a queue for each message, named by the queue's name, this byte and the message's number
+BULK: Final = b"\1L"  # follows the name of a queue in the bulk lane, which makes that a part of the live one
 
 
 def queue_key(destination: str, tenant: str, key: str) -> bytes:
@@ -18,6 +19,11 @@ def queue_key(destination: str, tenant: str, key: str) -> bytes:
 def shard_of(queue: bytes, shard_count: int) -> int:
     """Returns the shard (1 to `shard_count`) of a queue that `queue_key` has named, or of a part of it."""
     return 1 + xxh3_64_intdigest(queue.partition(PART)[0]) % shard_count
+
+
+def shard_of_tenant(scope: bytes, shard_count: int) -> int:
+    """Returns the shard that stores the settings and attempts of `destination NUL tenant`."""
+    return shard_of(scope + SEPARATOR, shard_count)
 
 
 def shards_of(queues: list[bytes], shard_count: int) -> list[int]:

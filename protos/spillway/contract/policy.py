@@ -143,6 +143,10 @@ _TABLE = {
               help="Multiply the wait by this from one retry to the next"),
         Field("backoff_jitter", NUMBER, 0, 1, 1.0, "backoff.jitter", FAILURES,  # 0 is a value: the protocol has it as `optional`
               help="Draw this part of the wait at random"),
+        Field("keep_delivered", SECONDS, 1, AGE_SECONDS_MAX, topic=KEPT, option="--keep-delivered", level=4,
+              help="Keep delivered messages for this long, so that `spillway replay` can send them again"),
+        Field("keep_delivered_bytes_max", BYTES, most=BYTES_MAX, topic=KEPT, level=4,
+              help="With `keep_delivered`: keep at most this much, by default 1 GiB. Each shard gets an equal part, and drops its oldest"),
     ),
 }
 FIELDS = {kind: [field if field.proto else field._replace(proto=field.name) for field in fields] for kind, fields in _TABLE.items()}

@@ -11,6 +11,7 @@ from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from spillway.v1 import cluster_service_pb2 as _cluster_service_pb2
+from spillway.v1 import http_pb2 as _http_pb2
 from spillway.v1 import message_pb2 as _message_pb2
 from spillway.v1 import queue_service_pb2 as _queue_service_pb2
 import builtins as _builtins
@@ -259,7 +260,7 @@ class _WayOutKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_WayOutKind
     WAY_OUT_KIND_DEAD_LETTER_PURGED: _WayOutKind.ValueType  # 3
     """It became a dead letter, which an operator deleted (PurgeDeadLetters)."""
     WAY_OUT_KIND_DISCARDED: _WayOutKind.ValueType  # 4
-    """It could not be delivered, and the policy keeps no dead letters."""
+    """It could not be delivered and the policy keeps no dead letters, or a filter left it out."""
     WAY_OUT_KIND_EXPIRED: _WayOutKind.ValueType  # 5
     """Its TTL ended, and the policy keeps no dead letters."""
     WAY_OUT_KIND_DEDUPLICATED: _WayOutKind.ValueType  # 6
@@ -277,7 +278,7 @@ WAY_OUT_KIND_PURGED: WayOutKind.ValueType  # 2
 WAY_OUT_KIND_DEAD_LETTER_PURGED: WayOutKind.ValueType  # 3
 """It became a dead letter, which an operator deleted (PurgeDeadLetters)."""
 WAY_OUT_KIND_DISCARDED: WayOutKind.ValueType  # 4
-"""It could not be delivered, and the policy keeps no dead letters."""
+"""It could not be delivered and the policy keeps no dead letters, or a filter left it out."""
 WAY_OUT_KIND_EXPIRED: WayOutKind.ValueType  # 5
 """Its TTL ended, and the policy keeps no dead letters."""
 WAY_OUT_KIND_DEDUPLICATED: WayOutKind.ValueType  # 6
@@ -480,6 +481,8 @@ class DeliveryPolicy(_message.Message):
     TENANTS_FIELD_NUMBER: _builtins.int
     ADAPTIVE_LIMIT_FIELD_NUMBER: _builtins.int
     DEDUP_WINDOW_FIELD_NUMBER: _builtins.int
+    KEEP_DELIVERED_FIELD_NUMBER: _builtins.int
+    KEEP_DELIVERED_BYTES_MAX_FIELD_NUMBER: _builtins.int
     run_messages_max: _builtins.int
     """Most messages of a queue in one lease; 1 to 1024, default 64."""
     nack_policy: Global___NackPolicy.ValueType
@@ -499,6 +502,10 @@ class DeliveryPolicy(_message.Message):
     weight: _builtins.float
     """This destination's share of consumers that lease from several destinations, relative to the
     others; 0.01 to 100, default 1.
+    """
+    keep_delivered_bytes_max: _builtins.int
+    """With `keep_delivered`: most bytes to keep, an equal part in each shard. The oldest messages
+    make room. 0 means 1 GiB.
     """
     @_builtins.property
     def lease_duration(self) -> _duration_pb2.Duration:
@@ -552,6 +559,12 @@ class DeliveryPolicy(_message.Message):
     def dedup_window(self) -> _duration_pb2.Duration:
         """How long a record's `dedup_id` is recognised; 1 s to 7 days, default 10 min."""
 
+    @_builtins.property
+    def keep_delivered(self) -> _duration_pb2.Duration:
+        """How long delivered messages are kept for ReplayMessages; 1 s to 366 days. If unset, they are
+        not kept. Since 0.4.0.
+        """
+
     def __init__(
         self,
         *,
@@ -574,10 +587,12 @@ class DeliveryPolicy(_message.Message):
         tenants: _abc.Mapping[_builtins.str, Global___TenantPolicy] | None = ...,
         adaptive_limit: Global___AdaptiveLimit | None = ...,
         dedup_window: _duration_pb2.Duration | None = ...,
+        keep_delivered: _duration_pb2.Duration | None = ...,
+        keep_delivered_bytes_max: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["adaptive_limit", b"adaptive_limit", "age_max", b"age_max", "backoff", b"backoff", "dedup_window", b"dedup_window", "lease_duration", b"lease_duration", "lease_duration_max", b"lease_duration_max", "limit", b"limit", "retention", b"retention", "tenant_limit", b"tenant_limit", "tenant_retention", b"tenant_retention", "ttl", b"ttl"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["adaptive_limit", b"adaptive_limit", "age_max", b"age_max", "backoff", b"backoff", "dedup_window", b"dedup_window", "keep_delivered", b"keep_delivered", "lease_duration", b"lease_duration", "lease_duration_max", b"lease_duration_max", "limit", b"limit", "retention", b"retention", "tenant_limit", b"tenant_limit", "tenant_retention", b"tenant_retention", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adaptive_limit", b"adaptive_limit", "age_max", b"age_max", "attempts_max", b"attempts_max", "backoff", b"backoff", "dead_letter_policy", b"dead_letter_policy", "dedup_window", b"dedup_window", "lease_duration", b"lease_duration", "lease_duration_max", b"lease_duration_max", "limit", b"limit", "message_bytes_max", b"message_bytes_max", "nack_policy", b"nack_policy", "ordering", b"ordering", "retention", b"retention", "run_messages_max", b"run_messages_max", "tenant_limit", b"tenant_limit", "tenant_retention", b"tenant_retention", "tenants", b"tenants", "ttl", b"ttl", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adaptive_limit", b"adaptive_limit", "age_max", b"age_max", "attempts_max", b"attempts_max", "backoff", b"backoff", "dead_letter_policy", b"dead_letter_policy", "dedup_window", b"dedup_window", "keep_delivered", b"keep_delivered", "keep_delivered_bytes_max", b"keep_delivered_bytes_max", "lease_duration", b"lease_duration", "lease_duration_max", b"lease_duration_max", "limit", b"limit", "message_bytes_max", b"message_bytes_max", "nack_policy", b"nack_policy", "ordering", b"ordering", "retention", b"retention", "run_messages_max", b"run_messages_max", "tenant_limit", b"tenant_limit", "tenant_retention", b"tenant_retention", "tenants", b"tenants", "ttl", b"ttl", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -803,6 +818,26 @@ class HttpTarget(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class SecretsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     URL_FIELD_NUMBER: _builtins.int
     TIMEOUT_FIELD_NUMBER: _builtins.int
     CONCURRENCY_MAX_FIELD_NUMBER: _builtins.int
@@ -812,8 +847,16 @@ class HttpTarget(_message.Message):
     REDIRECTS_MAX_FIELD_NUMBER: _builtins.int
     STATUSES_FIELD_NUMBER: _builtins.int
     CONTENT_TYPE_FIELD_NUMBER: _builtins.int
+    METHOD_FIELD_NUMBER: _builtins.int
+    OAUTH2_FIELD_NUMBER: _builtins.int
+    TLS_FIELD_NUMBER: _builtins.int
+    SECRETS_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
+    URL_PER_TENANT_FIELD_NUMBER: _builtins.int
     url: _builtins.str
-    """The URL that messages are POSTed to: http:// or https://, up to 2048 bytes."""
+    """The URL that messages are sent to: http:// or https://, up to 2048 bytes. Empty with
+    `url_per_tenant`.
+    """
     concurrency_max: _builtins.int
     """Most requests at a time from each dispatcher; 1 to 1024, default 16."""
     allow_private_addresses: _builtins.bool
@@ -825,6 +868,12 @@ class HttpTarget(_message.Message):
     content_type: _builtins.str
     """Content-Type of messages that have no header of this name. If empty, the payload decides.
     UNAVAILABLE while a node of the cluster is too old to know this field.
+    """
+    method: _builtins.str
+    """"PUT" or "PATCH"; if empty, POST. This field and the following ones exist since 0.4.0."""
+    url_per_tenant: _builtins.bool
+    """The destination has no URL. Each tenant has its own, and waits until it does.
+    `concurrency_max` then counts for each tenant.
     """
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
@@ -840,7 +889,8 @@ class HttpTarget(_message.Message):
     def signing_secrets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Secrets that sign requests as Standard Webhooks specifies: "whsec_" and the base64 of 24 to 64
         bytes. Each request gets a signature for each secret; up to 4, so that a receiver can change
-        from an old secret to a new one. ListDestinations leaves them out.
+        from an old secret to a new one. ListDestinations leaves them out. "whsk_" and the base64 of an
+        Ed25519 private key makes asymmetric signatures.
         """
 
     @_builtins.property
@@ -849,6 +899,25 @@ class HttpTarget(_message.Message):
         status from 300 to 999, as "404", or a class, as "5xx", which covers all others of it.
         UNAVAILABLE while a node of the cluster is too old to know this field.
         """
+
+    @_builtins.property
+    def oauth2(self) -> _http_pb2.OAuth2:
+        """Fetches a token for the Authorization header, if set."""
+
+    @_builtins.property
+    def tls(self) -> _http_pb2.Certificates:
+        """A client certificate, or other authorities than the system's, if set."""
+
+    @_builtins.property
+    def secrets(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Secrets that only dispatchers have, by name: "file:PATH" below their `--secrets-dir`, or
+        "env:SPILLWAY_SECRET_...". `${name}` stands for one in the path and query of `url`, and in the
+        values of `headers`, `signing_secrets`, `oauth2` and `tls`. Up to 16.
+        """
+
+    @_builtins.property
+    def batch(self) -> _http_pb2.Batch:
+        """Sends many messages in a request, if set."""
 
     def __init__(
         self,
@@ -862,10 +931,16 @@ class HttpTarget(_message.Message):
         redirects_max: _builtins.int = ...,
         statuses: _abc.Mapping[_builtins.str, Global___StatusOutcome.ValueType] | None = ...,
         content_type: _builtins.str = ...,
+        method: _builtins.str = ...,
+        oauth2: _http_pb2.OAuth2 | None = ...,
+        tls: _http_pb2.Certificates | None = ...,
+        secrets: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        batch: _http_pb2.Batch | None = ...,
+        url_per_tenant: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["timeout", b"timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "oauth2", b"oauth2", "timeout", b"timeout", "tls", b"tls"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_private_addresses", b"allow_private_addresses", "concurrency_max", b"concurrency_max", "content_type", b"content_type", "headers", b"headers", "redirects_max", b"redirects_max", "signing_secrets", b"signing_secrets", "statuses", b"statuses", "timeout", b"timeout", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_private_addresses", b"allow_private_addresses", "batch", b"batch", "concurrency_max", b"concurrency_max", "content_type", b"content_type", "headers", b"headers", "method", b"method", "oauth2", b"oauth2", "redirects_max", b"redirects_max", "secrets", b"secrets", "signing_secrets", b"signing_secrets", "statuses", b"statuses", "timeout", b"timeout", "tls", b"tls", "url", b"url", "url_per_tenant", b"url_per_tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1352,7 +1427,7 @@ class DestinationStats(_message.Message):
     redriven_total: _builtins.int
     """All dead letters ever put back into their queues."""
     discarded_total: _builtins.int
-    """All messages ever deleted by DEAD_LETTER_POLICY_DISCARD."""
+    """All messages ever deleted by DEAD_LETTER_POLICY_DISCARD, or by the filter of their tenant."""
     deduplicated_total: _builtins.int
     """All records that were ever recognised by their `dedup_id` and not stored again."""
     queues_ready: _builtins.int
@@ -3160,6 +3235,302 @@ class TenantStats(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TenantStats: _TypeAlias = TenantStats  # noqa: Y015
+
+@_typing.final
+class Tenant(_message.Message):
+    """Holds the settings of one tenant in a destination. What is unset comes from the destination."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    HTTP_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
+    DISABLED_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The tenant's name: up to 255 bytes, no control characters. May be empty."""
+    disabled: _builtins.bool
+    """Its messages wait, and are not delivered."""
+    filter: _builtins.str
+    """Chooses the messages to deliver, as the filter of a RouteTarget does. The others are deleted
+    when their turn comes. A message on which the filter fails becomes a dead letter.
+    """
+    @_builtins.property
+    def http(self) -> _http_pb2.Endpoint:
+        """Its own URL and credentials. Needs a destination with an HTTP target."""
+
+    @_builtins.property
+    def policy(self) -> Global___TenantPolicy:
+        """Its weight, limit and budget. Each wins over the one in the destination's `policy.tenants`."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        http: _http_pb2.Endpoint | None = ...,
+        policy: Global___TenantPolicy | None = ...,
+        disabled: _builtins.bool = ...,
+        filter: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["http", b"http", "policy", b"policy"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disabled", b"disabled", "filter", b"filter", "http", b"http", "name", b"name", "policy", b"policy"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Tenant: _TypeAlias = Tenant  # noqa: Y015
+
+@_typing.final
+class UpdateTenantsRequest(_message.Message):
+    """Request of UpdateTenants."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    TENANTS_FIELD_NUMBER: _builtins.int
+    VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    destination: _builtins.str
+    """The destination's name."""
+    validate_only: _builtins.bool
+    """Only checks and compares, and changes nothing."""
+    @_builtins.property
+    def tenants(self) -> _containers.RepeatedCompositeFieldContainer[Global___Tenant]:
+        """1 to 1000 different tenants, each of at most 32 KiB."""
+
+    def __init__(
+        self,
+        *,
+        destination: _builtins.str = ...,
+        tenants: _abc.Iterable[Global___Tenant] | None = ...,
+        validate_only: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "tenants", b"tenants", "validate_only", b"validate_only"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpdateTenantsRequest: _TypeAlias = UpdateTenantsRequest  # noqa: Y015
+
+@_typing.final
+class UpdateTenantsResponse(_message.Message):
+    """Response of UpdateTenants."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHANGES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___TenantChange]:
+        """One for each tenant, in order."""
+
+    def __init__(
+        self,
+        *,
+        changes: _abc.Iterable[Global___TenantChange] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpdateTenantsResponse: _TypeAlias = UpdateTenantsResponse  # noqa: Y015
+
+@_typing.final
+class TenantChange(_message.Message):
+    """Says what UpdateTenants did with one tenant."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CREATED_FIELD_NUMBER: _builtins.int
+    DIFFERENCES_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    created: _builtins.bool
+    """The tenant had no settings before."""
+    @_builtins.property
+    def differences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What differs from the settings that it had, for people, without secrets."""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What was stored but will not work, and what to do about it; for people."""
+
+    def __init__(
+        self,
+        *,
+        created: _builtins.bool = ...,
+        differences: _abc.Iterable[_builtins.str] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "differences", b"differences", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TenantChange: _TypeAlias = TenantChange  # noqa: Y015
+
+@_typing.final
+class DeleteTenantsRequest(_message.Message):
+    """Request of DeleteTenants."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    TENANTS_FIELD_NUMBER: _builtins.int
+    destination: _builtins.str
+    """The destination's name."""
+    @_builtins.property
+    def tenants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """1 to 1000 different tenants."""
+
+    def __init__(
+        self,
+        *,
+        destination: _builtins.str = ...,
+        tenants: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "tenants", b"tenants"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteTenantsRequest: _TypeAlias = DeleteTenantsRequest  # noqa: Y015
+
+@_typing.final
+class DeleteTenantsResponse(_message.Message):
+    """Response of DeleteTenants."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANTS_FIELD_NUMBER: _builtins.int
+    tenants: _builtins.int
+    """How many of them had settings."""
+    def __init__(
+        self,
+        *,
+        tenants: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["tenants", b"tenants"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteTenantsResponse: _TypeAlias = DeleteTenantsResponse  # noqa: Y015
+
+@_typing.final
+class GetTenantRequest(_message.Message):
+    """Request of GetTenant."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    destination: _builtins.str
+    """The destination's name."""
+    tenant: _builtins.str
+    """The tenant's name."""
+    def __init__(
+        self,
+        *,
+        destination: _builtins.str = ...,
+        tenant: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetTenantRequest: _TypeAlias = GetTenantRequest  # noqa: Y015
+
+@_typing.final
+class GetTenantResponse(_message.Message):
+    """Response of GetTenant."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def tenant(self) -> Global___Tenant:
+        """Unset if the tenant has no settings."""
+
+    def __init__(
+        self,
+        *,
+        tenant: Global___Tenant | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["tenant", b"tenant"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetTenantResponse: _TypeAlias = GetTenantResponse  # noqa: Y015
+
+@_typing.final
+class ListTenantsRequest(_message.Message):
+    """Request of ListTenants."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SECRETS_FIELD_NUMBER: _builtins.int
+    destination: _builtins.str
+    """The destination's name."""
+    page_size: _builtins.int
+    """Page size; 0 means 100, at most 1000."""
+    page_token: _builtins.str
+    """`next_page_token` of the previous response; empty for the first page."""
+    secrets: _builtins.bool
+    """Includes signing secrets, client secrets and private keys."""
+    def __init__(
+        self,
+        *,
+        destination: _builtins.str = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        secrets: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "page_size", b"page_size", "page_token", b"page_token", "secrets", b"secrets"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListTenantsRequest: _TypeAlias = ListTenantsRequest  # noqa: Y015
+
+@_typing.final
+class ListTenantsResponse(_message.Message):
+    """Response of ListTenants."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANTS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    """Empty on the last page."""
+    @_builtins.property
+    def tenants(self) -> _containers.RepeatedCompositeFieldContainer[Global___Tenant]:
+        """One page. It may be short though others follow."""
+
+    def __init__(
+        self,
+        *,
+        tenants: _abc.Iterable[Global___Tenant] | None = ...,
+        next_page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "tenants", b"tenants"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListTenantsResponse: _TypeAlias = ListTenantsResponse  # noqa: Y015
 
 @_typing.final
 class Route(_message.Message):

@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from spillway.v1 import admin_service_pb2 as spillway_dot_v1_dot_admin__service__pb2
+from spillway.v1 import history_pb2 as spillway_dot_v1_dot_history__pb2
 from spillway.v1 import token_pb2 as spillway_dot_v1_dot_token__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
@@ -163,6 +164,41 @@ class AdminServiceStub:
                 request_serializer=spillway_dot_v1_dot_admin__service__pb2.ListTopTenantsRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_admin__service__pb2.ListTopTenantsResponse.FromString,
                 _registered_method=True)
+        self.UpdateTenants = channel.unary_unary(
+                '/spillway.v1.AdminService/UpdateTenants',
+                request_serializer=spillway_dot_v1_dot_admin__service__pb2.UpdateTenantsRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_admin__service__pb2.UpdateTenantsResponse.FromString,
+                _registered_method=True)
+        self.DeleteTenants = channel.unary_unary(
+                '/spillway.v1.AdminService/DeleteTenants',
+                request_serializer=spillway_dot_v1_dot_admin__service__pb2.DeleteTenantsRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_admin__service__pb2.DeleteTenantsResponse.FromString,
+                _registered_method=True)
+        self.GetTenant = channel.unary_unary(
+                '/spillway.v1.AdminService/GetTenant',
+                request_serializer=spillway_dot_v1_dot_admin__service__pb2.GetTenantRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_admin__service__pb2.GetTenantResponse.FromString,
+                _registered_method=True)
+        self.ListTenants = channel.unary_unary(
+                '/spillway.v1.AdminService/ListTenants',
+                request_serializer=spillway_dot_v1_dot_admin__service__pb2.ListTenantsRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_admin__service__pb2.ListTenantsResponse.FromString,
+                _registered_method=True)
+        self.RecordAttempts = channel.unary_unary(
+                '/spillway.v1.AdminService/RecordAttempts',
+                request_serializer=spillway_dot_v1_dot_history__pb2.RecordAttemptsRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_history__pb2.RecordAttemptsResponse.FromString,
+                _registered_method=True)
+        self.ListAttempts = channel.unary_unary(
+                '/spillway.v1.AdminService/ListAttempts',
+                request_serializer=spillway_dot_v1_dot_history__pb2.ListAttemptsRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_history__pb2.ListAttemptsResponse.FromString,
+                _registered_method=True)
+        self.ReplayMessages = channel.unary_unary(
+                '/spillway.v1.AdminService/ReplayMessages',
+                request_serializer=spillway_dot_v1_dot_history__pb2.ReplayMessagesRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_history__pb2.ReplayMessagesResponse.FromString,
+                _registered_method=True)
         self.CreateRoute = channel.unary_unary(
                 '/spillway.v1.AdminService/CreateRoute',
                 request_serializer=spillway_dot_v1_dot_admin__service__pb2.CreateRouteRequest.SerializeToString,
@@ -236,8 +272,9 @@ class AdminServiceServicer:
 
     def DeleteDestination(self, request, context):
         """Deletes a destination that has neither messages nor dead letters, with its policy and
-        everything that is paused or parked in it. INVALID_ARGUMENT if it has any, or if a route leads
-        to it; NOT_FOUND if it does not exist; ABORTED if `etag` is given and differs. Where nodes
+        everything that is paused or parked in it. INVALID_ARGUMENT if it has any, or tenants with
+        settings, or if a route leads to it.
+        NOT_FOUND if it does not exist; ABORTED if `etag` is given and differs. Where nodes
         create destinations by themselves, the next message to it creates it again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -401,6 +438,59 @@ class AdminServiceServicer:
 
     def ListTopTenants(self, request, context):
         """Lists the tenants with the most messages waiting in a destination.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def UpdateTenants(self, request, context):
+        """Creates or replaces the settings of tenants, which take effect within seconds. If one is
+        invalid, nothing is changed. After UNAVAILABLE, some may be stored: repeat the call. NOT_FOUND
+        if the destination does not exist. This call and the next six exist since 0.4.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteTenants(self, request, context):
+        """Removes the settings of tenants. Their messages stay, and follow the destination's settings.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetTenant(self, request, context):
+        """Returns the settings of one tenant, with its secrets.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListTenants(self, request, context):
+        """Lists the tenants that have settings, shard by shard, in pages.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RecordAttempts(self, request, context):
+        """Notes attempts for ListAttempts. Dispatchers call it. It does not wait until they are stored,
+        and drops those that cannot be stored now.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListAttempts(self, request, context):
+        """Lists the last attempts of a tenant, as long as it had one in the last seven days.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReplayMessages(self, request, context):
+        """Appends copies of delivered messages to their queues, in their original order. INVALID_ARGUMENT
+        unless the destination's policy has `keep_delivered`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -594,6 +684,41 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ListTopTenants,
                     request_deserializer=spillway_dot_v1_dot_admin__service__pb2.ListTopTenantsRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_admin__service__pb2.ListTopTenantsResponse.SerializeToString,
+            ),
+            'UpdateTenants': grpc.unary_unary_rpc_method_handler(
+                    servicer.UpdateTenants,
+                    request_deserializer=spillway_dot_v1_dot_admin__service__pb2.UpdateTenantsRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_admin__service__pb2.UpdateTenantsResponse.SerializeToString,
+            ),
+            'DeleteTenants': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteTenants,
+                    request_deserializer=spillway_dot_v1_dot_admin__service__pb2.DeleteTenantsRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_admin__service__pb2.DeleteTenantsResponse.SerializeToString,
+            ),
+            'GetTenant': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetTenant,
+                    request_deserializer=spillway_dot_v1_dot_admin__service__pb2.GetTenantRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_admin__service__pb2.GetTenantResponse.SerializeToString,
+            ),
+            'ListTenants': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListTenants,
+                    request_deserializer=spillway_dot_v1_dot_admin__service__pb2.ListTenantsRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_admin__service__pb2.ListTenantsResponse.SerializeToString,
+            ),
+            'RecordAttempts': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecordAttempts,
+                    request_deserializer=spillway_dot_v1_dot_history__pb2.RecordAttemptsRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_history__pb2.RecordAttemptsResponse.SerializeToString,
+            ),
+            'ListAttempts': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListAttempts,
+                    request_deserializer=spillway_dot_v1_dot_history__pb2.ListAttemptsRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_history__pb2.ListAttemptsResponse.SerializeToString,
+            ),
+            'ReplayMessages': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReplayMessages,
+                    request_deserializer=spillway_dot_v1_dot_history__pb2.ReplayMessagesRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_history__pb2.ReplayMessagesResponse.SerializeToString,
             ),
             'CreateRoute': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateRoute,
@@ -1314,6 +1439,195 @@ class AdminService:
             '/spillway.v1.AdminService/ListTopTenants',
             spillway_dot_v1_dot_admin__service__pb2.ListTopTenantsRequest.SerializeToString,
             spillway_dot_v1_dot_admin__service__pb2.ListTopTenantsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UpdateTenants(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/UpdateTenants',
+            spillway_dot_v1_dot_admin__service__pb2.UpdateTenantsRequest.SerializeToString,
+            spillway_dot_v1_dot_admin__service__pb2.UpdateTenantsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteTenants(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/DeleteTenants',
+            spillway_dot_v1_dot_admin__service__pb2.DeleteTenantsRequest.SerializeToString,
+            spillway_dot_v1_dot_admin__service__pb2.DeleteTenantsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetTenant(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/GetTenant',
+            spillway_dot_v1_dot_admin__service__pb2.GetTenantRequest.SerializeToString,
+            spillway_dot_v1_dot_admin__service__pb2.GetTenantResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListTenants(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/ListTenants',
+            spillway_dot_v1_dot_admin__service__pb2.ListTenantsRequest.SerializeToString,
+            spillway_dot_v1_dot_admin__service__pb2.ListTenantsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecordAttempts(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/RecordAttempts',
+            spillway_dot_v1_dot_history__pb2.RecordAttemptsRequest.SerializeToString,
+            spillway_dot_v1_dot_history__pb2.RecordAttemptsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListAttempts(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/ListAttempts',
+            spillway_dot_v1_dot_history__pb2.ListAttemptsRequest.SerializeToString,
+            spillway_dot_v1_dot_history__pb2.ListAttemptsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReplayMessages(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/ReplayMessages',
+            spillway_dot_v1_dot_history__pb2.ReplayMessagesRequest.SerializeToString,
+            spillway_dot_v1_dot_history__pb2.ReplayMessagesResponse.FromString,
             options,
             channel_credentials,
             insecure,

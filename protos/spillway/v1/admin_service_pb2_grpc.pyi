@@ -6,6 +6,7 @@ isort:skip_file
 from collections import abc as _abc
 from grpc import aio as _aio
 from spillway.v1 import admin_service_pb2 as _admin_service_pb2
+from spillway.v1 import history_pb2 as _history_pb2
 from spillway.v1 import token_pb2 as _token_pb2
 import abc as _abc_1
 import grpc as _grpc
@@ -49,8 +50,9 @@ class AdminServiceStub:
     """
     DeleteDestination: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.DeleteDestinationRequest, _admin_service_pb2.DeleteDestinationResponse]
     """Deletes a destination that has neither messages nor dead letters, with its policy and
-    everything that is paused or parked in it. INVALID_ARGUMENT if it has any, or if a route leads
-    to it; NOT_FOUND if it does not exist; ABORTED if `etag` is given and differs. Where nodes
+    everything that is paused or parked in it. INVALID_ARGUMENT if it has any, or tenants with
+    settings, or if a route leads to it.
+    NOT_FOUND if it does not exist; ABORTED if `etag` is given and differs. Where nodes
     create destinations by themselves, the next message to it creates it again.
     """
     GetDestination: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.GetDestinationRequest, _admin_service_pb2.GetDestinationResponse]
@@ -122,6 +124,27 @@ class AdminServiceStub:
     """Says why a queue, tenant or destination is not moving, and when it will be empty."""
     ListTopTenants: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.ListTopTenantsRequest, _admin_service_pb2.ListTopTenantsResponse]
     """Lists the tenants with the most messages waiting in a destination."""
+    UpdateTenants: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.UpdateTenantsRequest, _admin_service_pb2.UpdateTenantsResponse]
+    """Creates or replaces the settings of tenants, which take effect within seconds. If one is
+    invalid, nothing is changed. After UNAVAILABLE, some may be stored: repeat the call. NOT_FOUND
+    if the destination does not exist. This call and the next six exist since 0.4.0.
+    """
+    DeleteTenants: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.DeleteTenantsRequest, _admin_service_pb2.DeleteTenantsResponse]
+    """Removes the settings of tenants. Their messages stay, and follow the destination's settings."""
+    GetTenant: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.GetTenantRequest, _admin_service_pb2.GetTenantResponse]
+    """Returns the settings of one tenant, with its secrets."""
+    ListTenants: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.ListTenantsRequest, _admin_service_pb2.ListTenantsResponse]
+    """Lists the tenants that have settings, shard by shard, in pages."""
+    RecordAttempts: _grpc.UnaryUnaryMultiCallable[_history_pb2.RecordAttemptsRequest, _history_pb2.RecordAttemptsResponse]
+    """Notes attempts for ListAttempts. Dispatchers call it. It does not wait until they are stored,
+    and drops those that cannot be stored now.
+    """
+    ListAttempts: _grpc.UnaryUnaryMultiCallable[_history_pb2.ListAttemptsRequest, _history_pb2.ListAttemptsResponse]
+    """Lists the last attempts of a tenant, as long as it had one in the last seven days."""
+    ReplayMessages: _grpc.UnaryUnaryMultiCallable[_history_pb2.ReplayMessagesRequest, _history_pb2.ReplayMessagesResponse]
+    """Appends copies of delivered messages to their queues, in their original order. INVALID_ARGUMENT
+    unless the destination's policy has `keep_delivered`.
+    """
     CreateRoute: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.CreateRouteRequest, _admin_service_pb2.CreateRouteResponse]
     """Creates a route. ALREADY_EXISTS if its source has one; INVALID_ARGUMENT if a filter does not
     parse, a target is unknown or routes would form a cycle.
@@ -169,8 +192,9 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """
     DeleteDestination: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.DeleteDestinationRequest, _admin_service_pb2.DeleteDestinationResponse]  # type: ignore[assignment]
     """Deletes a destination that has neither messages nor dead letters, with its policy and
-    everything that is paused or parked in it. INVALID_ARGUMENT if it has any, or if a route leads
-    to it; NOT_FOUND if it does not exist; ABORTED if `etag` is given and differs. Where nodes
+    everything that is paused or parked in it. INVALID_ARGUMENT if it has any, or tenants with
+    settings, or if a route leads to it.
+    NOT_FOUND if it does not exist; ABORTED if `etag` is given and differs. Where nodes
     create destinations by themselves, the next message to it creates it again.
     """
     GetDestination: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.GetDestinationRequest, _admin_service_pb2.GetDestinationResponse]  # type: ignore[assignment]
@@ -242,6 +266,27 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Says why a queue, tenant or destination is not moving, and when it will be empty."""
     ListTopTenants: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.ListTopTenantsRequest, _admin_service_pb2.ListTopTenantsResponse]  # type: ignore[assignment]
     """Lists the tenants with the most messages waiting in a destination."""
+    UpdateTenants: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.UpdateTenantsRequest, _admin_service_pb2.UpdateTenantsResponse]  # type: ignore[assignment]
+    """Creates or replaces the settings of tenants, which take effect within seconds. If one is
+    invalid, nothing is changed. After UNAVAILABLE, some may be stored: repeat the call. NOT_FOUND
+    if the destination does not exist. This call and the next six exist since 0.4.0.
+    """
+    DeleteTenants: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.DeleteTenantsRequest, _admin_service_pb2.DeleteTenantsResponse]  # type: ignore[assignment]
+    """Removes the settings of tenants. Their messages stay, and follow the destination's settings."""
+    GetTenant: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.GetTenantRequest, _admin_service_pb2.GetTenantResponse]  # type: ignore[assignment]
+    """Returns the settings of one tenant, with its secrets."""
+    ListTenants: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.ListTenantsRequest, _admin_service_pb2.ListTenantsResponse]  # type: ignore[assignment]
+    """Lists the tenants that have settings, shard by shard, in pages."""
+    RecordAttempts: _aio.UnaryUnaryMultiCallable[_history_pb2.RecordAttemptsRequest, _history_pb2.RecordAttemptsResponse]  # type: ignore[assignment]
+    """Notes attempts for ListAttempts. Dispatchers call it. It does not wait until they are stored,
+    and drops those that cannot be stored now.
+    """
+    ListAttempts: _aio.UnaryUnaryMultiCallable[_history_pb2.ListAttemptsRequest, _history_pb2.ListAttemptsResponse]  # type: ignore[assignment]
+    """Lists the last attempts of a tenant, as long as it had one in the last seven days."""
+    ReplayMessages: _aio.UnaryUnaryMultiCallable[_history_pb2.ReplayMessagesRequest, _history_pb2.ReplayMessagesResponse]  # type: ignore[assignment]
+    """Appends copies of delivered messages to their queues, in their original order. INVALID_ARGUMENT
+    unless the destination's policy has `keep_delivered`.
+    """
     CreateRoute: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.CreateRouteRequest, _admin_service_pb2.CreateRouteResponse]  # type: ignore[assignment]
     """Creates a route. ALREADY_EXISTS if its source has one; INVALID_ARGUMENT if a filter does not
     parse, a target is unknown or routes would form a cycle.
@@ -310,8 +355,9 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_service_pb2.DeleteDestinationResponse, _abc.Awaitable[_admin_service_pb2.DeleteDestinationResponse]]:
         """Deletes a destination that has neither messages nor dead letters, with its policy and
-        everything that is paused or parked in it. INVALID_ARGUMENT if it has any, or if a route leads
-        to it; NOT_FOUND if it does not exist; ABORTED if `etag` is given and differs. Where nodes
+        everything that is paused or parked in it. INVALID_ARGUMENT if it has any, or tenants with
+        settings, or if a route leads to it.
+        NOT_FOUND if it does not exist; ABORTED if `etag` is given and differs. Where nodes
         create destinations by themselves, the next message to it creates it again.
         """
 
@@ -509,6 +555,69 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_service_pb2.ListTopTenantsResponse, _abc.Awaitable[_admin_service_pb2.ListTopTenantsResponse]]:
         """Lists the tenants with the most messages waiting in a destination."""
+
+    @_abc_1.abstractmethod
+    def UpdateTenants(
+        self,
+        request: _admin_service_pb2.UpdateTenantsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_service_pb2.UpdateTenantsResponse, _abc.Awaitable[_admin_service_pb2.UpdateTenantsResponse]]:
+        """Creates or replaces the settings of tenants, which take effect within seconds. If one is
+        invalid, nothing is changed. After UNAVAILABLE, some may be stored: repeat the call. NOT_FOUND
+        if the destination does not exist. This call and the next six exist since 0.4.0.
+        """
+
+    @_abc_1.abstractmethod
+    def DeleteTenants(
+        self,
+        request: _admin_service_pb2.DeleteTenantsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_service_pb2.DeleteTenantsResponse, _abc.Awaitable[_admin_service_pb2.DeleteTenantsResponse]]:
+        """Removes the settings of tenants. Their messages stay, and follow the destination's settings."""
+
+    @_abc_1.abstractmethod
+    def GetTenant(
+        self,
+        request: _admin_service_pb2.GetTenantRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_service_pb2.GetTenantResponse, _abc.Awaitable[_admin_service_pb2.GetTenantResponse]]:
+        """Returns the settings of one tenant, with its secrets."""
+
+    @_abc_1.abstractmethod
+    def ListTenants(
+        self,
+        request: _admin_service_pb2.ListTenantsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_service_pb2.ListTenantsResponse, _abc.Awaitable[_admin_service_pb2.ListTenantsResponse]]:
+        """Lists the tenants that have settings, shard by shard, in pages."""
+
+    @_abc_1.abstractmethod
+    def RecordAttempts(
+        self,
+        request: _history_pb2.RecordAttemptsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_history_pb2.RecordAttemptsResponse, _abc.Awaitable[_history_pb2.RecordAttemptsResponse]]:
+        """Notes attempts for ListAttempts. Dispatchers call it. It does not wait until they are stored,
+        and drops those that cannot be stored now.
+        """
+
+    @_abc_1.abstractmethod
+    def ListAttempts(
+        self,
+        request: _history_pb2.ListAttemptsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_history_pb2.ListAttemptsResponse, _abc.Awaitable[_history_pb2.ListAttemptsResponse]]:
+        """Lists the last attempts of a tenant, as long as it had one in the last seven days."""
+
+    @_abc_1.abstractmethod
+    def ReplayMessages(
+        self,
+        request: _history_pb2.ReplayMessagesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_history_pb2.ReplayMessagesResponse, _abc.Awaitable[_history_pb2.ReplayMessagesResponse]]:
+        """Appends copies of delivered messages to their queues, in their original order. INVALID_ARGUMENT
+        unless the destination's policy has `keep_delivered`.
+        """
 
     @_abc_1.abstractmethod
     def CreateRoute(

@@ -22,6 +22,32 @@ else:
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class _Lane:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _LaneEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Lane.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    LANE_UNSPECIFIED: _Lane.ValueType  # 0
+    """Means LIVE."""
+    LANE_LIVE: _Lane.ValueType  # 1
+    """For events as they happen."""
+    LANE_BULK: _Lane.ValueType  # 2
+    """For imports. While live messages of the tenant are ready, bulk gets one lease in ten."""
+
+class Lane(_Lane, metaclass=_LaneEnumTypeWrapper):
+    """Divides the messages of a tenant. A key has a queue in each lane, both in the same shard, and
+    order holds within each of the two.
+    """
+
+LANE_UNSPECIFIED: Lane.ValueType  # 0
+"""Means LIVE."""
+LANE_LIVE: Lane.ValueType  # 1
+"""For events as they happen."""
+LANE_BULK: Lane.ValueType  # 2
+"""For imports. While live messages of the tenant are ready, bulk gets one lease in ten."""
+Global___Lane: _TypeAlias = Lane  # noqa: Y015
+
 class _Outcome:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -147,6 +173,7 @@ class ProduceRecord(_message.Message):
     TTL_FIELD_NUMBER: _builtins.int
     DEDUP_ID_FIELD_NUMBER: _builtins.int
     DELIVER_AT_FIELD_NUMBER: _builtins.int
+    LANE_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination: 1 to 255 bytes of UTF-8, no control characters, no '*'."""
     tenant: _builtins.str
@@ -166,6 +193,8 @@ class ProduceRecord(_message.Message):
     `dedup_window`, another record of the same queue with this id is acknowledged and not stored.
     Up to 255 bytes, no control characters. If empty, nothing is recognised.
     """
+    lane: Global___Lane.ValueType
+    """The message's lane; default LIVE. Until all nodes run 0.4.0, every message is LIVE."""
     @_builtins.property
     def delay(self) -> _duration_pb2.Duration:
         """Delivers the message no earlier than this long from now. Not negative, at most 7 days; default
@@ -200,10 +229,11 @@ class ProduceRecord(_message.Message):
         ttl: _duration_pb2.Duration | None = ...,
         dedup_id: _builtins.str = ...,
         deliver_at: _timestamp_pb2.Timestamp | None = ...,
+        lane: Global___Lane.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["delay", b"delay", "deliver_at", b"deliver_at", "message", b"message", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dedup_id", b"dedup_id", "delay", b"delay", "deliver_at", b"deliver_at", "destination", b"destination", "key", b"key", "message", b"message", "producer_sequence", b"producer_sequence", "tenant", b"tenant", "ttl", b"ttl"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dedup_id", b"dedup_id", "delay", b"delay", "deliver_at", b"deliver_at", "destination", b"destination", "key", b"key", "lane", b"lane", "message", b"message", "producer_sequence", b"producer_sequence", "tenant", b"tenant", "ttl", b"ttl"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -323,6 +353,7 @@ class DestinationDemand(_message.Message):
     DESTINATION_FIELD_NUMBER: _builtins.int
     LEASES_FIELD_NUMBER: _builtins.int
     RUN_MESSAGES_MAX_FIELD_NUMBER: _builtins.int
+    BUNDLE_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     leases: _builtins.int
@@ -331,20 +362,67 @@ class DestinationDemand(_message.Message):
     """
     run_messages_max: _builtins.int
     """As in Subscribe, for this destination from now on."""
+    @_builtins.property
+    def bundle(self) -> Global___BundleDemand:
+        """If set, each of `leases` stands for a bundle from now on. Since 0.4.0."""
+
     def __init__(
         self,
         *,
         destination: _builtins.str = ...,
         leases: _builtins.int = ...,
         run_messages_max: _builtins.int = ...,
+        bundle: Global___BundleDemand | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bundle", b"bundle"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "leases", b"leases", "run_messages_max", b"run_messages_max"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bundle", b"bundle", "destination", b"destination", "leases", b"leases", "run_messages_max", b"run_messages_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DestinationDemand: _TypeAlias = DestinationDemand  # noqa: Y015
+
+@_typing.final
+class BundleDemand(_message.Message):
+    """Asks for bundles: leases of many queues of one tenant, which arrive together and count as one
+    for demand and for limits. Each is settled by itself, so a failure in one leaves the others alone.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    WAIT_MS_FIELD_NUMBER: _builtins.int
+    ONE_PER_QUEUE_FIELD_NUMBER: _builtins.int
+    BATCHES_FIELD_NUMBER: _builtins.int
+    messages: _builtins.int
+    """Most messages in one batch of the consumer; 1 to 1024."""
+    bytes: _builtins.int
+    """Most bytes in one batch, up to 4 MiB."""
+    wait_ms: _builtins.int
+    """How long the oldest message may wait for a batch to fill, in milliseconds; up to 10 min."""
+    one_per_queue: _builtins.bool
+    """A batch has at most one message of each queue."""
+    batches: _builtins.int
+    """For how many batches a bundle may have messages; 1 to 16. Replaces `run_messages_max`, also
+    that of the policy.
+    """
+    def __init__(
+        self,
+        *,
+        messages: _builtins.int = ...,
+        bytes: _builtins.int = ...,
+        wait_ms: _builtins.int = ...,
+        one_per_queue: _builtins.bool = ...,
+        batches: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "bytes", b"bytes", "messages", b"messages", "one_per_queue", b"one_per_queue", "wait_ms", b"wait_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BundleDemand: _TypeAlias = BundleDemand  # noqa: Y015
 
 @_typing.final
 class Subscribe(_message.Message):
@@ -366,6 +444,7 @@ class Subscribe(_message.Message):
     HTTP_ONLY_FIELD_NUMBER: _builtins.int
     RELEASE_AFTER_FIELD_NUMBER: _builtins.int
     HINTS_FIELD_NUMBER: _builtins.int
+    ENDPOINTS_FIELD_NUMBER: _builtins.int
     consumer: _builtins.str
     """The consumer's name, for people and for Explain; up to 255 bytes."""
     run_messages_max: _builtins.int
@@ -395,6 +474,10 @@ class Subscribe(_message.Message):
     hints: _builtins.bool
     """With `local_only`: the node says when it has no work for this stream, and when it has some
     again (`LeaseResponse.dry`). Use it to split credit over many nodes.
+    """
+    endpoints: _builtins.bool
+    """Sends the tenant's own endpoint with each lease. It has secrets, so this needs an admin scope
+    for the destination. Since 0.4.0.
     """
     @_builtins.property
     def destinations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -449,10 +532,11 @@ class Subscribe(_message.Message):
         http_only: _builtins.bool = ...,
         release_after: _duration_pb2.Duration | None = ...,
         hints: _builtins.bool = ...,
+        endpoints: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credit", b"credit", "lease_duration", b"lease_duration", "release_after", b"release_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consumer", b"consumer", "credit", b"credit", "destinations", b"destinations", "held", b"held", "hints", b"hints", "http_only", b"http_only", "lease_duration", b"lease_duration", "local_only", b"local_only", "on_demand", b"on_demand", "release_after", b"release_after", "run_messages_max", b"run_messages_max", "session", b"session", "stream", b"stream", "streams_open", b"streams_open"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consumer", b"consumer", "credit", b"credit", "destinations", b"destinations", "endpoints", b"endpoints", "held", b"held", "hints", b"hints", "http_only", b"http_only", "lease_duration", b"lease_duration", "local_only", b"local_only", "on_demand", b"on_demand", "release_after", b"release_after", "run_messages_max", b"run_messages_max", "session", b"session", "stream", b"stream", "streams_open", b"streams_open"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -622,6 +706,9 @@ class LeasedRun(_message.Message):
     MESSAGES_FIELD_NUMBER: _builtins.int
     GAP_FIELD_NUMBER: _builtins.int
     LEASE_MS_FIELD_NUMBER: _builtins.int
+    LANE_FIELD_NUMBER: _builtins.int
+    ENDPOINT_FIELD_NUMBER: _builtins.int
+    FOLLOWERS_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     """The queue's shard; send it back with each settlement."""
     fencing_token: _builtins.int
@@ -642,6 +729,14 @@ class LeasedRun(_message.Message):
     """How long the lease lasts from its grant, in milliseconds. For clients whose clock differs from
     the leader's. 0 if the node is of an older version.
     """
+    lane: Global___Lane.ValueType
+    """The queue's lane. Unspecified for LIVE."""
+    endpoint: _builtins.bytes
+    """With `Subscribe.endpoints`: a serialized Endpoint if the tenant has one. It stays bytes, so that
+    it can be compared with the last one cheaply. In a bundle, only the first lease has it.
+    """
+    followers: _builtins.int
+    """In the first lease of a bundle: how many of the following ones in this response belong to it."""
     @_builtins.property
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeasedMessage]:
         """The messages, oldest first. In an ordered queue, no other message of the queue is leased
@@ -664,10 +759,13 @@ class LeasedRun(_message.Message):
         messages: _abc.Iterable[Global___LeasedMessage] | None = ...,
         gap: Global___Gap | None = ...,
         lease_ms: _builtins.int = ...,
+        lane: Global___Lane.ValueType = ...,
+        endpoint: _builtins.bytes = ...,
+        followers: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["gap", b"gap"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "expire_unix_ms", b"expire_unix_ms", "fencing_token", b"fencing_token", "gap", b"gap", "key", b"key", "lease_ms", b"lease_ms", "messages", b"messages", "shard", b"shard", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "endpoint", b"endpoint", "expire_unix_ms", b"expire_unix_ms", "fencing_token", b"fencing_token", "followers", b"followers", "gap", b"gap", "key", b"key", "lane", b"lane", "lease_ms", b"lease_ms", "messages", b"messages", "shard", b"shard", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

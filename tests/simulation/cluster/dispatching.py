@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from spillway.client import ConsumerState, LeasedRun, SpillwayError
 from spillway.client.dispatcher.slots import Slots
 from spillway.client.on_demand import OnDemandConsumer
+from spillway.v1.queue_service_pb2 import BundleDemand
 
 from tests.simulation.cluster.applications import ConsumingApplication
 
@@ -16,6 +17,8 @@ if TYPE_CHECKING:
 WINDOW = 12
 SLOTS_MAX = 10 * WINDOW  # large enough that the window limits a destination
 LIMITS = (1, 2, 8)
+BUNDLES = (None, None, BundleDemand(messages=8, bytes=1 << 16, batches=1, wait_ms=50),
+           BundleDemand(messages=4, bytes=1 << 16, batches=2, one_per_queue=True))
 
 
 class DispatchingApplication(ConsumingApplication):
@@ -87,11 +90,14 @@ class DispatchingApplication(ConsumingApplication):
         self.slots.ended(node)
         self._plan_soon()
 
-    def came(self, node: str, run: LeasedRun) -> None:
+    def came(self, node: str, run: LeasedRun, *followers: LeasedRun) -> None:
         """See Listener."""
-        self.world.delivered(self, run._pb)
         self.slots.came(node, run.destination)
-        self.handlers[run] = self.task(self._work(node, run))
+        self.world.counts["bundles"] += bool(followers)
+        bundle = [one for one in (run, *followers) if not one.ended]
+        for one in bundle:
+            self.world.delivered(self, one._pb)
+            self.handlers[one] = self.task(self._work(node, one, bundle))
 
     def lost(self, run: LeasedRun) -> None:
         """See Listener."""
@@ -99,14 +105,16 @@ class DispatchingApplication(ConsumingApplication):
         if run in self.handlers:
             self.handlers[run].cancel()
 
-    async def _work(self, node: str, run: LeasedRun) -> None:
+    async def _work(self, node: str, run: LeasedRun, bundle: list[LeasedRun]) -> None:
         try:
             await self._handle(run)
         except SpillwayError:
             self.world.counts["leases lost"] += 1
         finally:
             del self.handlers[run]
-            self.slots.done(node, run.destination)
+            bundle.remove(run)
+            if not bundle:
+                self.slots.done(node, run.destination)
             self._plan_soon()
 
     def _plan_soon(self) -> None:
@@ -118,4 +126,4 @@ class DispatchingApplication(ConsumingApplication):
         self.planning = False
         if self.leases is not None:
             for node, destination, leases in self.slots.plan(WINDOW):
-                self.leases.ask(node, destination, leases, self.rnd.choice((1, 1, 4)))
+                self.leases.ask(node, destination, leases, self.rnd.choice((1, 1, 4)), self.rnd.choice(BUNDLES))

@@ -24,6 +24,7 @@ from spillway.broker.runtime.shard import ShardRuntime
 from spillway.broker.services import produce
 from spillway.broker.services import queue as queue_module
 from spillway.broker.services.process import ProcessService
+from spillway.broker.services.settings import SettingsService
 from spillway.broker.services.share import ShareService
 from spillway.broker.serving import admin_service, cluster_service, member_service, queue_service
 from spillway.cluster import regroup, snapshots, state_store
@@ -41,6 +42,7 @@ from spillway.cluster.transport.memory import MemoryTransport
 from spillway.contract import processes
 from spillway.peer.v1.member_service_pb2_grpc import add_MemberServiceServicer_to_server
 from spillway.peer.v1.process_service_pb2_grpc import add_ProcessServiceServicer_to_server
+from spillway.peer.v1.settings_service_pb2_grpc import add_SettingsServiceServicer_to_server
 from spillway.peer.v1.share_service_pb2_grpc import add_ShareServiceServicer_to_server
 from spillway.v1.cluster_service_pb2_grpc import add_ClusterServiceServicer_to_server
 
@@ -327,6 +329,7 @@ class SimNode:
         peers.add_generic_rpc_handlers((queue_service(node, peer=True).handler(),))
         admin_service(node, peer=True).add_to(peers)
         add_ClusterServiceServicer_to_server(cluster_service(node, peer=True), peers)
+        add_SettingsServiceServicer_to_server(SettingsService(node.settings, node.meta), peers)
         add_ShareServiceServicer_to_server(ShareService(node.reports), peers)
         add_ProcessServiceServicer_to_server(ProcessService(node.siblings), peers)
         add_MemberServiceServicer_to_server(member_service(node), peers)

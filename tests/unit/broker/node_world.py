@@ -22,6 +22,7 @@ from spillway.cluster.raft.outgoing import Sent
 from spillway.cluster.state_store import StateStore
 from spillway.contract.processes import ONLY
 from spillway.contract.telemetry.metrics import Histogram
+from spillway.v1.admin_service_pb2 import UpdateDestinationRequest, UpdateTenantsRequest
 from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import (
     OUTCOME_ACK,
@@ -208,6 +209,24 @@ class World:
                 await asyncio.sleep(0.001)
         raise TimeoutError(method)
 
+    async def change(self, **fields: Any) -> None:
+        """Replaces the destination "d"."""
+        await self.admin("UpdateDestination", UpdateDestinationRequest(destination={"name": "d", **fields}))
+
+    async def set_tenant(self, name: str = "t", **fields: Any) -> Any:
+        """Replaces the settings of a tenant of "d", and returns the change."""
+        answer = await self.admin("UpdateTenants", UpdateTenantsRequest(destination="d", tenants=[{"name": name, **fields}]))
+        return answer.changes[0]
+
+    async def drain(self, consumer: Consumer) -> list[LeasedRun]:
+        """Acknowledges runs until no more come, and returns them."""
+        taken = []
+        while runs := await self.take(consumer):
+            taken += runs
+            for run in runs:
+                self.settle(run)
+        return taken
+
     async def put(self, name: str, *payloads: bytes, tenant: str = "t", key: str = "k", **fields: Any) -> list[int]:
         """Stores messages. Returns their sequences. Raises Problem with the first error."""
         call = self.ingest(*(ProduceRecord(destination=name, tenant=tenant, key=key, message=Message(payload=p), **fields)
@@ -230,6 +249,7 @@ class World:
             if runtime.leading:
                 runtime.leases.expire_due(self.now)
                 runtime.chores.sweep(self.now)
+                runtime.noting.sweep(self.now, runtime.led_since_ms)
         self.host.turn()
         self.host.turn()
 

@@ -13,7 +13,8 @@ from spillway.broker.core import directory as d
 from spillway.broker.core.policy import Adaptive, Limit, Nack, Policy, Retention, TenantPolicy
 from spillway.broker.errors import RequestError
 from spillway.broker.services.destinations import destination_proto, parse_destination
-from spillway.broker.services.http_target import RESERVED_HEADERS, warnings
+from spillway.broker.services.endpoints import RESERVED_HEADERS
+from spillway.broker.services.http_target import warnings
 from spillway.broker.services.names import parse_etag
 from spillway.client.dispatcher.headers import CONNECTION_HEADERS
 from spillway.contract.policy import FIELDS

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from spillway.broker.core import directory as d
-from spillway.broker.core.features import LEVEL_MAX, MEMBERS, STATUSES, Range
+from spillway.broker.core.features import LEVEL_MAX, MEMBERS, TARGETS, Range
 from spillway.broker.core.policy import Policy
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.levels import Levels
@@ -99,11 +99,11 @@ async def test_nothing_of_a_level_is_proposed_below_it() -> None:
 async def test_what_older_nodes_would_drop_of_a_destination_waits_for_them(fields: dict[str, Any]) -> None:
     """Fields of a destination that older nodes would drop wait until every node knows them. Everything else can be changed meanwhile."""
     runtime = meta(Rows())
-    with pytest.raises(Unavailable, match=f"at feature level 1, and this needs {STATUSES}: upgrade every node"):
+    with pytest.raises(Unavailable, match=f"at feature level 1, and this needs {TARGETS}: upgrade every node"):
         await runtime.put(d.destination("a", Policy(), d.HttpTarget("http://a/", **fields)), True, True, 0)
     assert runtime.collect() is None
     runtime.check_level(d.destination("a", Policy(), d.HttpTarget("http://a/")))
-    await raised(runtime, STATUSES)
+    await raised(runtime, TARGETS)
     runtime.check_level(d.destination("a", Policy(), d.HttpTarget("http://a/", **fields)))
 
 

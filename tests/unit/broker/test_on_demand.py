@@ -6,7 +6,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from node_world import Context, Refused, World, payloads
+from demand_stream import Stream, turns
+from node_world import Refused, World, payloads
 from spillway.broker.core.directory import HttpTarget, destination
 from spillway.broker.core.policy import Limit, Policy
 from spillway.broker.runtime.on_demand import HELP_MS, IDLE_MS
@@ -34,57 +35,6 @@ def target(world: World, name: str, policy: Policy | None = None, revision: int 
     made = destination(name, policy or Policy(), URL)
     world.node.meta.directory.destinations[name] = type(made)(made.name, revision, made.policy, made.http)
     world._meta_changed()
-
-
-class Stream(Context):
-    """A Lease stream on demand, as a dispatcher opens it."""
-
-    def __init__(self, world: World, session: str = "s1", **subscribe: object) -> None:
-        self.world = world
-        self.got = pb.LeaseResponse()  # all frames together
-        self._requests: asyncio.Queue[bytes | None] = asyncio.Queue()
-        self._requests.put_nowait(pb.LeaseRequest(subscribe=pb.Subscribe(**{  # type: ignore[arg-type]
-            "destinations": ["*"], "on_demand": True, "http_only": True, "local_only": True, "session": session, "stream": 1,
-            **subscribe})).SerializeToString())
-        self.task = asyncio.ensure_future(world.service.lease(self._read(), self))
-
-    async def _read(self) -> AsyncIterator[bytes]:
-        while (request := await self._requests.get()) is not None:
-            yield request
-
-    async def write(self, frame: bytes) -> None:
-        """See grpc.aio."""
-        self.got.MergeFromString(frame)
-
-    def ask(self, name: str, leases: int, run_messages_max: int = 1) -> None:
-        """Asks for leases of a destination."""
-        self._requests.put_nowait(pb.LeaseRequest(demand=pb.Demand(destinations=[
-            pb.DestinationDemand(destination=name, leases=leases, run_messages_max=run_messages_max)])).SerializeToString())
-
-    async def take(self) -> pb.LeaseResponse:
-        """Returns what has come since the last call."""
-        await turns(self.world)
-        got, self.got = self.got, pb.LeaseResponse()
-        return got
-
-    async def ready(self) -> dict[str, int]:
-        """Returns the destinations that were announced since the last call. Nothing else may have come."""
-        got = await self.take()
-        assert not got.runs and not got.unused
-        return {one.destination: one.leases for one in got.ready}
-
-    async def close(self) -> None:
-        """Ends the stream as a client does that hangs up."""
-        self._requests.put_nowait(None)
-        await asyncio.wait_for(self.task, 5)
-
-
-async def turns(world: World) -> None:
-    """Runs turns until nothing is under way."""
-    for _ in range(6):
-        world.host.turn()
-        for _ in range(8):
-            await asyncio.sleep(0)
 
 
 def pass_time(world: World, ms: int) -> None:
@@ -332,3 +282,15 @@ async def test_what_makes_no_sense_is_refused(world: World, subscribe: dict[str,
     """A subscription that makes no sense is refused, and the error names the field."""
     with pytest.raises(Refused, match=why):
         await Stream(world, **subscribe).task
+
+
+async def test_it_gets_no_lease_of_a_destination_outside_its_subscription(world: World) -> None:
+    """What a stream may lease is decided when it subscribes, also by its token. Asking for more by name must not get around that."""
+    other, stream = Stream(world, "s2"), Stream(world, destinations=["d"])
+    produce(world, "e")
+    await stream.take()
+    stream.ask("e", 1)
+    got = await stream.take()
+    assert not got.runs and [one.destination for one in got.unused] == ["e"]
+    await stream.close()
+    await other.close()

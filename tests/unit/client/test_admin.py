@@ -12,6 +12,8 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from spillway.client import (
     AdaptiveLimit,
     AlreadyExists,
+    Batch,
+    Certificates,
     Client,
     Conflict,
     DeliveryPolicy,
@@ -28,6 +30,7 @@ from spillway.client import (
     Limit,
     MessageFate,
     NackPolicy,
+    OAuth2,
     PeekedMessage,
     Receipt,
     RedriveProgress,
@@ -62,7 +65,9 @@ FULL = Destination("full", DeliveryPolicy(
     tenants={"acme": TenantPolicy(2.0, Limit(1.0), Retention(5)), "": TenantPolicy(limit=Limit(), retention=Retention()),
              "plain": TenantPolicy(weight=3.0)},
     adaptive_limit=AdaptiveLimit(True, 2, 5), dedup_window=30.0, backoff_factor=1.5, backoff_jitter=0.0),
-    HttpTarget("https://x", 2.5, 7, {"X-Team": "billing"}, ("whsec_a", "whsec_b"), True, 3, {"404": "park", "5xx": "retry"}, "a/b"), "12")
+    HttpTarget("https://x", 2.5, 7, {"X-Team": "billing"}, ("whsec_a", "whsec_b"), True, 3, {"404": "park", "5xx": "retry"}, "a/b",
+               "PUT", OAuth2("https://y", "id", "secret", {"scope": "s"}, True), Certificates("c", "k", "a"), {"k": "file:k"},
+               Batch(5, 2000, 0.5, True, "${events}", True, True, "body", "item"), True), "12")
 STAMP = Timestamp(seconds=1_700_000_000)
 MOMENT = datetime.fromtimestamp(1_700_000_000, UTC)
 
@@ -113,7 +118,8 @@ def test_no_field_of_the_protocol_is_forgotten() -> None:
     later = {field.proto for fields in FIELDS.values() for field in fields if field.level > 1}
     out = destination_to_pb(FULL)
     policy = out.policy
-    for message in (out, out.http, policy, policy.backoff, policy.limit, policy.retention, policy.adaptive_limit, policy.tenants["acme"]):
+    for message in (out, out.http, out.http.oauth2, out.http.tls, out.http.batch, policy, policy.backoff, policy.limit, policy.retention,
+                    policy.adaptive_limit, policy.tenants["acme"]):
         assert {field.name for field in message.DESCRIPTOR.fields} - {field.name for field, _ in message.ListFields()} <= later
 
 

@@ -1,16 +1,20 @@
 """Keeps a shard with its rows and its log, for tests that tell one story each."""
 from __future__ import annotations
 
+from msgspec.structs import astuple
 from spillway.broker.core import rows
 from spillway.broker.core.entry import (
     ACK,
     REJECT,
     VERSION,
+    VERSION_OF_HEADS,
     Enqueue,
     Entry,
     Expire,
     GateChange,
     Grant,
+    HeadsEntry,
+    Notes,
     Option,
     Settle,
     Trim,
@@ -39,10 +43,12 @@ class Log:
               grants: list[Grant] | None = None, gates: list[GateChange] | None = None,
               expires: list[Expire] | None = None, now: int = NOW, trims: list[Trim] | None = None,
               purges: list[bytes] | None = None, redrives: list[bytes] | None = None,
-              dead_purges: list[bytes] | None = None) -> Effects:
+              dead_purges: list[bytes] | None = None, notes: Notes | None = None) -> Effects:
         """Applies one entry, encoded and decoded again."""
         entry = Entry(VERSION, now, enqueues or [], settles or [], expires or [], gates or [], grants or [], ["c"],
                       trims or [], purges or [], redrives or [], dead_purges or [])
+        if notes is not None:
+            entry = HeadsEntry(VERSION_OF_HEADS, *astuple(entry)[1:], notes=notes)
         self.entries.append((len(self.entries) + 1, encode_entry(entry)))
         effects = Effects()
         self.shard.apply(len(self.entries), decode_entry(self.entries[-1][1]), effects)

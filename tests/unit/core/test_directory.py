@@ -330,8 +330,8 @@ PLAIN = d.HttpTarget("http://a/", 1000, 2, {"h": "v"}, ("s",), True, 3)
 @pytest.mark.parametrize(("target", "command", "row"), [
     (PLAIN, ("919702a46e6f6465079502a16100", "97", "c3c200"), ("9502a16107", "97", "")),
     (msgspec.structs.replace(PLAIN, statuses={"404": 5, "5xx": 2}, content_type="a/b"),
-     ("91970ca46e6f6465079503a16100", "99", "82a334303405a335787802a3612f62c3c200"),
-     ("9503a16107", "99", "82a334303405a335787802a3612f62"))])
+     ("91970ca46e6f6465079603a16100", "9b", "82a334303405a335787802a3612f62c2c40000c3c200"),
+     ("9603a16107", "9b", "82a334303405a335787802a3612f62c2c40000"))])
 def test_targets_are_stored_as_old_versions_read_them(target: d.HttpTarget, command: tuple[str, ...], row: tuple[str, ...]) -> None:
     """HTTP targets are stored as old versions read them, unless they use something newer. A released shape never changes."""
     wanted = d.destination("a", Policy(nack=Nack.SKIP, ttl_ms=5000), target)

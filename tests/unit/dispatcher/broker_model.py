@@ -45,6 +45,8 @@ class Run:
     """A lease of the model. Its settlements take effect at once."""
 
     shard = 1
+    lane = "live"
+    endpoint = b""
 
     def __init__(self, broker: FakeBroker, queue: Queue, token: int, count: int, seconds: float) -> None:
         self.broker = broker
@@ -53,6 +55,7 @@ class Run:
         self.destination, self.tenant, self.key = queue.name
         self.messages = [replace(m) for m in list(queue.messages)[:count]]
         self.bytes = sum(len(message.payload) for message in self.messages)
+        self.payloads = [message.payload for message in self.messages]
         self.gap = queue.gap
         self.ended = False
         self.ends = asyncio.get_running_loop().time() + seconds
@@ -81,7 +84,8 @@ class Run:
         self.broker.pump()
         return self._outcome()
 
-    def ack(self, upto: int) -> asyncio.Future[None]:
+    def ack(self, upto: int | None = None) -> asyncio.Future[None]:
+        upto = self.messages[-1].sequence if upto is None else upto
         if not self._settle("ack", upto):
             return self._outcome(StaleLease("ack"))
         messages = self.queue.messages
@@ -141,7 +145,7 @@ class Leases:
         self.told: dict[str, int] = {}  # destination -> leases that it was told of and has not asked for
         self.run_messages_max = 1
 
-    def ask(self, node: str, destination: str, leases: int, run_messages_max: int) -> None:
+    def ask(self, node: str, destination: str, leases: int, run_messages_max: int, bundle: object) -> None:
         assert node == NODE and leases > 0
         self.asked[destination] = self.asked.get(destination, 0) + leases
         self.told[destination] = self.told.get(destination, 0) - leases
@@ -274,6 +278,9 @@ class FakeBroker:
         if self.failing:
             raise Unavailable("no node answers")
         return str(self.etags.get(destination, 0)), self._known.get(destination)
+
+    async def record(self, attempts: object) -> None:
+        pass
 
     async def destinations(self) -> list[str]:
         """See Broker."""

@@ -724,7 +724,8 @@ async def test_change_to_unusable(receiver: Receiver, caplog: pytest.LogCaptureF
         broker.put("good", b"0")
         await broker.until(lambda: not broker.left("good"))
         assert dispatcher.status()["not_delivered"] == [{
-            "destination": "a", "reason": "signing_secrets[0] is not 'whsec_' and base64 of 24 to 64 bytes"}]
+            "destination": "a",
+            "reason": "signing_secrets[0] is not 'whsec_' and base64 of 24 to 64 bytes, or 'whsk_' and base64 of an Ed25519 private key"}]
         broker.configure(target(receiver, "a"), target(receiver, "good"))
         await broker.until(lambda: not broker.left("a"))
     assert len([r for r in caplog.records if r.levelno == logging.ERROR]) == 1

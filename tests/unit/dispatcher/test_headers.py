@@ -34,6 +34,7 @@ class Run:
     destination: str = "crm"
     tenant: str = "acme"
     key: str = "user-1"
+    lane: str = "live"
     messages: list[Message] = field(default_factory=list)
     gap: Gap | None = None
 

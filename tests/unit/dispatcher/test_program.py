@@ -98,7 +98,7 @@ async def test_consume() -> None:
     async with broker.consume("crm", 10, 40.0) as runs:
         assert runs == "runs"
     assert client.log == [(["crm"], {"name": "d1", "credit_messages": 10, "credit_bytes": 4 << 20, "run_messages_max": 1,
-                                     "lease_seconds": 40.0}), "closed"]
+                                     "lease_seconds": 40.0, "endpoints": True}), "closed"]
 
 
 def test_flags(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from spillway.broker.core.bounds import Count, Time, Unsigned, version_of
 from spillway.broker.core.errors import CorruptEntry, newer
 
 VERSION = 2
-VERSION_OF_HEADS = 3  # of entries with heads; written from feature level `features.HEADS` on
+VERSION_OF_HEADS = 3  # of entries with heads or notes; written from feature level `features.HEADS` on
 VERSIONS_READ = (1, 2, 3)  # version 1 had no trims, purges, redrives, options and copies
 _Version = Annotated[int, msgspec.Meta(ge=VERSIONS_READ[0], le=VERSIONS_READ[-1])]
 
@@ -31,8 +31,8 @@ RELEASE: Final = 6
 EXTEND: Final = 7
 DISCARD: Final = 8  # a REJECT in a destination that keeps no dead letters
 EXPIRED: Final = 9  # the outcome of an expired lease; no entry contains it
-# What becomes of a message: it stays, goes to the dead letters, is discarded, or counts as acknowledged.
-KEEP, DEAD, GONE, DONE = range(4)
+# What becomes of a message: it stays, goes to the dead letters, is discarded, counts as acknowledged, or is filtered out.
+KEEP, DEAD, GONE, DONE, FILTERED = range(5)
 
 
 class Operation(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -60,12 +60,12 @@ class Expire(Operation):
 
 
 class Trim(Operation):
-    """Removes the first messages of a queue: their time to live has passed, or (DONE) the outbox has been copied that far."""
+    """Removes the first messages of a queue: they are too old, their tenant does not want them, or the outbox has copied them."""
 
     queue: bytes
     count: Unsigned
     last: Unsigned  # sequence of the last of them
-    fate: Annotated[int, msgspec.Meta(ge=DEAD, le=DONE)]
+    fate: Annotated[int, msgspec.Meta(ge=DEAD, le=FILTERED)]
     reason: str
 
 
@@ -104,6 +104,37 @@ class Option(Operation):
     remember_ms: int  # the dedup id, until then
 
 
+class PutSettings(Operation):
+    """Replaces the settings of a tenant."""
+
+    scope: bytes
+    row: bytes  # empty: removes them
+
+
+class Attempted(Operation):
+    """Adds to the last attempts of a tenant."""
+
+    scope: bytes
+    succeeded: list[bytes]  # each a serialized spillway.v1.Attempt
+    failed: list[bytes]
+
+
+class Keep(Operation):
+    """Keeps the messages of a destination that this entry acknowledges, and drops earlier ones that are beyond the limits."""
+
+    destination: bytes
+    age_ms: Time
+    bytes_max: Unsigned  # in this shard
+
+
+class Notes(Operation):
+    """Holds the operations that change no queue."""
+
+    settings: list[PutSettings]
+    attempts: list[Attempted]
+    keeps: list[Keep]
+
+
 class Enqueue(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     """Messages of one producer, in order. `queues[i]` takes `bodies[i]`."""
 
@@ -136,9 +167,10 @@ class Entry(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=Tru
 
 
 class HeadsEntry(Entry):
-    """An entry of VERSION_OF_HEADS. Entries without heads keep the shape that nodes of lower feature levels read."""
+    """An entry of VERSION_OF_HEADS. Entries without these fields keep the shape that nodes of lower feature levels read."""
 
     heads: list[Head] = []
+    notes: Notes | None = None  # the 15th field: with one more, the version would no longer be the second byte
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -25,7 +25,7 @@ LEVELS = {
     4: Level("0.4.0", "operators end backoffs and dead-letter what is stuck: entries of shards of version 3; statuses and content types of "
                       "HTTP targets: the meta group's command 12, and rows of destinations of version 3; destinations are deleted: its "
                       "command 13; ids of producers come with their origin; nodes of several processes, more than 14 nodes, and "
-                      "pooled reports"),
+                      "pooled reports; settings and attempts of tenants, kept messages, batches, logins and the bulk lane"),
 }
 LEVEL_MIN, LEVEL_MAX = 1, 4  # at which this version can work
 # The level from which on something may be written:
@@ -36,7 +36,9 @@ DELETION = 4  # of destinations
 PRODUCERS = 4  # the origin of a producer's id
 PROCESSES = 4  # several in a node
 LARGE = 4  # clusters of more than 14 nodes, and pooled reports
-STATUSES = 4  # what HTTP targets say about statuses and content types
+TARGETS = 4  # statuses, content types, batches and logins of HTTP targets
+NOTES = 4  # settings and attempts of tenants
+LANES = 4
 
 
 class Range(NamedTuple):

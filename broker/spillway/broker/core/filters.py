@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any, NamedTuple, NoReturn
 
-from spillway.broker.core.expressions import compile_expression
+from spillway.contract.expressions import compile_expression
 
 FILTER_BYTES_MAX = 4096
 DEPTH_MAX = 32  # brackets within brackets, as the evaluator recurses
@@ -125,43 +125,32 @@ def compile_filter(text: str) -> Filter:
     return Filter(text)
 
 
-class _Checker:
-    """Checks an expression before it is compiled. Raises FilterError.
+def check_over_json(text: str, variables: tuple[str, ...]) -> None:
+    """Checks an expression that a dispatcher evaluates over JSON of any size. Raises FilterError if it does not compile, has unknown
+    variables, or has a loop."""
+    _Tokens(text).check_flat(variables)
+    _compile(text)
 
-    Tells what it found: `headers`, the names that the expression reads (None: it may read any); `scans`, whether it searches their values
-    at length; `patterns`, its regular expressions as they are written; `cost`; and `never`, see Filter."""
+
+class _Tokens:
+    """Splits an expression into tokens. Raises FilterError if it is too long, or nests too deep."""
 
     def __init__(self, text: str) -> None:
         size = len(text.encode("utf-8", "surrogatepass"))
         if size > FILTER_BYTES_MAX:
             raise FilterError(f"has {size} bytes; at most {FILTER_BYTES_MAX}")
         self.text = text
-        self.never = ""
         self.tokens = self._lex()
         self.partner = self._brackets()
-        self.patterns: list[str] = []
-        self.macros = [m for i in range(len(self.tokens)) if (m := self._macro(i)) is not None]
-        self._check_macros()
 
-        names: set[str] = set()
-        self.headers: set[str] | None = names
+    def check_flat(self, variables: tuple[str, ...]) -> None:
+        """Refuses unknown variables, and loops: the evaluator takes quadratic time for them."""
         for i, token in enumerate(self.tokens):
-            if token.kind != "name":
-                continue
-            self._check_name(i)
-            if token.text == "headers" and self._text(i - 1) != "." and self.headers is not None:
-                name = self._header(i)
-                if name is None:
-                    self.headers = None
-                else:
-                    names.add(name)
-
-        cost = sum(_regex_cost(p) for p in self.patterns)
-        self.cost = self._cost(cost)
-        if cost > REGEX_COST_MAX:
-            raise FilterError(f"its regular expressions are too costly ({cost}; at most {REGEX_COST_MAX}): every message "
-                              "pays for compiling them; use fewer classes like \\w and smaller repetitions")
-        self.scans = bool(self.macros or self.patterns)
+            if self._called(i) and token.text in (*MACROS, "filter", "map"):
+                self._fail(token, f"{token.text} is not allowed here; failed_item translates each item of a list")
+            if token.kind == "name" and not self._called(i) and self._text(i - 1) != "." and token.text not in (
+                    *variables, "true", "false", "null", "in"):
+                self._fail(token, f"there is no variable {token.text}; use {' or '.join(variables)}")
 
     def _fail(self, token: _Token, what: str) -> NoReturn:
         before = self.text[:token.at]
@@ -188,24 +177,6 @@ class _Checker:
         if not tokens:
             raise FilterError("is empty")
         return tokens
-
-    def _cost(self, patterns: int) -> int:
-        """Returns about how many microseconds the filter takes for the worst message, on a processor of 2023. Measured: to search 16 KiB of
-        text takes 6. To copy all headers takes 200, wherever the expression means all of them."""
-        whole = sum(token.text == "headers" and self._text(i - 1) != "." and self._text(i + 1) not in (".", "[") and
-                    self._text(i - 1) != "in" for i, token in enumerate(self.tokens))
-        cost = 40 + 0.6 * len(self.tokens) + 200 * whole + 25 * sum(token.text == "+" for token in self.tokens) + 4 * patterns
-        for macro in self.macros:
-            searches = sum(self._text(i) in _SEARCHING for i in range(macro.open, macro.end))
-            cost += self._elements(macro) * (0.1 * (macro.end - macro.open) + 6 * searches)
-            cost += 1200 * (self._text(macro.start) == "headers")
-        return round(cost)
-
-    def _elements(self, macro: _Macro) -> int:
-        """Returns how many elements a macro works through at most."""
-        if self._text(macro.start) != "[":
-            return HEADERS_MAX
-        return 1 + sum(self._text(i) == "," for i in range(macro.start, macro.open))
 
     def _brackets(self) -> dict[int, int]:
         """Returns which bracket belongs to which, in both directions. Refuses expressions that nest too deep."""
@@ -245,6 +216,58 @@ class _Checker:
     def _called(self, i: int) -> bool:
         """Returns whether a token is the name of a function or method that is called."""
         return self._is(i, "name") and self._text(i + 1) == "(" and self._is(i + 1, "operator")
+
+
+class _Checker(_Tokens):
+    """Checks an expression before it is compiled. Raises FilterError.
+
+    Tells what it found: `headers`, the names that the expression reads (None: it may read any); `scans`, whether it searches their values
+    at length; `patterns`, its regular expressions as they are written; `cost`; and `never`, see Filter."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text)
+        self.never = ""
+        self.patterns: list[str] = []
+        self.macros = [m for i in range(len(self.tokens)) if (m := self._macro(i)) is not None]
+        self._check_macros()
+
+        names: set[str] = set()
+        self.headers: set[str] | None = names
+        for i, token in enumerate(self.tokens):
+            if token.kind != "name":
+                continue
+            self._check_name(i)
+            if token.text == "headers" and self._text(i - 1) != "." and self.headers is not None:
+                name = self._header(i)
+                if name is None:
+                    self.headers = None
+                else:
+                    names.add(name)
+
+        cost = sum(_regex_cost(p) for p in self.patterns)
+        self.cost = self._cost(cost)
+        if cost > REGEX_COST_MAX:
+            raise FilterError(f"its regular expressions are too costly ({cost}; at most {REGEX_COST_MAX}): every message "
+                              "pays for compiling them; use fewer classes like \\w and smaller repetitions")
+        self.scans = bool(self.macros or self.patterns)
+
+    def _cost(self, patterns: int) -> int:
+        """Returns about how many microseconds the filter takes for the worst message, on a processor of 2023. Measured: to search 16 KiB of
+        text takes 6. To copy all headers takes 200, wherever the expression means all of them."""
+        whole = sum(token.text == "headers" and self._text(i - 1) != "." and self._text(i + 1) not in (".", "[") and
+                    self._text(i - 1) != "in" for i, token in enumerate(self.tokens))
+        cost = 40 + 0.6 * len(self.tokens) + 200 * whole + 25 * sum(token.text == "+" for token in self.tokens) + 4 * patterns
+        for macro in self.macros:
+            searches = sum(self._text(i) in _SEARCHING for i in range(macro.open, macro.end))
+            cost += self._elements(macro) * (0.1 * (macro.end - macro.open) + 6 * searches)
+            cost += 1200 * (self._text(macro.start) == "headers")
+        return round(cost)
+
+    def _elements(self, macro: _Macro) -> int:
+        """Returns how many elements a macro works through at most."""
+        if self._text(macro.start) != "[":
+            return HEADERS_MAX
+        return 1 + sum(self._text(i) == "," for i in range(macro.start, macro.open))
 
     def _macro(self, i: int) -> _Macro | None:
         """Returns the macro that a token names, or None."""

@@ -54,6 +54,7 @@ class Adaptive(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
 
 UNLIMITED = Limit()
 UNBOUNDED = Retention()
+KEPT_BYTES = 1 << 30
 
 
 class Policy(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -84,6 +85,8 @@ class Policy(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     tenants: dict[str, TenantPolicy] = {}
     adaptive: Adaptive = Adaptive()
     dedup_ms: Time = 600_000
+    keep_delivered_ms: Time = 0  # 0: delivered messages are not kept
+    keep_delivered_bytes_max: Number = 0  # 0: KEPT_BYTES
 
     @property
     def dead_letters_kept(self) -> bool:

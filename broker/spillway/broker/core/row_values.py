@@ -105,3 +105,40 @@ class DeadRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     dead_ms: Time
     body: bytes
     dead_at: Unsigned = 0  # index of the entry that made it one
+
+
+class AttemptsRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """The last attempts of a tenant, each a serialized spillway.v1.Attempt."""
+
+    version: _Version
+    at_ms: Time  # when the last one was added
+    succeeded: list[bytes]
+    failed: list[bytes]
+
+
+class KeptRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """A delivered message."""
+
+    version: _Version
+    queue: bytes
+    enqueue_ms: Time
+    body: bytes
+
+
+class KeptOrderRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """Points to a KeptRow."""
+
+    version: _Version
+    key: bytes  # without its first letter
+    size: Number  # that both rows count for
+    delivered_ms: Time
+
+
+class KeptSpanRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """Sums up the delivered messages of a destination."""
+
+    version: _Version
+    first: Number  # of the KeptOrderRows
+    end: Number  # after the last
+    size: Number
+    oldest_ms: Time  # the first one was delivered no earlier

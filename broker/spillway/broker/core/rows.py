@@ -12,6 +12,12 @@
     u <digest>              a dedup id: the sequence of its message, and until when it is remembered
     v <minute> <digest>     the same dedup id, by the minute in which it is forgotten
     x                       the shard's clock
+    n <scope>               a tenant's settings
+    o                       index of the last entry that changed settings
+    a <scope>               a tenant's last attempts
+    k <scope> NUL <seq>     a delivered message that is kept
+    j <dest> NUL <number>   the same, in the order of delivery
+    h <dest>                what a destination has of them
 
 If you change the shape of a value, raise its version (the first byte or element) in the same commit.
 """
@@ -26,14 +32,19 @@ from spillway.broker.core.bounds import NUMBER_MAX, TIME_MS_MAX, check_queue, ve
 from spillway.broker.core.errors import CorruptEntry, newer
 from spillway.broker.core.message import Message
 from spillway.broker.core.row_values import VERSION as VERSION
+from spillway.broker.core.row_values import AttemptsRow as AttemptsRow
 from spillway.broker.core.row_values import ClockRow as ClockRow
 from spillway.broker.core.row_values import CopierRow as CopierRow
 from spillway.broker.core.row_values import DeadRow as DeadRow
 from spillway.broker.core.row_values import GateRow as GateRow
+from spillway.broker.core.row_values import KeptOrderRow as KeptOrderRow
+from spillway.broker.core.row_values import KeptRow as KeptRow
+from spillway.broker.core.row_values import KeptSpanRow as KeptSpanRow
 from spillway.broker.core.row_values import ProducerRow as ProducerRow
 from spillway.broker.core.row_values import QueueRow as QueueRow
 from spillway.broker.core.row_values import StatsRow as StatsRow
 from spillway.broker.core.row_values import TenantRow as TenantRow
+from spillway.broker.core.settings import UNSET, Settings
 
 QUEUE: Final = b"q"
 MESSAGE: Final = b"m"
@@ -47,6 +58,12 @@ TENANT: Final = b"t"
 DEDUP: Final = b"u"
 DEDUP_DUE: Final = b"v"
 COPIER: Final = b"c"
+SETTINGS: Final = b"n"
+SETTINGS_REVISION: Final = b"o"
+ATTEMPTS: Final = b"a"
+KEPT: Final = b"k"
+KEPT_ORDER: Final = b"j"
+KEPT_SPAN: Final = b"h"
 
 _SEQUENCE = struct.Struct(">Q")
 _MESSAGE = struct.Struct("<BQQ")  # version, enqueue ms, deliver not before ms; then the body
@@ -64,7 +81,8 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 Row = TypeVar("Row", bound=msgspec.Struct)
 _decoders: dict[type, Callable[[bytes], Any]] = {
     kind: msgspec.msgpack.Decoder(kind).decode for kind in (
-        QueueRow, StatsRow, TenantRow, ProducerRow, CopierRow, GateRow, ClockRow, DeadRow)}
+        QueueRow, StatsRow, TenantRow, ProducerRow, CopierRow, GateRow, ClockRow, DeadRow, Settings, AttemptsRow, KeptRow, KeptOrderRow,
+        KeptSpanRow)}
 
 _decode_queue: Final = msgspec.msgpack.Decoder(QueueRow).decode
 
@@ -108,6 +126,16 @@ def decode_dead(value: bytes) -> DeadRow:
     row = decode_row(DeadRow, value)
     check_queue(row.queue)
     return row
+
+
+def decode_settings(value: bytes) -> Settings:
+    """Returns a tenant's settings; UNSET for an empty value. Raises CorruptEntry."""
+    return decode_row(Settings, value) if value else UNSET
+
+
+def numbered_key(kind: bytes, scope: bytes, number: int) -> bytes:
+    """Returns the key of a row that is sorted by a number within its scope."""
+    return b"%b%b\0%b" % (kind, scope, _pack_sequence(number))
 
 
 def check_dead(key: bytes) -> None:

@@ -12,7 +12,7 @@ from spillway.broker.core import rows
 from spillway.broker.core.message import Message, count_before
 from spillway.broker.core.queue import Counters, Queue
 from spillway.broker.core.shard import Shard
-from spillway.contract.hashing import PART
+from spillway.contract.hashing import BULK, PART
 
 ROWS_IN_A_ROW = 4  # of one queue that are read before the rest is skipped: to skip costs as much as to read some
 
@@ -42,8 +42,10 @@ class Search:
     def _look_at_queues(self) -> Generator[None]:
         prefix = self._destination + b"\0" + (b"" if self._tenant is None else self._tenant + b"\0")
         if self._key is not None:
-            if not self._is_in(prefix + self._key):
-                self._is_in(prefix + self._key + PART + b"%x" % self._sequence)  # a queue of its own in an unordered destination
+            own = PART + b"%x" % self._sequence  # a queue of its own in an unordered destination
+            for suffix in (b"", own, BULK, BULK + own):
+                if self._is_in(prefix + self._key + suffix):
+                    break
             return
         # A message that has no row yet is in memory, and stays there until it gets one.
         for name in [name for name in self._state.queues if name.startswith(prefix)]:

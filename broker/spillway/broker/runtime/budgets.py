@@ -4,6 +4,7 @@ from __future__ import annotations
 from spillway.broker.core.access import ANY
 from spillway.broker.core.covered import named, only_for
 from spillway.broker.core.policy import UNBOUNDED, Policy, Retention, tenant_retention
+from spillway.broker.core.settings import BUDGETS, SettingsSource
 from spillway.broker.runtime.context import Context
 from spillway.broker.runtime.crowding import Crowding
 from spillway.broker.runtime.holdings import Holdings
@@ -24,7 +25,8 @@ class _Usage:
 class Budgets:
     """Judges messages on the node that leads their shard."""
 
-    def __init__(self, context: Context, holdings: Holdings, reports: PeerReports, crowding: Crowding) -> None:
+    def __init__(self, context: Context, holdings: Holdings, reports: PeerReports, crowding: Crowding, settings: SettingsSource) -> None:
+        self._settings = settings
         self._context = context
         self._holdings = holdings
         self._reports = reports
@@ -39,6 +41,9 @@ class Budgets:
         whole, own = policy.retention, UNBOUNDED
         if policy.tenant_retention != UNBOUNDED or policy.tenants:
             own = tenant_retention(policy, scope[len(destination) + 1:].decode())
+        if self._settings.tenancy(destination).traits & BUDGETS:
+            settings = self._settings.of(scope)
+            own = UNBOUNDED if settings is None else settings.retention or own  # a producer does not wait while they are fetched
         if whole == UNBOUNDED and own == UNBOUNDED:
             return None
 

@@ -105,6 +105,11 @@ class Chores:
         self._trims.append(Trim(queue.key, count, last, e.GONE if policy.discard else e.DEAD, "its time to live has passed"))
         return True
 
+    def filter_out(self, queue: Queue, count: int) -> None:
+        """Proposes to remove the first messages of an unleased queue, which its tenant does not want."""
+        queue.granting = True
+        self._trims.append(Trim(queue.key, count, queue.front[count - 1].sequence, e.FILTERED, ""))
+
     def copied(self, count: int, last: int, overflows: list[tuple[bytes, int]]) -> None:
         """Proposes to remove the first messages of the outbox, as all their copies are stored."""
         self._copied = Trim(OUTBOX, count, last, e.DONE, "")

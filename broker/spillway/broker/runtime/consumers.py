@@ -33,11 +33,12 @@ class Sink:
     """Holds encoded runs on their way to one consumer. The consumer's credit bounds them: the scheduler sends nothing without it, and the
     service caps it."""
 
-    __slots__ = ("_event", "_frames", "_parts", "_size", "admit", "closed", "consumer", "on_close")
+    __slots__ = ("_event", "_frames", "_parts", "_size", "admit", "closed", "consumer", "endpoints", "on_close")
 
     def __init__(self, consumer: Consumer) -> None:
         self.consumer = consumer
         self.closed = False
+        self.endpoints = False  # whether runs come with their tenant's endpoint
         self.on_close: Callable[[], None] = lambda: None
         self.admit: Callable[[int, int], bool] | None = None  # whether a run from this node (messages, bytes) may still be sent
         self._parts: list[bytes] = []

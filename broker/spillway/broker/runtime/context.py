@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from spillway.broker.config import NodeConfig
 from spillway.broker.core.policy import Policy
+from spillway.broker.core.settings import NO_SETTINGS, Tenancy
 from spillway.broker.runtime.lull import Lull
 from spillway.broker.telemetry.meters import Meters
 from spillway.broker.telemetry.tracing import Tracing
@@ -40,6 +41,8 @@ class Context:
     """Ends the node because of an error."""
     instruments: Instruments = field(default_factory=Instruments)
     lull: Lull = field(default_factory=Lull)
+    tenancy: Callable[[bytes], Tenancy] = NO_SETTINGS.tenancy
+    """Returns how the tenants of a destination differ."""
 
     def now_ms(self) -> int:
         """Returns milliseconds since 1970: the time that goes into log entries."""

@@ -5,17 +5,17 @@ became ready in a turn is granted in the same turn, and a new queue in the entry
 """
 from __future__ import annotations
 
-from spillway.broker.core.message import count_before
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.policy import Policy
-from spillway.broker.core.queue import Queue
 from spillway.broker.core.scheduler import Pick, Scheduler
+from spillway.broker.runtime.bundling import Bundling
 from spillway.broker.runtime.consumers import LeaseStreams, is_over, stream_of
 from spillway.broker.runtime.context import Context
 from spillway.broker.runtime.gates import GATE, Gates
 from spillway.broker.runtime.hints import Hints
 from spillway.broker.runtime.on_demand import OnDemand
 from spillway.broker.runtime.pacing import Pacing
+from spillway.broker.runtime.runs import Runs
 from spillway.broker.runtime.shard import ShardRuntime
 from spillway.broker.runtime.shards import Shards
 from spillway.broker.runtime.timers import Timers
@@ -46,6 +46,8 @@ class Granting:
         self._shard_count = context.config.shards
         self._policy_of = context.policy
         self._pacing = Pacing()
+        self._runs = Runs(timers)
+        self._bundling = Bundling(scheduler, self._runs, shards, self._shard_of)
         self._behind = False  # the last turn made as many picks as it may
         self._proposing: dict[int, ShardRuntime] = {}  # shards that got something for their next entry in this turn
         self.lease_streams = LeaseStreams()
@@ -88,7 +90,8 @@ class Granting:
         of delayed messages there may be a million of them."""
         scheduler = self._scheduler
         subscriptions = scheduler.subscriptions
-        left = PICKS_PER_TURN_MAX
+        runs = self._runs
+        runs.work = 0
         self._behind = False
         scheduler.wake_due(now)
         waiting = [s for s in (*subscriptions.values(), *scheduler.stirred) if s.round and s.heap]
@@ -96,34 +99,42 @@ class Granting:
         while waiting:
             hungry = []
             for subscription in waiting:
-                if left <= 0:  # the next turn goes on from here
+                if runs.work >= PICKS_PER_TURN_MAX:  # the next turn goes on from here
                     self._behind = True
                     self._shards.take_turn()
                     return
-                for _ in range(PICKS_IN_A_ROW):
+                enough = runs.work + PICKS_IN_A_ROW
+                while runs.work < enough:
                     pick = scheduler.pick(subscription, now)
                     if pick is None:
                         break
-                    left -= 1
+                    runs.work += 1
                     self._grant(pick, now)
                 else:
                     hungry.append(subscription)
                     scheduler.put_last(subscription)
             waiting = hungry
 
+    def _shard_of(self, queue: bytes) -> ShardRuntime | None:
+        """Returns the shard of a queue if this node leads it, and notes that it may have something to propose."""
+        number = shard_of(queue, self._shard_count)
+        shard = self._proposing.get(number)
+        if shard is None and (shard := self._shards.leading(number)) is not None:
+            self._proposing[number] = shard
+        return shard
+
     def _grant(self, pick: Pick, now: int) -> None:
         """Proposes a lease of the picked queue, if that can be leased."""
-        name = pick.queue
-        number = shard_of(name, self._shard_count)
-        shard = self._proposing.get(number)
-        if shard is None:
-            shard = self._shards.get(number)
-            if shard is None or not shard.leading:
-                return
-            self._proposing[number] = shard
-
-        consumer = pick.consumer
+        name, consumer = pick.queue, pick.consumer
         policy = self._policy_of(pick.tenant.destination.name)
+        deadline = now + min(consumer.lease_ms or policy.lease_ms, policy.lease_ms_max)
+        if consumer.bundle is not None:
+            self._bundling.grant(pick, consumer.bundle, now, deadline)
+            return
+        shard = self._shard_of(name)
+        if shard is None:
+            return
+
         want = 1 if pick.probe else min(policy.run_messages_max, pick.messages_max)
         if consumer.run_messages_max:
             want = min(want, consumer.run_messages_max)
@@ -131,35 +142,23 @@ class Granting:
             want = min(want, consumer.messages)
         bytes_max = min(consumer.bytes, FRAME_BYTES_SOFT_MAX)
 
-        arrival = shard.arrivals.get(name)
-        if arrival is not None:
+        arrival, wanted = shard.arrivals.get(name), pick.tenant.settings.filter
+        if arrival is not None and not wanted:
             if arrival.granting:
                 return
             arrival.granting = True
             messages, size = arrival.run(want, bytes_max)
         else:
-            queue = shard.state.open(name)
-            if queue is None or queue.token or queue.granting or not self._is_due(shard, queue, policy, want, now):
+            queue = shard.open_stored(name)
+            if queue is None:
+                return
+            messages, size = self._runs.of(shard, queue, policy, wanted, want, bytes_max, now)
+            if not messages:
                 return
             queue.granting = True
-            messages, size = _run(queue, want, bytes_max, now)
 
         self._scheduler.charge(pick, messages, size, now)
-        shard.grant(pick, messages, now + min(consumer.lease_ms or policy.lease_ms, policy.lease_ms_max))
-
-    def _is_due(self, shard: ShardRuntime, queue: Queue, policy: Policy, want: int, now: int) -> bool:
-        """Loads the first messages of a queue, and returns whether they may go out now. If not, sees to it that the queue comes back."""
-        front = queue.front
-        if len(front) < want and (queue.cold or not front):
-            shard.state.ensure(queue, want, FRAME_BYTES_SOFT_MAX)  # no run is longer
-            front = queue.front
-
-        if (policy.ttl_ms or front[0].expire_ms) and shard.chores.trim(queue, policy, now):
-            return False  # the queue is ready again once these messages are gone
-        due = max(queue.not_before, front[0].deliver_ms)
-        if due > now:
-            self._timers.add(due, shard.number, queue.key)
-        return due <= now
+        shard.grant(pick, messages, deadline)
 
     def _schedule_some(self) -> None:
         """Tells the scheduler some of the queues of shards that this node has come to lead."""
@@ -234,21 +233,3 @@ class Granting:
         """Gives back all leases of a session that still has no open stream here. Call it once the consumer's time to return has passed."""
         if not self.lease_streams.has(session):
             self.release_lost(session, NO_STREAM, set(), set())
-
-
-def _run(queue: Queue, want: int, bytes_max: int, now: int) -> tuple[int, int]:
-    """Returns how many messages at the head of a queue go out together, up to `want`, and their size. The first one always goes, however
-    large it is."""
-    front = queue.front
-    size = len(front[0].body)
-    messages = 1
-    if want > 1 and len(front) > 1:
-        if queue.gap is not None and front[0].sequence < queue.gap.last:  # the next run says what is missing before it
-            want = min(want, count_before(front, queue.gap.last))
-        for message in front[1:want]:
-            size += len(message.body)
-            if size > bytes_max or message.deliver_ms > now or 0 < message.expire_ms <= now:
-                size -= len(message.body)
-                break
-            messages += 1
-    return messages, size

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from spillway.broker.core.policy import UNBOUNDED, UNLIMITED, Policy
+from spillway.broker.core.settings import AGES, BUDGETS, LIMITS
 from spillway.broker.runtime.lull import Lull
 from spillway.broker.runtime.meta import MetaRuntime
 from spillway.broker.runtime.shards import Shards
@@ -40,7 +41,8 @@ class Holdings:
         """Returns the destinations whose limits or budgets apply to the whole cluster, with their policies."""
         if self._revision != self._meta.revision:
             self._revision = self._meta.revision
-            self._shared = [(d.name.encode(), d.policy) for d in self._meta.directory.destinations.values() if is_shared(d.policy)]
+            self._shared = [(d.name.encode(), d.policy) for d in self._meta.directory.destinations.values()
+                            if d.traits & (LIMITS | BUDGETS) or is_shared(d.policy)]
         return self._shared
 
     def size(self, scope: bytes) -> int:
@@ -60,7 +62,7 @@ class Holdings:
         """Finds the oldest message of every scope with a budget of age, among all its queues, some at a time."""
         found: dict[bytes, int] = {}
         for name, policy in self.shared():
-            if not has_age(policy):
+            if not has_age(policy) and not self._meta.tenancy(name).traits & AGES:
                 continue
             prefix = name + b"\0"
             for shard in list(self._shards.values()):

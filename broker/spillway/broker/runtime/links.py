@@ -19,6 +19,7 @@ from spillway.peer.v1.incident_service_pb2_grpc import IncidentServiceStub
 from spillway.peer.v1.member_service_pb2 import JoinRequest, JoinResponse
 from spillway.peer.v1.member_service_pb2_grpc import MemberServiceStub
 from spillway.peer.v1.process_service_pb2_grpc import ProcessServiceStub
+from spillway.peer.v1.settings_service_pb2_grpc import SettingsServiceStub
 from spillway.peer.v1.share_service_pb2_grpc import ShareServiceStub
 from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 from spillway.v1.cluster_service_pb2_grpc import ClusterServiceStub
@@ -205,6 +206,7 @@ class PeerLink:
     def _connect(self) -> None:
         self.channel = _channel(node_of(self.node_id), self.address, self._tls)
         self.admin = AdminServiceStub(self.channel)
+        self.settings = SettingsServiceStub(self.channel)
         self.share = ShareServiceStub(self.channel)
         self.cluster = ClusterServiceStub(self.channel)
         self.member = MemberServiceStub(self.channel)

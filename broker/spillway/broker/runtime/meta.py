@@ -4,6 +4,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 
 from spillway.broker.core import directory as d
 from spillway.broker.core import features
@@ -11,6 +12,7 @@ from spillway.broker.core.access import TOKENS_MAX, Token
 from spillway.broker.core.covered import named
 from spillway.broker.core.directory import Change, Command, Destination, Directory, Home, Member, Route
 from spillway.broker.core.policy import Policy, level_of
+from spillway.broker.core.settings import UNIFORM, URLS, Tenancy
 from spillway.broker.errors import AlreadyExists, EtagMismatch, NotFound, RequestError, Unavailable
 from spillway.cluster.machine import Role
 from spillway.cluster.state_store import GroupRows
@@ -72,6 +74,13 @@ class MetaRuntime:
                 self._policies[destination] = policy
         return policy
 
+    def tenancy(self, destination: bytes) -> Tenancy:
+        """Returns how the tenants of a destination differ."""
+        known = self.directory.destinations.get(destination.decode())
+        if known is not None and known.http is not None and known.http.url_per_tenant:
+            return Tenancy(known.traits | URLS, known.http.concurrency_max)
+        return Tenancy(known.traits) if known is not None and known.traits else UNIFORM
+
     def ttl_destinations(self) -> list[bytes]:
         """Returns the destinations whose policy has a time to live."""
         if self._ttl_revision != self.revision:
@@ -97,9 +106,19 @@ class MetaRuntime:
         assert isinstance(change.record, Destination)
         return change.record
 
+    async def add_traits(self, name: str, traits: int) -> None:
+        """Notes what kinds of settings the tenants of a destination have. Raises NotFound, Unavailable."""
+        self.require(features.NOTES)
+        while (known := self.get(name)) is not None:
+            if known.traits & traits == traits:
+                return
+            with suppress(EtagMismatch):
+                await self.put(Destination(name, 0, known.policy, known.http, traits), create=False, replace=True, etag=known.revision)
+        raise NotFound("destination", f"destination {name!r} does not exist")
+
     async def drop(self, name: str, etag: int) -> None:
         """Removes a destination. Raises NotFound, EtagMismatch, RequestError if a route leads to it, Unavailable."""
-        self._require(features.DELETION)
+        self.require(features.DELETION)
         change = await self._change(lambda number: d.DropDestination(self.node_id, number, name, etag))
         _check(change.outcome, f"destination {name!r}", "name", "etag", etag)
         if change.outcome == d.TAKEN:
@@ -142,21 +161,21 @@ class MetaRuntime:
                          homes: Mapping[int, Sequence[str]] | None = None) -> Member:
         """Creates or replaces a node of the cluster. In the same entry, `homes` says which shards belong elsewhere because of that. Raises
         AlreadyExists, NotFound, EtagMismatch, RequestError, Unavailable."""
-        self._require(features.MEMBERS)
+        self.require(features.MEMBERS)
         rows = _homes(homes or {})
         change = await self._change(lambda number: d.PutMember(self.node_id, number, member, create, replace, etag, rows))
         if change.outcome == d.UNKNOWN_TARGET:
             raise Unavailable(f"node {change.why} left meanwhile; try again")
         _check(change.outcome, f"node {member.node_id!r}", "node_id", "node_id", etag)
         if change.outcome == d.FULL:
-            self._require(features.LARGE)
+            self.require(features.LARGE)
             raise RequestError("node_id", f"there are {d.NODES_MAX} nodes, the most that a cluster has; remove one first")
         assert isinstance(change.record, Member)
         return change.record
 
     async def drop_member(self, node_id: str, etag: int = 0) -> None:
         """Forgets a node of the cluster. Raises NotFound, EtagMismatch, RequestError if a shard belongs there, Unavailable."""
-        self._require(features.MEMBERS)
+        self.require(features.MEMBERS)
         change = await self._change(lambda number: d.DropMember(self.node_id, number, node_id, etag))
         _check(change.outcome, f"node {node_id!r}", "node_id", "node_id", etag)
         if change.outcome == d.TAKEN:
@@ -171,14 +190,14 @@ class MetaRuntime:
             first: the nodes of the cluster, if the meta group knows none yet.
             cluster_id: the cluster's identity, if it has none yet.
         """
-        self._require(features.MEMBERS)
+        self.require(features.MEMBERS)
         rows = _homes(homes)
         change = await self._change(lambda number: d.PlaceShards(self.node_id, number, rows, tuple(first), bool(first), cluster_id))
         return change.outcome == d.OK
 
     async def put_token(self, token: Token) -> Token:
         """Makes a token. Raises RequestError, Unavailable."""
-        self._require(features.TOKENS)
+        self.require(features.TOKENS)
         change = await self._change(lambda number: d.PutToken(self.node_id, number, token))
         _check(change.outcome, f"token {token.token_id!r}", "token_id", "token_id", 0)
         if change.outcome == d.FULL:
@@ -188,7 +207,7 @@ class MetaRuntime:
 
     async def drop_token(self, token_id: str) -> None:
         """Ends a token. Raises NotFound, Unavailable."""
-        self._require(features.TOKENS)
+        self.require(features.TOKENS)
         change = await self._change(lambda number: d.DropToken(self.node_id, number, token_id))
         _check(change.outcome, f"token {token_id!r}", "token_id", "token_id", 0)
 
@@ -207,11 +226,11 @@ class MetaRuntime:
 
     def check_level(self, destination: Destination) -> None:
         """Raises Unavailable if a node may be too old for a field of the destination: it would silently drop that field."""
-        self._require(level_of(destination.policy))
+        self.require(level_of(destination.policy))
         if destination.http is not None and not destination.http.is_v2:
-            self._require(features.STATUSES)
+            self.require(features.TARGETS)
 
-    def _require(self, level: int) -> None:
+    def require(self, level: int) -> None:
         """Raises Unavailable if the cluster has not reached a level. Call it right before something of that level is written."""
         if not self.feature(level):
             raise Unavailable(f"the cluster is at feature level {self.directory.level}, and this needs {level}: upgrade every node")

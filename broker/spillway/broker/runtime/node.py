@@ -40,6 +40,7 @@ from spillway.broker.runtime.placement import Placement
 from spillway.broker.runtime.pool import Pool
 from spillway.broker.runtime.presence import Presence
 from spillway.broker.runtime.reroute import Reroute
+from spillway.broker.runtime.settings import KnownSettings
 from spillway.broker.runtime.shard import ShardRuntime, Surroundings
 from spillway.broker.runtime.shards import Shards
 from spillway.broker.runtime.siblings import Siblings
@@ -84,7 +85,7 @@ class Node:
 
         # What shards share
         self.context = context = Context(config, clock or SystemClock(), chance, meta.policy, host.wake, host.fatal,
-                                         lull=Lull(lambda: host.idle))
+                                         lull=Lull(lambda: host.idle), tenancy=meta.tenancy)
         news = asyncio.Event()  # set when other nodes should hear something soon
         self.scheduler = scheduler = Scheduler(context.policy)
         self.timers = Timers()
@@ -100,6 +101,7 @@ class Node:
                                     meta.ttl_destinations, unscheduled)
 
         # Leases, budgets, and what nodes tell each other of them
+        self.settings = scheduler.settings = KnownSettings(context, shards, scheduler, gates, leaders, links)
         self.on_demand = OnDemand(scheduler, meta.get, shards.take_turn)
         self.granting = Granting(context, scheduler, shards, unscheduled, self.timers, gates, self.on_demand)
         self.network = Network(members, links, self.reroute, scheduler)
@@ -107,7 +109,7 @@ class Node:
         self.reports = PeerReports(context, self.holdings, scheduler, gates, members, links, news,
                                    Pool(context, members, leaders, links, news), self._pooled)
         self.crowding = Crowding(context, shards, host.process.of)
-        self.budgets = Budgets(context, self.holdings, self.reports, self.crowding)
+        self.budgets = Budgets(context, self.holdings, self.reports, self.crowding, self.settings)
         self.disk = Disk(config)
         self.load = Load()
         self.spare_time = SpareTime(context.clock.monotonic)
@@ -175,7 +177,7 @@ class Node:
         """Starts everything but the host, which runs by itself."""
         self.disk.look()
         for one in (self.upkeep.tick(), self.upkeep.run(), self.holdings.watch_ages(self.context.lull), self.reports.run(),
-                    self.balance.run()):
+                    self.balance.run(), self.settings.run()):
             self._go(one)
 
     def _go(self, work: Coroutine[Any, Any, None]) -> None:

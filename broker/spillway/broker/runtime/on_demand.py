@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 
 from spillway.broker.core.directory import Destination
 from spillway.broker.core.scheduler import Consumer, Scheduler
-from spillway.broker.core.scheduler.flows import Subscription
+from spillway.broker.core.scheduler.flows import BundleDemand, Subscription
 from spillway.broker.runtime.consumers import Sink
 from spillway.contract.limits import DEMAND_LEASES_MAX
 from spillway.v1 import queue_service_pb2 as pb
@@ -161,12 +161,15 @@ class OnDemand:
                 continue
 
             consumer.run_messages_max = one.run_messages_max
+            consumer.bundle = _bundle_demand(one.bundle) if one.HasField("bundle") else None
             told = self._told.get(name)
             if told is not None and stream in told.leases:
                 told.leases[stream] -= leases
                 if told.leases[stream] <= 0:
                     self._forget(name, stream)
-            if not self._scheduler.ask(consumer, name, min(leases, DEMAND_LEASES_MAX - consumer.messages)):
+            destination = self._destination(one.destination)
+            allowed = destination is not None and stream.wants(destination)
+            if not allowed or not self._scheduler.ask(consumer, name, min(leases, DEMAND_LEASES_MAX - consumer.messages)):
                 answers.unused(stream, name, leases)
 
         answers.send()
@@ -256,6 +259,15 @@ class OnDemand:
             stream = self._streams.get(consumer.sink) if isinstance(consumer.sink, Sink) else None
             if stream is not None and leases:
                 answers.unused(stream, name, leases)
+                self._correct(name, stream, answers)
+
+    def _correct(self, name: bytes, stream: DemandStream, answers: _Answers) -> None:
+        """Tells a stream that the leases it knows of are gone, as bundles have taken them or their tenants wait. It is left with one,
+        because 0 means that the destination has changed."""
+        told, destination = self._told.get(name), self._destination(name.decode())
+        if told is not None and destination is not None and told.leases.get(stream, 0) > 1:
+            told.leases[stream] = 1
+            answers.ready(stream, destination, 1)
 
     def _forget(self, name: bytes, stream: DemandStream) -> None:
         """Forgets that a stream knows of a destination's leases. If no other one does and there are more, streams are told anew."""
@@ -265,3 +277,7 @@ class OnDemand:
             del self._told[name]
             if (subscription := self._scheduler.demands.get(name)) is not None and subscription.heap:
                 self._scheduler.stirred[subscription] = None
+
+
+def _bundle_demand(asked: pb.BundleDemand) -> BundleDemand:
+    return BundleDemand(asked.messages, asked.bytes, asked.wait_ms, asked.one_per_queue, asked.batches)

@@ -17,6 +17,7 @@ import grpc
 from spillway.broker.core import tallies
 from spillway.broker.core.policy import UNLIMITED, Adaptive
 from spillway.broker.core.scheduler import Scheduler
+from spillway.broker.core.settings import LIMITS
 from spillway.broker.core.tallies import Tallies, Tally
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.context import Context
@@ -183,7 +184,7 @@ class PeerReports:
             if i % PAGE == PAGE - 1:
                 await asyncio.sleep(0)
             if policy.limit == UNLIMITED and policy.tenant_limit == UNLIMITED and policy.adaptive == Adaptive() and not any(
-                    t.limit for t in policy.tenants.values()):
+                    t.limit for t in policy.tenants.values()) and not self._context.tenancy(name).traits & LIMITS:
                 continue
             own = self._scheduler.demand(name)
             if self._pooled():

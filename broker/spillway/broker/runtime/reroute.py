@@ -24,10 +24,11 @@ from spillway.broker.runtime.links import Links
 from spillway.broker.runtime.members import Members
 from spillway.broker.runtime.shards import Shards
 from spillway.cluster.errors import WireInvalid
-from spillway.contract.hashing import PART
+from spillway.contract.hashing import BULK, PART
 from spillway.peer.v1.queue_view_pb2 import AckScope, ProduceRecordView, ProduceRequestView, RouteChoice
 from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE, ItemError
 from spillway.v1.queue_service_pb2 import (
+    LANE_BULK,
     OUTCOME_RELEASE,
     SETTLEMENT_RESULT_REFUSED,
     AckRequest,
@@ -298,6 +299,8 @@ def _encode(batch: Batch) -> bytes:
             name, body = promised[i]
         names = name.partition(PART)[0].decode().split("\0")
         record = ProduceRecordView(destination=names[0], tenant=names[1], key=names[2], message=body)
+        if BULK in name:
+            record.lane = LANE_BULK
 
         if copies is not None:
             record.copy_sequence = copies[i]

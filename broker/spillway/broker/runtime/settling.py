@@ -13,6 +13,7 @@ from spillway.broker.core.outcomes import OUTCOMES
 from spillway.broker.core.policy import backoff_ms, dead_reason
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.scopes import destination_of
+from spillway.broker.core.settings import URLS
 from spillway.broker.core.shard import Shard
 from spillway.broker.runtime.calls import Call, Release, Reroutes
 from spillway.broker.runtime.context import Context
@@ -159,6 +160,8 @@ class Settling:
                 return (e.DISCARD if policy.discard else e.REJECT), position, 0, f"{dead}: {reason}" if reason else dead
             wait = delay_ms if delay_ms >= 0 else backoff_ms(policy, attempts - 1, context.random())
             return outcome, position, now + wait, reason[:REASON_CHARACTERS_MAX]
+        if outcome == e.DOWN and context.tenancy(queue.counters.name).traits & URLS:
+            outcome = e.THROTTLED  # other tenants have other endpoints
         if (scope_of := OUTCOMES[outcome].closes) is not None:
             return outcome, position, self._gates.park_until(scope_of(queue.key), now, delay_ms), reason[:REASON_CHARACTERS_MAX]
         if outcome == e.REJECT and context.policy(destination_of(queue.key)).discard:

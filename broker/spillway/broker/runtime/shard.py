@@ -23,6 +23,7 @@ from spillway.broker.errors import Unavailable
 from spillway.broker.runtime import settling
 from spillway.broker.runtime.ages import Ages
 from spillway.broker.runtime.arrivals import Arrival, foresee
+from spillway.broker.runtime.bundle import Bundle
 from spillway.broker.runtime.calls import Batch, Call, Reroutes
 from spillway.broker.runtime.checkpoints import Checkpoints
 from spillway.broker.runtime.chores import Chores, Flight
@@ -32,11 +33,12 @@ from spillway.broker.runtime.copier import Copier
 from spillway.broker.runtime.gates import Gates
 from spillway.broker.runtime.inbox import Inbox
 from spillway.broker.runtime.leases import Leases
+from spillway.broker.runtime.notes import Noting
 from spillway.broker.runtime.settling import STALE, Asked, Settling
 from spillway.broker.runtime.stuck import Stuck
 from spillway.broker.runtime.timers import Timers
 from spillway.broker.runtime.topology import Topology
-from spillway.broker.runtime.wire import run_parts
+from spillway.broker.runtime.wire import extend_run, run_parts
 from spillway.broker.telemetry.tracing import TracedLeases
 from spillway.cluster.errors import StorageFailed
 from spillway.cluster.machine import Role
@@ -125,6 +127,7 @@ class ShardRuntime:
         self.stuck = Stuck(lambda: self.state.failures, context.now_ms)
         self.ages = Ages(self.state, self.leads, context.now_ms)
         self.chores = Chores(self.state, self.leads, context.policy, around.ttl_destinations)
+        self.noting = Noting(self.state, context)
         self.copier = Copier(number, self.state, self.chores, context, around.reroute)
         self.leases = Leases(self.state, context)
         self.picks = self.leases.picks
@@ -173,6 +176,15 @@ class ShardRuntime:
             for name in self.arrivals:
                 scheduler.add(name)
 
+    def open_stored(self, name: bytes) -> Queue | None:
+        """Returns a picked queue if its messages are stored. One that was only foreseen comes back to the scheduler once they are."""
+        arrival = self.arrivals.get(name)
+        if arrival is None:
+            return self.state.open(name)
+        if not arrival.granting:
+            del self.arrivals[name]
+        return None
+
     def grant(self, pick: Pick, messages: int, deadline: int) -> None:
         """Takes a lease that the scheduler chose."""
         self._grants.append(Granted(pick, messages, deadline))
@@ -200,7 +212,7 @@ class ShardRuntime:
     def waiting(self) -> bool:
         """Whether anything is ready for the next entry."""
         return bool(self.staged or self.settling or self._grants or self.leases.expired or self._gate_changes or self._barriers
-                    or self.chores.waiting)
+                    or self.chores.waiting or self.noting.waiting)
 
     # GroupMachine
 
@@ -218,10 +230,13 @@ class ShardRuntime:
         grants, picks, consumers = self._take_grants()
         enqueues = [Enqueue(b.producer, b.first, b.names, b.bodies, None, b.options, b.copies, b.epoch) for b in batches]
         expired = self.leases.expired
+        notes = self.noting.take(settles, self._barriers)
 
-        kind, version = (HeadsEntry, e.VERSION_OF_HEADS) if self.chores.heads_wait else (Entry, e.VERSION)
+        kind, version = (HeadsEntry, e.VERSION_OF_HEADS) if self.chores.heads_wait or notes is not None else (Entry, e.VERSION)
         made = kind(version, self._context.now_ms(), enqueues, settles, expired[:EXPIRES_PER_ENTRY_MAX], self._gate_changes,
                     grants, consumers)
+        if isinstance(made, HeadsEntry):
+            made.notes = notes
         del expired[:EXPIRES_PER_ENTRY_MAX]
         self._gate_changes = []
         self._barriers, self._barriers_in_flight = [], self._barriers
@@ -351,7 +366,7 @@ class ShardRuntime:
             for pick in proposed.picks:
                 self._return_credit(pick)
         self._in_flight.clear()
-        for passed in (*self._barriers_in_flight, *self._barriers):
+        for passed in (*self._barriers_in_flight, *self._barriers, *self.noting.clear()):
             if not passed.done():
                 passed.set_exception(Unavailable(f"shard {self.number}: the leader changed"))
         self._barriers, self._barriers_in_flight = [], []
@@ -387,6 +402,8 @@ class ShardRuntime:
         """Undoes the charge of a pick that came to nothing."""
         self._around.scheduler.settled(pick, self._context.now_ms(), None)
         self._around.scheduler.credit(pick.consumer, pick.credit, pick.bytes)
+        if isinstance(pick.bundle, Bundle):
+            pick.bundle.count_one()
 
     # What comes of an entry
 
@@ -503,12 +520,19 @@ class ShardRuntime:
         """Sends a granted run to its consumer. Returns False if the consumer is gone, or its credit no longer covers the run."""
         sink = pick.consumer.sink
         if not isinstance(sink, Sink) or sink.closed or (sink.admit is not None and not sink.admit(pick.credit, pick.bytes)):
+            if isinstance(pick.bundle, Bundle):
+                pick.bundle.count_one()
             return False
         if len(queue.front) < queue.lease_size:
             self.state.ensure(queue, queue.lease_size)
         messages = queue.front[:queue.lease_size]
         parts, size = run_parts(self.number, queue, messages, self.state.now_ms)
-        sink.push(parts, size)
+        if isinstance(pick.bundle, Bundle):
+            pick.bundle.add(self.number, queue.token, parts, size)
+        elif pick.endpoint and sink.endpoints:
+            sink.push(parts, size + extend_run(parts, size, pick.endpoint, 0))
+        else:
+            sink.push(parts, size)
 
         instruments = self._instruments
         if instruments.meters is not None:

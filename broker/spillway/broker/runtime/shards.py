@@ -26,6 +26,17 @@ class Shards(dict[int, ShardRuntime]):
         if self:
             self._wake(next(iter(self)))
 
+    def leading(self, number: int) -> ShardRuntime | None:
+        """Returns a shard if this node leads it."""
+        shard = self.get(number)
+        return shard if shard is not None and shard.leading else None
+
+    def release(self, number: int, token: int) -> None:
+        """Gives back a lease that did not reach its consumer, if this node still leads its shard."""
+        if (shard := self.leading(number)) is not None:
+            shard.release_lease(token)
+            self._wake(number)
+
     def last_failure(self, scope: bytes) -> Failure | None:
         """Returns the last failure of a destination, a tenant or a queue; None if none is known."""
         return max((failure for shard in self.led() if (failure := shard.state.failures.of(scope)) is not None), default=None)

@@ -12,7 +12,7 @@ from itertools import islice
 from spillway.broker.core.failures import Failures
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.scopes import destination_of, tenant_scope_of
-from spillway.contract.hashing import PART
+from spillway.contract.hashing import BULK, PART
 
 STUCK_MAX = 65_536  # queues of a shard; if there are more, `complete` is False
 Place = tuple[int, bytes, int]
@@ -102,5 +102,5 @@ class Stuck:
 
 
 def _place(since: int, queue: bytes) -> Place:
-    name, _, number = queue.partition(PART)
+    name, _, number = queue.replace(BULK, b"").partition(PART)
     return since, name, int(number or b"0", 16)

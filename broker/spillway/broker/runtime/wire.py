@@ -11,7 +11,7 @@ from typing import Final
 
 from spillway.broker.core.message import Gap, Message
 from spillway.broker.core.queue import Queue
-from spillway.contract.hashing import PART
+from spillway.contract.hashing import BULK, PART
 from spillway.contract.varint import varint
 
 # LeasedRun: shard = 1 fixed32, fencing_token = 2 fixed64, expire_unix_ms = 3 fixed64, lease_ms = 9 fixed32
@@ -31,10 +31,10 @@ def _varint(value: int) -> bytes:
 
 
 def name_fields(queue: bytes) -> bytes:
-    """Returns the fields destination = 4, tenant = 5 and key = 6 of a LeasedRun."""
+    """Returns the fields destination = 4, tenant = 5, key = 6 and lane = 10 of a LeasedRun."""
     destination, tenant, key = queue.split(b"\0")
     if PART[0] in key:
-        key = key.partition(PART)[0]
+        return name_fields(queue.partition(PART)[0]) + (b"\x50\x02" if BULK in key else b"")
     return b"\x22%b%b\x2a%b%b\x32%b%b" % (LENGTHS[len(destination)], destination, LENGTHS[len(tenant)], tenant, LENGTHS[len(key)], key)
 
 
@@ -65,3 +65,14 @@ def run_parts(shard: int, queue: Queue, messages: list[Message], now_ms: int) ->
         size += len(parts[-1])
     parts[0] = b"\x0a%b%b%b" % (_varint(len(fixed) + len(names) + size), fixed, names)
     return parts, size + len(parts[0])
+
+
+def extend_run(parts: list[bytes], size: int, endpoint: bytes, followers: int) -> int:
+    """Adds endpoint = 11 and followers = 12 to what `run_parts` returned. Returns by how many bytes that has grown."""
+    head = parts[0]
+    content = 2  # where it begins, after the tag and the length
+    while head[content - 1] >= 0x80:
+        content += 1
+    fields = b"\x5a%b%b\x60%b" % (_varint(len(endpoint)), endpoint, _varint(followers))
+    parts[0] = b"\x0a%b%b%b" % (_varint(size - content + len(fields)), fields, head[content:])
+    return len(parts[0]) - len(head)

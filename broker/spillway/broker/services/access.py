@@ -33,9 +33,9 @@ _SOME_ADMIN = {  # any admin scope will do; lists show only what the caller may 
 _STREAMS = {_QUEUE + "Produce": PRODUCE, _QUEUE + "Lease": LEASE, _QUEUE + "Ack": LEASE}
 _READS = {*_TOKEN_ONLY, *_SOME_ADMIN, *(_ADMIN + name for name in (
     "GetDestination", "GetDestinationStats", "ListGates", "Explain", "ListTopTenants", "ListQueues", "ListStuckQueues", "GetRoute",
-    "ListTokens", "FindMessage"))}
+    "ListTokens", "FindMessage", "GetTenant", "ListTenants", "ListAttempts", "RecordAttempts"))}
 """Calls that the audit log leaves out, unless they show secrets. It has those that show payloads: PeekMessages, ListDeadLetters, Backup."""
-_SECRETS = {_ADMIN + "GetDestination", _ADMIN + "ListDestinations"}
+_SECRETS = {_ADMIN + "GetDestination", _ADMIN + "ListDestinations", _ADMIN + "GetTenant", _ADMIN + "ListTenants"}
 _BY_TENANT = {_ADMIN + name for name in ("ListGates", "ListTopTenants", "ListQueues", "ListStuckQueues", "ListDeadLetters")}
 """Calls for which a token that may administer only some tenants of a destination gets their part of the answer; see `own_tenants`."""
 Pair = tuple[str, str]  # destination, tenant; ANY: all of them
@@ -56,7 +56,10 @@ _PAIRS: dict[str, Callable[[Any], Iterable[Pair]]] = {
     **{_ADMIN + name: lambda request: [(request.destination, _tenant(request))] for name in (
         "ListDeadLetters", "PurgeDeadLetters", "RedriveDeadLetters", "PeekMessages", "PurgeMessages", "PauseDelivery", "ResumeDelivery",
         "ParkDelivery", "UnparkDelivery", "ListGates", "Explain", "ListTopTenants", "ListQueues", "ListStuckQueues",
-        "RetryStuckQueues", "DeadLetterStuckQueues", "FindMessage")},
+        "RetryStuckQueues", "DeadLetterStuckQueues", "FindMessage", "GetTenant", "ListAttempts", "ReplayMessages")},
+    # A tenant that could choose its own URL would get the destination's credentials.
+    **{_ADMIN + name: lambda request: [(request.destination, ANY)] for name in ("UpdateTenants", "DeleteTenants", "ListTenants")},
+    _ADMIN + "RecordAttempts": lambda request: [(one.destination, ANY) for one in request.tenants] or [(ANY, ANY)],
     **{_ADMIN + name: lambda request: [(request.destination.name, ANY)] for name in ("CreateDestination", "UpdateDestination")},
     _ADMIN + "UpdateDestinations": lambda request: [(one.destination.name, ANY) for one in request.requests] or [(ANY, ANY)],
     **{_ADMIN + name: lambda request: [(request.name, ANY)] for name in ("GetDestinationStats", "DeleteDestination")},

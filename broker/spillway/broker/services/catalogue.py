@@ -33,12 +33,14 @@ class Catalogue:
     """Handles the calls about destinations."""
 
     def __init__(self, leader: MetaLeader, payload_bytes_max: int,
-                 report: Callable[[list[str], pb.ListDestinationStatsResponse], Awaitable[None]]) -> None:
-        """`report` adds all counts of some destinations to a response; see `overview`."""
+                 report: Callable[[list[str], pb.ListDestinationStatsResponse], Awaitable[None]],
+                 has_tenants: Callable[[str], Awaitable[bool]]) -> None:
+        """`report` adds all counts of some destinations to a response; see `overview`. `has_tenants` tells whether any has settings."""
         self._leader = leader
         self._meta = leader.meta
         self._payload_bytes_max = payload_bytes_max
         self._report = report
+        self._has_tenants = has_tenants
 
     async def CreateDestination(self, request: pb.CreateDestinationRequest, context: Any) -> pb.CreateDestinationResponse:
         """See admin_service.proto."""
@@ -114,8 +116,10 @@ class Catalogue:
         check_destination("name", request.name)
         etag = parse_etag("etag", request.etag)
         if not self._leader.peer:
-            await self._leader.known("name", request.name)
+            known = await self._leader.known("name", request.name)
             await self._check_empty(request.name)
+            if known.traits and await self._has_tenants(request.name):
+                raise RequestError("name", f"{request.name!r} has tenants with settings; delete them first (spillway tenant delete --all)")
         if (stub := await self._leader.stub()) is not None:
             deleted: pb.DeleteDestinationResponse = await self._leader.make(stub.DeleteDestination(request, timeout=CALL_SECONDS))
             return deleted
@@ -209,9 +213,13 @@ def _plain() -> pb.Destination:
 
 
 def _note_secrets(shown: Iterable[pb.Destination]) -> None:
-    """Notes in the audit log whose headers and signing secrets the caller got."""
-    if noting() and (names := [one.name for one in shown if one.http.headers or one.http.signing_secrets]):
+    """Notes in the audit log whose headers and secrets the caller got."""
+    if noting() and (names := [one.name for one in shown if _has_secrets(one.http)]):
         note(secrets_of=names)
+
+
+def _has_secrets(http: pb.HttpTarget) -> bool:
+    return bool(http.headers or http.signing_secrets or http.oauth2.client_secret or http.tls.key)
 
 
 def _for_some_tenants(destination: d.Destination) -> pb.Destination:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from spillway.broker.core.access import ANY
 from spillway.broker.core.covered import only_for
-from spillway.broker.core.gates import CLOSED, PROBING
+from spillway.broker.core.gates import CLOSED, FOR_EVER, PROBING
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.runtime.gates import Closed, Gates, Keeper
@@ -49,7 +49,22 @@ class Causes:
         for one in dict.fromkeys((name, scope)):
             if (closed := self._gates.why_closed(one)) is not None:
                 return self._of_gate(one, closed)
-        return None
+        return self._of_settings(scope) if scope != name else None
+
+    def _of_settings(self, scope: bytes) -> Cause | None:
+        """Returns what in its settings stops a tenant, or None."""
+        tenant = self._scheduler.known_tenant(scope)
+        if tenant is None or not tenant.waits_until:
+            return None
+        if tenant.waits_until != FOR_EVER:
+            return Cause(pb.STALL_CAUSE_DELAYED, "its messages wait for their batch to fill") if tenant.blocked else None
+        if self._scheduler.settings.of(scope) is None:
+            return Cause(pb.STALL_CAUSE_NO_QUORUM, "the shard with the tenant's settings has not answered yet",
+                         "see which nodes to start: spillway cluster status")
+        command = f"spillway tenant apply {command_words(scope)}"
+        if tenant.settings.disabled:
+            return Cause(pb.STALL_CAUSE_PAUSED, "the tenant is disabled", f"deliver again: {command} --enable")
+        return Cause(pb.STALL_CAUSE_PAUSED, "the tenant has no URL", f"give it one: {command} --url URL")
 
     def _of_gate(self, scope: bytes, closed: Closed) -> Cause:
         what = "the tenant" if b"\0" in scope else "the destination"
@@ -99,6 +114,12 @@ class Causes:
                              remedy, limit.rate_wait_until_ms)
             if limit.leases_full:
                 return Cause(pb.STALL_CAUSE_LIMIT, f"{what} has {counted(limit.held, 'lease')} out, as many as it may", remedy)
+
+        flow = scheduler.destinations.get(name)
+        if scope == name and flow is not None and not flow.held and flow.ready and all(
+                tenant.waits_until == FOR_EVER for tenant in flow.tenants.values() if tenant.ready):
+            return Cause(pb.STALL_CAUSE_PAUSED, "its tenants with messages are disabled, or have no URL",
+                         f"see which: spillway tenant list {words}")
 
         if waiting.credit <= 0:
             more = (f"allow more requests at a time: spillway destination apply {words} --concurrency-max N" if http else

@@ -13,7 +13,7 @@ from spillway.broker.runtime.shard import ShardRuntime
 from spillway.broker.services.audit import note
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.names import check_name
-from spillway.broker.services.pages import PAGE_BYTES_MAX, no_token, page_size, token, token_bytes
+from spillway.broker.services.pages import PAGE_BYTES_MAX, page_size, shard_position, shard_token
 from spillway.broker.services.scopes import scope_of_request
 from spillway.broker.services.shard_leaders import (
     CALL_SECONDS,
@@ -51,10 +51,10 @@ class DeadLetters:
         if tenant is not None:
             check_name("tenant", tenant, empty=True)
         size = page_size(request.page_size)
-        shard, after = _position(request.page_token, self._shards.count)
+        shard, after = shard_position(request.page_token, self._shards.count)
         response = await self._page(request, tenant, size, shard, after)
         while not response.dead_letters and response.next_page_token and not self._shards.peer:
-            shard, after = _position(response.next_page_token, self._shards.count)
+            shard, after = shard_position(response.next_page_token, self._shards.count)
             response = await self._page(request, tenant, size, shard, after)
         return response
 
@@ -65,7 +65,7 @@ class DeadLetters:
         if leader != self._shards.own:
             forwarded = pb.ListDeadLettersRequest()
             forwarded.CopyFrom(request)
-            forwarded.page_token = token(shard.to_bytes(4, "big") + after)
+            forwarded.page_token = shard_token(shard, after)
             page: pb.ListDeadLettersResponse = await self._shards.at(leader, "ListDeadLetters", forwarded, timeout=CALL_SECONDS)
             return page
 
@@ -88,9 +88,9 @@ class DeadLetters:
             await asyncio.sleep(0)
 
         if more:
-            response.next_page_token = token(shard.to_bytes(4, "big") + after)
+            response.next_page_token = shard_token(shard, after)
         elif shard < self._shards.count:
-            response.next_page_token = token((shard + 1).to_bytes(4, "big"))
+            response.next_page_token = shard_token(shard + 1)
         return response
 
     async def PurgeDeadLetters(self, request: pb.PurgeDeadLettersRequest, context: Any) -> pb.PurgeDeadLettersResponse:
@@ -315,13 +315,3 @@ def _dead_letter(shard: int, key: bytes, row: DeadRow) -> pb.DeadLetter:
     letter.enqueue_time.FromMilliseconds(row.enqueue_ms)
     letter.dead_time.FromMilliseconds(row.dead_ms)
     return letter
-
-
-def _position(text: str, shards: int) -> tuple[int, bytes]:
-    raw = token_bytes(text)
-    if not raw:
-        return 1, b""
-    shard = int.from_bytes(raw[:4], "big")
-    if len(raw) < 4 or not 1 <= shard <= shards:
-        raise no_token()
-    return shard, raw[4:]

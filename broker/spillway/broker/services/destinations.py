@@ -41,6 +41,18 @@ def destination_proto(stored: d.Destination, secrets: bool = True) -> pb.Destina
     return message
 
 
+def parse_tenant_policy(path: str, message: pb.TenantPolicy) -> TenantPolicy:
+    """Returns the rules of one tenant as they are stored. Raises RequestError naming the field."""
+    return TenantPolicy(**_parse(path, "TenantPolicy", message))
+
+
+def tenant_policy_proto(stored: TenantPolicy) -> pb.TenantPolicy:
+    """Returns the rules of one tenant as the protocol's message."""
+    message = pb.TenantPolicy()
+    _write("TenantPolicy", stored, message)
+    return message
+
+
 # From callers
 
 
@@ -54,6 +66,8 @@ def _parse_policy(path: str, message: pb.DeliveryPolicy, message_bytes_max: int)
         raise RequestError(f"{path}.attempts_max", "BLOCK_UNTIL needs attempts_max or age_max")
     if policy.nack is not Nack.BLOCK_UNTIL and (policy.attempts_max or policy.age_ms_max):
         raise RequestError(f"{path}.nack_policy", "attempts_max and age_max are for BLOCK_UNTIL only")
+    if policy.keep_delivered_bytes_max and not policy.keep_delivered_ms:
+        raise RequestError(f"{path}.keep_delivered_bytes_max", "needs keep_delivered")
     _check_adaptive(f"{path}.adaptive_limit", policy.adaptive, policy.limit.leases_max)
     return policy
 
@@ -107,7 +121,7 @@ def _parse_tenants(path: str, tenants: Mapping[str, pb.TenantPolicy], most: int)
     for name in sorted(tenants):  # a map has no order; this way the same destination is always stored as the same bytes
         where = entry(path, name)
         check_name(where, name, empty=True)
-        found[name] = TenantPolicy(**_parse(where, "TenantPolicy", tenants[name]))
+        found[name] = parse_tenant_policy(where, tenants[name])
     return found
 
 

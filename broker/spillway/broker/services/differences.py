@@ -9,7 +9,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 
 TEXT_CHARACTERS_MAX = 100
-_SECRET = ("http.headers.", "http.signing_secrets")
+_SECRET = ("http.headers.", "http.signing_secrets", "http.oauth2.client_secret", "http.oauth2.parameters.", "http.tls.")
 _LEFT_OUT = ("etag", "name", "source")
 
 
@@ -55,7 +55,7 @@ def _text(path: str, value: Any) -> str:
         return "default"
     if isinstance(value, Duration):
         return f"{value.ToMilliseconds() / 1000:g} s"
-    if path == "http.url":  # both a login and a query may be secret
+    if path in ("http.url", "http.oauth2.token_url"):  # both a login and a query may be secret
         found = urlsplit(str(value))
         value = f"{found.scheme}://{found.hostname}{f':{found.port}' if found.port else ''}{found.path}"
     text = str(value)

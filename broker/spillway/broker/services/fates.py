@@ -18,7 +18,7 @@ _WAYS = {
     pb.WAY_OUT_KIND_ACKNOWLEDGED: "acknowledged by a consumer",
     pb.WAY_OUT_KIND_PURGED: "purged by an operator",
     pb.WAY_OUT_KIND_DEAD_LETTER_PURGED: "purged by an operator as a dead letter",
-    pb.WAY_OUT_KIND_DISCARDED: "given up and discarded, as the policy keeps no dead letters",
+    pb.WAY_OUT_KIND_DISCARDED: "given up and discarded, as the policy keeps no dead letters, or left out by its tenant's filter",
     pb.WAY_OUT_KIND_EXPIRED: "discarded at the end of its time to live",
     pb.WAY_OUT_KIND_DEDUPLICATED: "not stored, as its dedup_id was known",
 }

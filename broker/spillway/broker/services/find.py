@@ -231,7 +231,7 @@ def _gone(runtime: ShardRuntime, destination: str) -> pb.FindMessageResponse:
 
 def _is_for(request: pb.FindMessageRequest, promise: Promise) -> bool:
     """Returns whether a message of the outbox has the tenant and key that a request names."""
-    tenant, key = promise.rest.decode().split("\0")
+    tenant, key = promise.rest.partition(PART)[0].decode().split("\0")
     return (not request.HasField("tenant") or request.tenant == tenant) and (not request.HasField("key") or request.key == key)
 
 

@@ -11,7 +11,7 @@ from spillway.broker.services.failures import failure_proto
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.scopes import parts_of, prefixes_of, scope_of_request
 from spillway.broker.services.shard_leaders import CALL_SECONDS, ShardLeaders
-from spillway.contract.hashing import queue_key, shard_of
+from spillway.contract.hashing import BULK, queue_key, shard_of
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.message_pb2 import Message
 
@@ -89,7 +89,7 @@ def _peek(shard: ShardRuntime, name: bytes, limit: int) -> pb.PeekMessagesRespon
     size = 0
     for part in parts_of(shard, name, PEEK_PARTS_MAX):
         left = limit - len(response.messages)
-        if part != name and (left <= 0 or size > PEEK_BYTES_MAX):
+        if part not in (name, name + BULK) and (left <= 0 or size > PEEK_BYTES_MAX):
             response.count += 1  # each part is one message
             continue
 

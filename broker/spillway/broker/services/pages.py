@@ -65,3 +65,19 @@ def take_page(keys: Sequence[_Key], size: int, make: Callable[[_Key], _Message])
         page.append(make(key))
         bytes_left -= page[-1].ByteSize()
     return page, len(page) < len(keys)
+
+
+def shard_token(shard: int, after: bytes = b"") -> str:
+    """Returns the page token of a list that goes through the shards in turn."""
+    return token(shard.to_bytes(4, "big") + after)
+
+
+def shard_position(text: str, shards: int) -> tuple[int, bytes]:
+    """Returns what `shard_token` was given, or the start of the first shard. Raises RequestError."""
+    raw = token_bytes(text)
+    if not raw:
+        return 1, b""
+    shard = int.from_bytes(raw[:4], "big")
+    if len(raw) < 4 or not 1 <= shard <= shards:
+        raise no_token()
+    return shard, raw[4:]

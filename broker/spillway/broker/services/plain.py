@@ -1,6 +1,6 @@
 """Reads the usual ProduceRequest straight from its bytes, without a protobuf object or a string for each record.
 
-A request is plain if its records have short ASCII names, a number and a message, and nothing else. This module refuses nothing: it leaves
+A request is plain if its records have short ASCII names, a number, a lane and a message at most. This module refuses nothing: it leaves
 every other request, valid or not, to the generated code. The layout must follow queue_service.proto; a test compares the two readers.
 """
 from __future__ import annotations
@@ -9,7 +9,7 @@ import struct
 from typing import Final
 
 from spillway.broker.runtime.calls import Batch, Call
-from spillway.contract.hashing import shards_of
+from spillway.contract.hashing import BULK, shards_of
 from spillway.contract.limits import RECORDS_PER_REQUEST_MAX
 
 # The first byte of each field: its number and wire type.
@@ -20,10 +20,12 @@ _TENANT: Final = 0x12
 _KEY: Final = 0x1A
 _NUMBER: Final = 0x21
 _MESSAGE: Final = 0x32
+_LANE: Final = 0x50
 _PAYLOAD: Final = 0x1A
 
 _PRINTABLE: Final = bytes(range(0x20, 0x7F))
 _NO_NUMBER: Final = bytes(8)
+_LANE_BULK: Final = 2
 _TOO_LONG: Final = 1 << 30
 
 
@@ -35,6 +37,7 @@ class Plain:
         self.names: list[bytes] = []  # of queues
         self.bodies: list[bytes] = []
         self.numbers: tuple[int, ...] = ()  # the producer's; empty without one
+        self.bulk: set[int] = set()  # records in the bulk lane
         self.unchecked: list[int] = []  # records whose message is more than a payload of an allowed size; it may not even parse
 
     def batches(self, call: Call, shard_count: int, bytes_max: int) -> list[tuple[int, Batch]]:
@@ -48,7 +51,7 @@ class Plain:
             if batch is None or batch.size > bytes_max or (numbered and number != batch.first + len(batch.names)):
                 batch = filling[shard] = Batch(call, self.producer, number)
                 made.append((shard, batch))
-            batch.add(i, self.names[i], self.bodies[i])
+            batch.add(i, self.names[i] + BULK if self.bulk and i in self.bulk else self.names[i], self.bodies[i])
         return made
 
 
@@ -102,6 +105,9 @@ def _read_record(data: bytes, at: int, end: int, destinations: set[bytes], paylo
             body = data[start:at]
             if body and (body[0] != _PAYLOAD or _content(data, start)[1] != at or len(body) > payload_bytes_max):
                 plain.unchecked.append(len(numbers))
+        elif tag == _LANE and data[at + 1] == _LANE_BULK:
+            plain.bulk.add(len(numbers))
+            at += 2
         else:
             start = at + 2
             at = start + data[at + 1]

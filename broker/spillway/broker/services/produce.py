@@ -17,9 +17,10 @@ from spillway.broker.core.access import PRODUCE, Grants
 from spillway.broker.core.bounds import TIME_MS_MAX
 from spillway.broker.core.covered import named
 from spillway.broker.core.entry import Option
-from spillway.broker.core.features import PRODUCERS
+from spillway.broker.core.features import LANES, PRODUCERS
 from spillway.broker.core.outbox import OUTBOX, Choice, CopyTo, Promise, encode_promise
 from spillway.broker.core.policy import UNBOUNDED, Policy
+from spillway.broker.core.settings import BUDGETS
 from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.budgets import Budgets
 from spillway.broker.runtime.calls import Batch, Call
@@ -36,7 +37,7 @@ from spillway.broker.services.fanout import Fanout, filtered_sources
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.names import check_destination, check_name, duration_ms
 from spillway.broker.services.origins import IDENTITY_BYTES_MAX, Origins
-from spillway.contract.hashing import PART, queue_key, shard_of
+from spillway.contract.hashing import BULK, PART, queue_key, shard_of
 from spillway.contract.ids import is_unique
 from spillway.contract.limits import (
     DELAY_MS_MAX,
@@ -59,7 +60,7 @@ from spillway.v1.message_pb2 import (
     ERROR_CODE_UNAVAILABLE,
     Message,
 )
-from spillway.v1.queue_service_pb2 import LeaseResponse, ProduceRequest
+from spillway.v1.queue_service_pb2 import LANE_BULK, LANE_LIVE, LeaseResponse, ProduceRequest
 
 BATCH_BYTES_MAX = 16 << 10  # of one batch for a shard: entries are filled batch by batch, and streams take turns
 MESSAGE_EXTRA_BYTES_MAX = 4 * HEADERS_BYTES_MAX  # of a message besides its payload: id and headers with their framing
@@ -149,7 +150,9 @@ class Intake:
             return None
         config = self._context.config
         records = plain.read(data, producer, self._plain, config.payload_bytes_max)
-        if records is None or not all(self._is_valid(records, i) for i in records.unchecked):
+        if records is None or (records.bulk and not self._has_lanes()):
+            return None
+        if not all(self._is_valid(records, i) for i in records.unchecked):
             return None
         if grants is not None:
             for scope in {name.rpartition(b"\0")[0] for name in records.names}:
@@ -279,6 +282,12 @@ class Intake:
 
             name = queue_key(destination, tenant, key)
             shard = shard_of(name, shard_count)
+            if record.lane:
+                if record.lane not in (LANE_LIVE, LANE_BULK):
+                    call.fail(i, ERROR_CODE_INVALID_ARGUMENT, f"records[{i}].lane", f"{record.lane} is not a lane; use LIVE or BULK")
+                    continue
+                if record.lane == LANE_BULK and self._has_lanes():
+                    name += BULK
             promised = None
             if rule is not _PLAIN:
                 if size > rule.bytes_max:
@@ -368,11 +377,18 @@ class Intake:
         meta = self._meta
         known = meta.get(name)
         if known is not None:
-            plain = _is_plain(known.policy) and name.encode() not in self._crowding.sizes
-            return _PLAIN if plain else _Rule(known.policy)
+            return _PLAIN if self._takes_all(name.encode(), known.policy) else _Rule(known.policy)
         if name in meta.directory.routes:
             return _Rule(Policy(), Fanout(meta.directory, name))
         return _UNKNOWN
+
+    def _takes_all(self, name: bytes, policy: Policy) -> bool:
+        """Returns whether a destination stores every record as it is."""
+        return _is_plain(policy) and name not in self._crowding.sizes and not self._meta.tenancy(name).traits & BUDGETS
+
+    def _has_lanes(self) -> bool:
+        """Returns whether the bulk lane may be used. A node that passes such records on has checked that."""
+        return self.peer or self._meta.feature(LANES)
 
     # Budgets and routes
 
@@ -393,7 +409,7 @@ class Intake:
     def _promise(self, fanout: Fanout, message: Message, i: int, queue: bytes, body: bytes,
                  option: Option | None, choice: Choice | None) -> bytes | _Error:
         """Returns what the outbox keeps for a message to a route's source, or the error that refuses the message."""
-        source, tenant, key = queue.decode().split("\0")
+        source, tenant, key = queue.removesuffix(BULK).decode().split("\0")
         rest = queue[queue.index(b"\0") + 1:]
         targets: list[str] = []
         if fanout.broken:
@@ -408,7 +424,7 @@ class Intake:
                 return (i, ERROR_CODE_INVALID_ARGUMENT, f"records[{i}].message",
                         f"has {len(body)} bytes; {named(copy.destination)}, a target of the route {source!r}, takes at most "
                         f"{policy.message_bytes_max} (message_bytes_max)")
-            if _is_plain(policy) and copy.destination.encode() not in self._crowding.sizes:
+            if self._takes_all(copy.destination.encode(), policy):
                 targets.append(copy.destination)
                 continue
             why = self._over_budget(policy, copy.destination.encode() + b"\0" + rest, len(body))
@@ -434,7 +450,7 @@ class Intake:
             call.traced = {i: found for i, record in enumerate(view.records) if (found := sampled(record.message)) is not None}
 
         for i, record in enumerate(view.records):
-            name = queue_key(record.destination, record.tenant, record.key)
+            name = queue_key(record.destination, record.tenant, record.key) + (BULK if record.lane == LANE_BULK else b"")
             if not self._context.policy(record.destination.encode()).ordered:
                 name += PART
             if record.deliver_unix_ms or record.expire_unix_ms:

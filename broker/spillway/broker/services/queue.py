@@ -15,10 +15,11 @@ from typing import Any
 
 import grpc
 from google.protobuf.message import DecodeError
-from spillway.broker.core.access import LEASE, PRODUCE, Grants
+from spillway.broker.core.access import ADMIN, LEASE, PRODUCE, Grants
 from spillway.broker.core.directory import Destination
 from spillway.broker.core.scheduler import Consumer
 from spillway.broker.core.scheduler.flows import Subscription
+from spillway.broker.core.settings import LOGINS
 from spillway.broker.errors import PermissionDenied, RequestError, TooMuch
 from spillway.broker.runtime.calls import Call
 from spillway.broker.runtime.consumers import Sink, session_of
@@ -38,7 +39,12 @@ from spillway.broker.services.produce import Intake
 from spillway.broker.services.quotas import current_quota
 from spillway.broker.services.status import abort
 from spillway.broker.services.telling import tell
+from spillway.broker.services.values import count
 from spillway.contract.limits import (
+    BATCH_BYTES_MAX,
+    BATCH_MESSAGES_MAX,
+    BATCH_WAIT_MS_MAX,
+    BUNDLE_BATCHES_MAX,
     CREDIT_BYTES_MAX,
     CREDIT_MESSAGES_MAX,
     DEMAND_DESTINATIONS_MAX,
@@ -234,6 +240,11 @@ class QueueService:
                 for pattern in patterns:
                     if not grants.allows(LEASE, pattern) and not subscribe.on_demand:  # on demand it is told only of what it may lease
                         raise denied(current(), "lease", pattern)
+            admin = _restricted(ADMIN) if subscribe.endpoints else None
+            if admin is not None and not subscribe.on_demand:
+                for pattern in patterns:
+                    if not admin.allows(ADMIN, pattern):
+                        raise denied(current(), "admin", pattern)
 
             lease_ms = 0
             if subscribe.HasField("lease_duration"):
@@ -251,6 +262,7 @@ class QueueService:
 
             consumer = Consumer(subscribe.consumer, subscribe.run_messages_max, lease_ms, session)
             sink = Sink(consumer)
+            sink.endpoints = subscribe.endpoints
             consumer.sink = sink
             self._sinks[sink] = None
             if not subscribe.local_only and not self.peer:
@@ -269,7 +281,7 @@ class QueueService:
                     self._granting.hints.add(consumer, proxy.dry_here, self._context.now_ms())
             elif subscribe.on_demand:
                 sink.push_frame(_ON_DEMAND)
-                self._on_demand.add(DemandStream(sink, subscribe.session, _wanted(patterns, subscribe.http_only, grants)))
+                self._on_demand.add(DemandStream(sink, subscribe.session, _wanted(patterns, subscribe.http_only, grants, admin)))
             else:
                 self._scheduler.subscribe(consumer, patterns)
                 self._credit(consumer, subscribe.credit.messages, subscribe.credit.bytes)
@@ -389,13 +401,14 @@ def _check_subscribe(subscribe: Any) -> list[str]:
     return patterns
 
 
-def _wanted(patterns: list[str], http_only: bool, grants: Grants | None) -> Callable[[Destination], bool]:
-    """Returns a function that says whether to tell a subscription on demand of a destination."""
+def _wanted(patterns: list[str], http_only: bool, grants: Grants | None, admin: Grants | None) -> Callable[[Destination], bool]:
+    """Returns a function that says whether to tell a subscription on demand of a destination. `admin` limits whose endpoints it gets."""
     matches = Subscription(frozenset(patterns)).matches
 
     def wants(destination: Destination) -> bool:
         return ((destination.http is not None or not http_only) and matches(destination.name.encode())
-                and (grants is None or grants.allows(LEASE, destination.name)))
+                and (grants is None or grants.allows(LEASE, destination.name))
+                and (admin is None or not destination.traits & LOGINS or admin.allows(ADMIN, destination.name)))
 
     return wants
 
@@ -414,6 +427,10 @@ def _check_demand(demand: Demand) -> None:
     for i, one in enumerate(demand.destinations):
         if one.run_messages_max > RUN_MESSAGES_MAX:
             raise RequestError(f"demand.destinations[{i}].run_messages_max", f"is {one.run_messages_max}; at most {RUN_MESSAGES_MAX}")
+        if one.HasField("bundle"):
+            for name, least, most in (("messages", 1, BATCH_MESSAGES_MAX), ("bytes", 1, BATCH_BYTES_MAX), ("wait_ms", 0, BATCH_WAIT_MS_MAX),
+                                      ("batches", 1, BUNDLE_BATCHES_MAX)):
+                count(f"demand.destinations[{i}].bundle.{name}", getattr(one.bundle, name), most, least)
 
 
 def _parse_lease(data: bytes) -> LeaseRequest:

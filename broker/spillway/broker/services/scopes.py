@@ -33,8 +33,8 @@ def prefixes_of(request: Any) -> list[tuple[bytes, bool]]:
 
 
 def parts_of(shard: ShardRuntime, name: bytes, limit: int) -> list[bytes]:
-    """Returns up to `limit` names under which the messages of a queue are stored: its own name, or one for each message if it is
-    unordered."""
+    """Returns up to `limit` names under which the messages of a queue are stored: one for each lane, or one for each message if it
+    is unordered."""
     state = shard.state
     found = [name] if state.open(name) is not None else []
     prefix = name + PART

@@ -105,13 +105,14 @@ class ShardLeaders:
 
     def own_part(self, plan: Plan) -> list[ShardRuntime]:
         """Returns this node's part of a plan. Raises Unavailable if it no longer leads one of the shards."""
-        led = []
-        for shard in plan.get(self.own, []):
-            runtime = self.shards.get(shard)
-            if runtime is None or not runtime.leading:
-                raise Unavailable(f"this node does not lead shard {shard}")
-            led.append(runtime)
-        return led
+        return [self.led_here(shard) for shard in plan.get(self.own, [])]
+
+    def led_here(self, shard: int) -> ShardRuntime:
+        """Returns a shard of this node. Raises Unavailable if it no longer leads that."""
+        runtime = self.shards.leading(shard)
+        if runtime is None:
+            raise Unavailable(f"this node does not lead shard {shard}")
+        return runtime
 
     async def others_of(self, plan: Plan, method: str, request: Any) -> AsyncIterator[Any]:
         """Yields the answers of the other nodes of a plan, one after the other."""

@@ -23,7 +23,7 @@ from spillway.client.plugins import PLUGINS, run_plugin
 COMMANDS = {
     "plugin_help": (*PLUGINS,), "messages": ("produce", "consume"), "status": ("status",), "check": ("check",), "top": ("top",),
     "operations": ("gates", "pause", "resume", "park", "unpark", "explain", "purge"), "queues": ("queues", "peek"), "find": ("find",),
-    "stuck": ("stuck", "retry"), "export": ("export",), "backup": ("backup",)}
+    "stuck": ("stuck", "retry"), "history": ("attempts", "replay"), "export": ("export",), "backup": ("backup",)}
 # Module -> names of the group of commands that it is. The help lists the first name.
 GROUPS = {
     "destinations": ("destination",), "tenants": ("tenant",), "routes": ("route",),

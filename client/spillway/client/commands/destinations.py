@@ -54,7 +54,7 @@ def list_all(
                 (one.name, "no" if one.policy.ordered is False else "yes",
                  one.policy.nack_policy.name.lower() if one.policy.nack_policy else "",
                  f"{one.policy.lease_seconds:g} s" if one.policy.lease_seconds else "",
-                 without_credentials(one.http.url) if one.http else "") for one in found])
+                 (without_credentials(one.http.url) or "a URL for each tenant") if one.http else "") for one in found])
         if more:
             remark(f"there are more than {most}: --limit shows them")
         return 0
@@ -135,6 +135,9 @@ def apply(
         "Make an HTTP status (404) or class (5xx) mean delivered, retry, throttle, park, dead_letter or default. Repeatable."))] = None,
     content_type: Annotated[str | None, typer.Option(help=(
         "Send this Content-Type for messages that have none; '' chooses it by the payload."))] = None,
+    method: Annotated[str | None, typer.Option(metavar="POST|PUT|PATCH", help="Send requests with this method.")] = None,
+    url_per_tenant: Annotated[bool, typer.Option("--url-per-tenant", help=(
+        "Instead of --url: send each tenant's messages to its own URL; see `spillway tenant apply`."))] = False,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
 ) -> None:
@@ -142,7 +145,8 @@ def apply(
 
     With --file, destinations become exactly what the file says: keys that are not in it take their defaults."""
     http: dict[str, Any] = {"timeout": timeout, "concurrency_max": concurrency_max, "allow_private_addresses": allow_private,
-                            "statuses": _statuses(status) if status else None, "content_type": content_type}
+                            "statuses": _statuses(status) if status else None, "content_type": content_type,
+                            "method": method and method.upper(), "url_per_tenant": url_per_tenant or None}
     http = {field: value for field, value in http.items() if value is not None}
 
     if file is not None:
@@ -181,8 +185,10 @@ def _changed_target(target: HttpTarget | None, url: str | None, http: Given) -> 
     """Returns the target with the fields that the user gave. Raises InvalidArgument if there is no URL for them."""
     from spillway.client import HttpTarget, InvalidArgument
 
-    if url is not None:
-        target = dataclasses.replace(target, url=url) if url and target else HttpTarget(url) if url else None
+    if http.get("url_per_tenant"):
+        target = dataclasses.replace(target or HttpTarget(), url=url or "")
+    elif url is not None:
+        target = dataclasses.replace(target, url=url, url_per_tenant=False) if url and target else HttpTarget(url) if url else None
     if target is None:
         if http:
             raise InvalidArgument(", ".join(_OPTIONS[field] for field in http), "needs a --url")
@@ -194,7 +200,7 @@ def _changed_target(target: HttpTarget | None, url: str | None, http: Given) -> 
 
 
 _OPTIONS = {"timeout": "--timeout", "concurrency_max": "--concurrency-max", "allow_private_addresses": "--allow-private",
-            "statuses": "--status", "content_type": "--content-type"}
+            "statuses": "--status", "content_type": "--content-type", "method": "--method"}
 
 
 def _statuses(options: list[str]) -> dict[str, str]:

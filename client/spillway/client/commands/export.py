@@ -35,7 +35,7 @@ def export(
     connection: Connection = HERE,
 ) -> None:
     """Prints destinations and routes as a policy file. `destination apply -f` and `route apply -f` restore them from it. The file includes
-    signing secrets."""
+    secrets. `tenant export` prints the settings of tenants."""
     patterns = pattern or ["*"]
 
     def wanted(name: str) -> bool:
@@ -60,7 +60,8 @@ def export(
                 emit(tomli_w.dumps(found).encode())
 
         async for some in _definitions(admin, wanted):
-            secrets += sum(one.http is not None and bool(one.http.signing_secrets or one.http.headers) for one in some)
+            secrets += sum(one.http is not None and bool(one.http.signing_secrets or one.http.headers or one.http.oauth2 or one.http.tls)
+                           for one in some)
             take(as_tables(some, []))
         take(as_tables([], [one async for one in admin.list_routes() if wanted(one.source)]))
         if output is FileForm.JSON:

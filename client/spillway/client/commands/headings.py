@@ -9,8 +9,8 @@ from typer.core import TyperGroup
 HEADINGS = {
     "Run Spillway": ("dev", "serve", "dispatch", "config", "restore"),
     "Send and receive": ("produce", "consume"),
-    "Watch and diagnose": ("status", "top", "check", "explain", "find", "gates", "stuck", "queues", "peek"),
-    "Control deliveries": ("pause", "resume", "park", "unpark", "retry", "purge", "dead-letter"),
+    "Watch and diagnose": ("status", "top", "check", "explain", "find", "gates", "stuck", "queues", "peek", "attempts"),
+    "Control deliveries": ("pause", "resume", "park", "unpark", "retry", "replay", "purge", "dead-letter"),
     "Configure": ("destination", "tenant", "route", "token", "export"),
     "Manage the cluster": ("cluster", "backup", "bench"),
     "Set up this program": ("context", "completion"),

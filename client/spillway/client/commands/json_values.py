@@ -43,15 +43,18 @@ def now() -> str:
     return datetime.now(UTC).isoformat(timespec="milliseconds")
 
 
-def masked(destination: Any, secrets: bool = False) -> dict[str, Any]:
-    """Returns a destination. Unless `secrets`, hides what only its receiver should know: signing secrets, values of headers and the URL's
-    credentials."""
-    out: dict[str, Any] = plain(destination)
-    del out["warnings"]  # not part of the destination; printed when it is changed
-    if out["http"] is not None and not secrets:
-        out["http"]["signing_secrets"] = ["whsec_…" for _ in out["http"]["signing_secrets"]]
-        out["http"]["headers"] = dict.fromkeys(out["http"]["headers"], "…")
-        out["http"]["url"] = without_credentials(out["http"]["url"])
+def masked(owner: Any, secrets: bool = False) -> dict[str, Any]:
+    """Returns a destination or a tenant. Unless `secrets`, hides what only its receiver should know."""
+    out: dict[str, Any] = plain(owner)
+    out.pop("warnings", None)  # not part of a destination; printed when it is changed
+    if (http := out["http"]) is not None and not secrets:
+        http["signing_secrets"] = ["whsk_…" if one.startswith("whsk_") else "whsec_…" for one in http["signing_secrets"]]
+        http["headers"] = dict.fromkeys(http["headers"], "…")
+        http["url"] = without_credentials(http["url"])
+        if (login := http["oauth2"]) is not None:
+            login.update(client_secret=login["client_secret"] and "…", parameters=dict.fromkeys(login["parameters"], "…"))
+        if http["tls"] is not None:
+            http["tls"] = {name: text and "…" for name, text in http["tls"].items()}
     return out
 
 

@@ -45,10 +45,11 @@ def produce(
         "Do not deliver before this time: 2030-01-31T08:00:00Z."))] = None,
     ttl: Annotated[float | None, typer.Option(parser=seconds, metavar="DURATION", help="Do not deliver after this long.")] = None,
     dedup_id: Annotated[str, typer.Option(help="Do not store the message if its queue already had one with this id.")] = "",
+    lane: Annotated[str, typer.Option(metavar="live|bulk", help="Send an import as bulk, so that live messages overtake it.")] = "live",
     file: Annotated[Path | None, typer.Option("--file", "-f", help="Read this file instead of standard input.")] = None,
     json_lines: Annotated[bool, typer.Option("--json", help=(
         "Read each line as a JSON object: payload (text, or JSON to send as such) or payload_base64, and optionally tenant, key, id, "
-        "headers, delay, deliver_at, ttl, dedup_id. Without it, each line is a payload."))] = False,
+        "headers, delay, deliver_at, ttl, dedup_id, lane. Without it, each line is a payload."))] = False,
     whole: Annotated[bool, typer.Option("--whole", help="Send the whole input as one message.")] = False,
     table: Annotated[bool, typer.Option("--csv", help="Send each row of a spreadsheet as a JSON object; the header has its names."
                                         )] = False,
@@ -63,9 +64,9 @@ def produce(
     connection: Connection = HERE,
 ) -> None:
     """Sends messages, and returns once all are stored. Without PAYLOAD, each line of the input is a message."""
-    from spillway.client import Record
     from spillway.client.commands.records import Form, read
     from spillway.client.commands.sending import Ended, Interrupted, Numbered, send
+    from spillway.client.model import record_type
 
     fields = {name: field for name, field in (
         ("tenant", tenant_field), ("key", key_field), ("id", id_field), ("dedup_id", dedup_field)) if field}
@@ -76,7 +77,7 @@ def produce(
         raise typer.BadParameter("give only one of --json, --csv and --whole; the --*-field options go with --csv or with none",
                                  param_hint="--json")
 
-    template = Record(destination, b"", tenant, key, _headers(header or []), "", delay, deliver_at, ttl, dedup_id)
+    template = record_type(lane)(destination, b"", tenant, key, _headers(header or []), "", delay, deliver_at, ttl, dedup_id)
     if payload is not None:
         batches: Iterator[list[Numbered]] = iter([[Numbered(0, template._replace(payload=payload.encode(errors="surrogateescape")))]])
     else:
@@ -176,6 +177,8 @@ def _message(message: Any) -> dict[str, Any]:
            "headers": dict(message.headers), "shard": message.shard, "sequence": message.sequence,
            "attempt": message.attempt, "enqueue_time": message.enqueue_time.isoformat()}
     with_payload(out, message.payload)
+    if message.lane != "live":
+        out["lane"] = message.lane
     if message.gap is not None:
         out["gap"] = dataclasses.asdict(message.gap)
     return out

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import typer
 from spillway.client.commands.options import moment, seconds
@@ -18,11 +18,9 @@ from spillway.client.commands.reading import Text, Value, values
 from spillway.client.commands.sending import Numbered, Source, batches
 from spillway.client.commands.spreadsheet import rows
 from spillway.client.errors import InvalidArgument
+from spillway.client.model import Record, record_type
 
-if TYPE_CHECKING:
-    from spillway.client import Record
-
-KNOWN = {"payload", "payload_base64", "tenant", "key", "id", "headers", "delay", "deliver_at", "ttl", "dedup_id"}
+KNOWN = {"payload", "payload_base64", "tenant", "key", "id", "headers", "delay", "deliver_at", "ttl", "dedup_id", "lane"}
 OF_CONSUME = {"destination", "shard", "sequence", "attempt", "enqueue_time", "gap"}  # printed by `consume -o jsonl`; ignored here
 
 
@@ -90,9 +88,11 @@ def record(template: Record, number: int, value: Value) -> Record:
         for name, parse in (("delay", seconds), ("ttl", seconds), ("deliver_at", moment)):
             if name in found:
                 changes[name] = parse(found[name])
+        if "lane" in found:
+            template = record_type(found["lane"])(*template)
     except typer.BadParameter as error:
         raise InvalidArgument(f"{where}: {name}", error.message) from None
-    except (ValueError, TypeError) as error:
+    except (ValueError, TypeError, InvalidArgument) as error:
         raise InvalidArgument(where, str(error)) from None
     return template._replace(**changes)
 

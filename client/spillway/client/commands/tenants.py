@@ -6,13 +6,13 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from spillway.client.commands import operations
-from spillway.client.commands.json_values import flat, plain
+from spillway.client.commands import operations, tenant_settings
+from spillway.client.commands.json_values import flat, masked, plain
 from spillway.client.commands.listing import LeftOut
 from spillway.client.commands.options import HERE, Connection, DestinationName, DryRun, Format, Output, command
 from spillway.client.commands.phrases import scope, silent_shards, size, when
 from spillway.client.commands.policy_options import NOTHING, Given, policy_options
-from spillway.client.commands.printing import print_json, print_one, say
+from spillway.client.commands.printing import print_json, print_one, remark, say
 from spillway.client.commands.running import run_admin
 from spillway.client.commands.tables import print_table
 
@@ -20,8 +20,10 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from spillway.client import Admin, Destination, Explanation, Gate, TenantPolicy, TenantStats
+    from spillway.client import Tenant as Settings
 
-app = typer.Typer(no_args_is_help=True, help="Shows, limits and pauses the tenants of a destination.")
+app = typer.Typer(no_args_is_help=True, help="Configures, shows and pauses the tenants of a destination.")
+app.registered_commands += tenant_settings.app.registered_commands
 Tenant = Annotated[str, typer.Argument(help="The tenant; '' is the tenant without a name.", metavar="TENANT")]
 CONFLICTS_MAX = 5  # how often to retry a change because somebody else changed the destination meanwhile
 
@@ -72,19 +74,31 @@ async def _policies(admin: Admin, destination: str) -> Mapping[str, TenantPolicy
         raise
 
 
+async def _settings(admin: Admin, destination: str, tenant: str) -> Settings | None:
+    """Returns a tenant's settings. Returns None also if the cluster is too old for them, or their shard does not answer."""
+    from spillway.client.errors import InternalError, Unavailable
+
+    try:
+        return await admin.get_tenant(destination, tenant)
+    except (InternalError, Unavailable) as error:
+        remark(f"spillway: warning: the tenant's own settings cannot be read: {error}")
+        return None
+
+
 @command(app, "show", examples=("spillway tenant show billing acme",))
 def show_one(destination: DestinationName, tenant: Tenant, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
-    """Shows the backlog, gate and policy of one tenant. Also says why its messages are not delivered."""
+    """Shows the backlog, gate, policy and settings of one tenant. Also says why its messages are not delivered."""
 
     async def show(admin: Admin) -> int:
         policy = (await _policies(admin, destination)).get(tenant)
         gate = None
         async for one in admin.list_gates(destination):
             gate = one if one.tenant == tenant else gate
+        settings = await _settings(admin, destination, tenant)
         told: Explanation = await admin.explain(destination, tenant)
         print_one({"destination": destination, "tenant": tenant, "messages": told.messages, "cause": plain(told.cause),
                    "explanation": told.sentence, "drain_time": plain(told.drain_time), "gate": plain(gate),
-                   "policy": plain(policy)}, output)
+                   "policy": plain(policy), "settings": settings and masked(settings)}, output)
         return 0
 
     run_admin(connection, show)
@@ -146,6 +160,8 @@ def limits(
                     continue
 
             _print_limits(destination, tenant, new, output)
+            if (settings := await _settings(admin, destination, tenant)) is not None and settings.policy is not None:
+                remark("spillway: warning: what `tenant apply` has set for this tenant wins over these limits; `tenant show` has both")
             return 0
         raise AssertionError("the last attempt returns or raises")
 

@@ -7,6 +7,7 @@ Spillway-Message-Id      the producer's id of the message, or shard-sequence if 
 Spillway-Destination     the queue's destination
 Spillway-Tenant          the queue's tenant
 Spillway-Key             the queue's key; these four are percent-encoded where they are not printable ASCII
+Spillway-Lane            "bulk" for a message of that lane; a key has a queue in each lane
 Spillway-Shard           the queue's shard
 Spillway-Sequence        the message's place in the shard; grows along a queue
 Spillway-Attempt         1 for the first delivery
@@ -23,7 +24,7 @@ Delivery is at least once. A receiver sees a message again if its answer was los
 before the acknowledgement was stored. What comes again of a queue is always a prefix of what was not acknowledged, in order.
 
 To apply every message exactly once, a receiver keeps the highest fencing token and the last applied sequence for each (Destination, Tenant,
-Key). In the transaction that applies a message, it compares them:
+Key, Lane). In the transaction that applies a message, it compares them:
 
 1. If the message's token is lower than the one kept, drop the message. It was sent under a lease that has ended, by a dispatcher that hung
    or over a slow network, and may be older than what was applied since. Answer anything: a settlement under that token is refused and

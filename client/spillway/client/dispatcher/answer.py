@@ -17,6 +17,7 @@ class Failure(Enum):
     TIMEOUT = "timeout"  # sent at least in part
     BROKEN = "broken response"  # sent at least in part; the receiver closed early, or speaks no HTTP
     FORBIDDEN = "address not allowed"  # by our own rules; nothing was sent
+    LOGIN = "cannot log in"  # no token, or a secret that is missing or unusable; nothing was sent
     REDIRECT = "redirect not followed"  # by our own rules; the receiver that redirects has not taken the message
 
 
@@ -28,3 +29,5 @@ class Answer(NamedTuple):
     failure: Failure | None = None  # why there is no status; if there is one, this does not count
     detail: str = ""  # for people: the name of the error, or what was not allowed
     text: str = ""  # for people: how the answer's body begins; empty for a success
+    body: bytes = b""  # as far as it was read
+    complete: bool = True  # whether nothing of the body is missing

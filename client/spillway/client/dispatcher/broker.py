@@ -12,6 +12,7 @@ from spillway.client.errors import Unavailable
 from spillway.client.model import Destination
 from spillway.client.on_demand import Listener
 from spillway.contract.limits import OTHER_DESTINATIONS_MAX
+from spillway.v1.history_pb2 import RecordAttemptsRequest
 
 TIMEOUT_SECONDS = 10.0  # if a target names none; the broker has the same default
 CONCURRENCY_MAX = 16  # likewise
@@ -70,15 +71,19 @@ class ClientBroker:
         """See Broker."""
         return [found.name async for found in self._client.admin.list_destinations() if found.http is not None]
 
+    async def record(self, attempts: RecordAttemptsRequest) -> None:
+        """See Broker."""
+        await self._client.admin.record(attempts, READ_SECONDS_MAX)
+
     def lease(self, patterns: Sequence[str], listener: Listener, lease_seconds: float) -> AbstractAsyncContextManager[Leases]:
         """See Broker."""
-        return self._client.on_demand(patterns, listener, name=self._name, lease_seconds=lease_seconds, http_only=True)
+        return self._client.on_demand(patterns, listener, name=self._name, lease_seconds=lease_seconds, http_only=True, endpoints=True)
 
     @asynccontextmanager
     async def consume(self, destination: str, leases: int, lease_seconds: float) -> AsyncIterator[AsyncIterator[Run]]:
         """See Broker."""
         async with self._client.consumer([destination], name=self._name, credit_messages=leases, credit_bytes=CREDIT_BYTES,
-                                         run_messages_max=1, lease_seconds=lease_seconds) as consumer:
+                                         run_messages_max=1, lease_seconds=lease_seconds, endpoints=True) as consumer:
             yield consumer.runs()
 
 
@@ -96,4 +101,5 @@ def _target(destination: Destination) -> Target | None:
         allow_private_addresses=http.allow_private_addresses,
         redirects_max=http.redirects_max or 0,
         rules=rules_of(http.statuses),
-        content_type=http.content_type)
+        content_type=http.content_type,
+        method=http.method, oauth2=http.oauth2, tls=http.tls, secrets=http.secrets, batch=http.batch, url_per_tenant=http.url_per_tenant)

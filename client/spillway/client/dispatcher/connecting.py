@@ -7,21 +7,28 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 import socket
 import ssl
-from collections.abc import Callable, Sequence
-from functools import cache
+import tempfile
+from collections.abc import Awaitable, Callable, Sequence
+from functools import cache, lru_cache
+from pathlib import Path
 
 from aiohappyeyeballs import AddrInfoType, start_connection
 from spillway.client.dispatcher.addresses import AddressForbidden
 from spillway.client.dispatcher.connection import Connection
+from spillway.client.dispatcher.endpoint import Origin
 from spillway.client.dispatcher.resolver import Address
+from spillway.client.endpoints import Certificates
 
 NEXT_ADDRESS_SECONDS = 0.25  # until the next address is tried beside the first (RFC 8305)
+CONTEXTS_MAX = 1024
 AGAIN_SECONDS = 0.1  # until a machine that had no free file or port tries again
 # These are not the endpoint's fault, and pass soon. Ports run out where receivers close each connection, as a used port rests for a minute.
 _OWN_LACK = frozenset((errno.EMFILE, errno.ENFILE, errno.EADDRNOTAVAIL))
 
+Tunnel = Callable[[socket.socket, Origin], Awaitable[None]]
 AddressCheck = Callable[[str, int], None]
 """Called with the numeric address and the port of every connection right before it is made. Raises AddressForbidden to prevent it."""
 
@@ -34,26 +41,53 @@ def tls_context() -> ssl.SSLContext:
     return context
 
 
-async def connect(connection: Connection, addresses: Sequence[Address], checks: Sequence[AddressCheck]) -> None:
+@lru_cache(CONTEXTS_MAX)
+def tls_context_with(certificates: Certificates) -> ssl.SSLContext:
+    """Makes TLS settings with a client certificate, or other authorities. Raises ValueError."""
+    try:
+        # A folder of authorities is read as needed. Their file would take 20 ms and a megabyte for each tenant.
+        folder = None if certificates.ca or "SSL_CERT_FILE" in os.environ else ssl.get_default_verify_paths().capath
+        context = ssl.create_default_context(cadata=certificates.ca or None, capath=folder if folder and _is_indexed(folder) else None)
+        context.set_alpn_protocols(["http/1.1"])
+        if certificates.certificate:
+            # OpenSSL reads keys only from files. This one is in memory if the system can do that.
+            with os.fdopen(os.memfd_create("key"), "w+") if hasattr(os, "memfd_create") else tempfile.TemporaryFile("w+") as file:
+                file.write(f"{certificates.key}\n{certificates.certificate}\n")
+                file.seek(0)
+                context.load_cert_chain(f"/dev/fd/{file.fileno()}", password="")
+    except (OSError, ValueError, TypeError) as error:
+        raise ValueError(f"the certificates of tls cannot be used: {getattr(error, 'reason', None) or 'they are not valid PEM'}") from None
+    return context
+
+
+@cache
+def _is_indexed(folder: str) -> bool:
+    """Returns whether a folder has certificates under the names by which OpenSSL looks for them."""
+    return any(Path(folder).glob("*.0"))
+
+
+async def connect(connection: Connection, addresses: Sequence[Address], checks: Sequence[AddressCheck],
+                  context: ssl.SSLContext | None = None, tunnel: Tunnel | None = None) -> None:
     """Connects to one of the addresses, with TLS if the connection's origin has it. Raises OSError, and AddressForbidden if no address is
-    allowed."""
+    allowed. `context` replaces the usual TLS settings, and `tunnel` comes before TLS."""
     while True:
         try:
-            return await _connect_once(connection, addresses, checks)
+            return await _connect_once(connection, addresses, checks, context, tunnel)
         except OSError as e:
             if e.errno not in _OWN_LACK:
                 raise
         await asyncio.sleep(AGAIN_SECONDS)
 
 
-async def _connect_once(connection: Connection, addresses: Sequence[Address], checks: Sequence[AddressCheck]) -> None:
+async def _connect_once(connection: Connection, addresses: Sequence[Address], checks: Sequence[AddressCheck],
+                        context: ssl.SSLContext | None, tunnel: Tunnel | None) -> None:
     loop = asyncio.get_running_loop()
     origin = connection.origin
-    context = tls_context() if origin.secure else None
+    context = (context or tls_context()) if origin.secure else None
     name = origin.host.rstrip(".") if origin.secure else None
 
     first = addresses[0]
-    if len(addresses) == 1 and len(first.where) == 2:  # IPv6 addresses have more, such as a scope, which is no part of the host
+    if tunnel is None and len(addresses) == 1 and len(first.where) == 2:  # IPv6 addresses have a scope, which is no part of the host
         for check in checks:
             check(first.host, first.port)
         # The event loop connects by itself at half the cost of `_fastest`, and looks up no name for a number.
@@ -62,6 +96,8 @@ async def _connect_once(connection: Connection, addresses: Sequence[Address], ch
 
     made = await _fastest(addresses, checks)
     try:
+        if tunnel is not None:
+            await tunnel(made, origin)
         await loop.create_connection(lambda: connection, sock=made, ssl=context, server_hostname=name)
     except BaseException:
         made.close()

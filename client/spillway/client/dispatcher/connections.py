@@ -5,7 +5,7 @@ connections of all destinations together are bounded, and shared out as slots ar
 under way while it has less than an eighth of what is free. Idle connections count as free: the one that was unused longest is closed to
 make room for a new one.
 
-A connection belongs to the `Pool` that it was made for, and so to one sender. No destination gets a connection that was made under
+A connection belongs to the `Pool` that it was made for, and so to one destination. No destination gets a connection that was made under
 another's rules about addresses, or with another's credentials.
 """
 from __future__ import annotations
@@ -18,6 +18,7 @@ from collections.abc import Callable
 
 from spillway.client.dispatcher.connection import Connection, Outbox
 from spillway.client.dispatcher.endpoint import Origin
+from spillway.client.dispatcher.proxy import Proxy
 from spillway.client.dispatcher.resolver import Resolver
 from spillway.client.dispatcher.slots import FREE_EACH
 from spillway.client.dispatcher.ticks import Ticks
@@ -47,7 +48,7 @@ def raise_file_limit() -> int:
 class Pool:
     """Holds one sender's connections, and its requests that wait for one."""
 
-    __slots__ = ("busy", "busy_max", "closed", "idle", "waiting")
+    __slots__ = ("__weakref__", "busy", "busy_max", "closed", "idle", "waiting")
 
     def __init__(self, busy_max: int) -> None:
         self.busy = 0  # requests under way; each has one connection at most
@@ -60,13 +61,15 @@ class Pool:
 class Connections:
     """Shares out connections among the pools of all senders."""
 
-    def __init__(self, limit: int, resolver: Resolver, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, limit: int, resolver: Resolver, clock: Callable[[], float] = time.monotonic, proxy: Proxy | None = None) -> None:
         """
         Args:
             limit: how many may be open at a time.
             resolver: looks up names.
             clock: returns seconds that only grow.
+            proxy: all connections go through it.
         """
+        self.proxy = proxy
         self.resolver = resolver
         self.ticks = Ticks()
         self._outbox = Outbox()

@@ -16,15 +16,18 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from spillway.client.dispatcher.answer import Answer
+from spillway.client.dispatcher.attempts import AttemptLog, Exchange
+from spillway.client.dispatcher.callers import Caller, Callers
 from spillway.client.dispatcher.counts import Counts
 from spillway.client.dispatcher.headers import request_headers, run_headers
 from spillway.client.dispatcher.outcome import DELIVERED, RELEASED, Action, Outcome, decide
 from spillway.client.dispatcher.refusals import Refusals
-from spillway.client.dispatcher.source import Message, Run, Target
+from spillway.client.dispatcher.source import Message, Run
 from spillway.client.errors import SpillwayError
 from spillway.contract.telemetry.context import TRACEPARENT
 from spillway.contract.telemetry.metrics import Histogram
@@ -46,13 +49,6 @@ TENANTS_REMEMBERED_MAX = 1024  # throttled tenants
 CLOSED, OPEN, HALF_OPEN = "closed", "open", "half-open"  # states of a courier's circuit
 
 
-class Sends(Protocol):
-    """Sends one message. `Sender` does it over HTTP."""
-
-    async def post(self, payload: bytes, headers: dict[str, str]) -> Answer:
-        """Returns the receiver's answer, or why there is none."""
-
-
 class Courier:
     """Delivers the runs that it is given, to one destination.
 
@@ -61,17 +57,17 @@ class Courier:
     under way.
     """
 
-    def __init__(self, target: Target, sender: Sends, wall: Callable[[], float] = time.time,
+    def __init__(self, callers: Callers, attempts: AttemptLog, wall: Callable[[], float] = time.time,
                  monotonic: Callable[[], float] = time.monotonic, tracing: Tracing | None = None) -> None:
         """
         Args:
-            target: the destination's.
-            sender: sends to this target.
+            callers: send to the destination's target.
+            attempts: is told of every request.
             wall: returns seconds since 1970.
             monotonic: returns seconds that only grow.
             tracing: makes spans of deliveries whose message is sampled.
         """
-        self.target = target
+        self.target = callers.target
         self.counts = Counts()
         self.latency = Histogram()  # of all requests, in ms
         self.last_failure = ""  # the reason for the latest request without success
@@ -80,11 +76,12 @@ class Courier:
         self.failures_in_a_row = 0  # requests since the last success
         self.in_flight = 0  # requests under way
         self.stopping = False  # sends nothing more
-        self._sender = sender
+        self.callers = callers
+        self.attempts = attempts
         self._wall = wall
         self._monotonic = monotonic
         self._tracing = tracing
-        self._request_seconds = SLICE_SECONDS  # what a request takes, as a moving average
+        self.request_seconds = SLICE_SECONDS  # what a request takes, as a moving average
         self._open = False  # the latest request found the endpoint down
         self._probes = 0  # requests under way that began while the circuit was open
         self._throttled: dict[str, float | None] = {}  # tenant -> until when, by `monotonic`; None: the broker's backoff decides
@@ -101,7 +98,7 @@ class Courier:
     @property
     def run_messages_max(self) -> int:
         """How many messages can be sent in a slice of time."""
-        return max(1, min(RUN_MESSAGES_MAX, int(SLICE_SECONDS / self._request_seconds)))
+        return max(1, min(RUN_MESSAGES_MAX, int(SLICE_SECONDS / self.request_seconds)))
 
     def throttled_until(self) -> dict[str, float | None]:
         """Returns until when tenants are throttled, as far as requests have shown: in seconds since 1970, or None if the broker's
@@ -110,10 +107,11 @@ class Courier:
         return {tenant: None if until is None else wall + until - now
                 for tenant, until in self._throttled.items() if until is None or until > now}
 
-    def change(self, target: Target, sender: Sends) -> None:
+    def change(self, callers: Callers) -> None:
         """Sends to another target from now on. Requests under way go on to the old one."""
-        self.target = target
-        self._sender = sender
+        self.callers.close()
+        self.target = callers.target
+        self.callers = callers
         # What requests have shown was about the old target.
         self._throttled.clear()
         self._refusals = Refusals()
@@ -138,8 +136,8 @@ class Courier:
                     outcome = RELEASED
                     break
 
-                if run.seconds_left() < self.target.timeout + LEASE_MARGIN_SECONDS:
-                    await run.extend(max(LEASE_SECONDS, self.target.timeout + 2 * LEASE_MARGIN_SECONDS))
+                if (extension := self.extend_if_short(run)) is not None:
+                    await extension
                 if run.ended:
                     break
 
@@ -156,10 +154,13 @@ class Courier:
         except SpillwayError:
             outcome = RELEASED  # the lease could not be extended; without one, nothing is sent
 
-        if run.ended:
-            self.counts.lost += 1
-        else:
-            self._settle(run, delivered, outcome)
+        self.settle(run, delivered, outcome)
+
+    def extend_if_short(self, run: Run) -> Awaitable[None] | None:
+        """Extends a lease unless it outlives a request. Returns what to wait for."""
+        if run.seconds_left() >= self.target.timeout + LEASE_MARGIN_SECONDS:
+            return None
+        return run.extend(max(LEASE_SECONDS, self.target.timeout + 2 * LEASE_MARGIN_SECONDS))
 
     async def _send(self, run: Run, message: Message, headers: dict[str, str]) -> Outcome:
         context = None if self._tracing is None else self._tracing.context_of(message.headers)
@@ -171,7 +172,7 @@ class Courier:
         """Sends a message of a sampled trace. The receiver's spans become children of the request's span."""
         assert self._tracing is not None
         processing = self._tracing.process(run, message, context)
-        url = URL(self.target.url)
+        url = URL(self.callers.of(run.tenant, run.endpoint).own.url or self.target.url)
         span = self._tracing.request(url.host or "", url.port, message.attempt)
         headers[TRACEPARENT] = self._tracing.header_of(span)
 
@@ -190,31 +191,38 @@ class Courier:
 
     async def _request(self, run: Run, message: Message, headers: dict[str, str], span: Span | None = None) -> Outcome:
         """Sends a message, decides what to do with it, and notes what the answer says of the destination."""
-        sender = self._sender
+        exchange, outcome = await self.exchange(self.callers.of(run.tenant, run.endpoint), run, message, message.payload, headers)
+        self.count(outcome, exchange.answer.status)
+        self.attempts.note(exchange, run, message, outcome, 1, int(outcome.action is not Action.ACK))
+        if span is not None:
+            self._describe(span, exchange.answer, outcome)
+        return outcome
+
+    async def exchange(self, caller: Caller, run: Run, first: Message, body: bytes, headers: dict[str, str]) -> tuple[Exchange, Outcome]:
+        """Sends a request that begins with a message of a run, and returns the outcome of the request as a whole."""
         begin = self._monotonic()
         probe = self._open
         self._probes += probe
         self.in_flight += 1
         try:
-            answer = await sender.post(message.payload, headers)
+            answer = await caller.post(body, headers)
         finally:
             self.in_flight -= 1
             self._probes -= probe
             seconds = self._monotonic() - begin
             self.latency.add(int(seconds * 1000))
-            self._request_seconds += LATENCY_GAIN * (seconds - self._request_seconds)
+            self.request_seconds += LATENCY_GAIN * (seconds - self.request_seconds)
 
-        outcome = decide(answer, self._wall(), self.target.rules, headers, message.payload)
-        if sender is self._sender:
-            outcome = self._refusals.judge(outcome, run.tenant, (run.shard, message.sequence))
+        now = self._wall()
+        outcome = decide(answer, now, self.target.rules, headers, body)
+        if caller.callers is self.callers:
+            outcome = self._refusals.judge(outcome, run.tenant, (run.shard, first.sequence))
+            if outcome.action is Action.DOWN and caller.is_to_blame(answer):
+                outcome = replace(outcome, action=Action.THROTTLED)
             self._learn(run.tenant, outcome)
         elif outcome.action in (Action.DOWN, Action.THROTTLED):
             outcome = RELEASED  # the target has changed meanwhile, and the new one may take the message
-
-        self._count(outcome, answer.status)
-        if span is not None:
-            self._describe(span, answer, outcome)
-        return outcome
+        return Exchange(caller, answer, now - seconds, seconds), outcome
 
     def _describe(self, span: Span, answer: Answer, outcome: Outcome) -> None:
         """Adds to a request's span what came of the request."""
@@ -236,7 +244,8 @@ class Courier:
         elif outcome.action is Action.ACK and self._throttled:
             self._throttled.pop(tenant, None)
 
-    def _count(self, outcome: Outcome, status: int) -> None:
+    def count(self, outcome: Outcome, status: int, messages: int = 1) -> None:
+        """Counts messages with an outcome."""
         counts, action = self.counts, outcome.action
         if status:
             self.last_status = status
@@ -244,7 +253,7 @@ class Courier:
             return
 
         if action is Action.ACK:
-            counts.delivered += 1
+            counts.delivered += messages
             self.failures_in_a_row = 0
             return
 
@@ -252,20 +261,23 @@ class Courier:
         self.last_failure = outcome.reason
         self.last_failure_at = self._wall()
         if action is Action.RETRY:
-            counts.retried += 1
+            counts.retried += messages
         elif action is Action.REJECT:
-            counts.rejected += 1
+            counts.rejected += messages
         elif action is Action.DOWN:
-            counts.down += 1
+            counts.down += messages
         elif action is Action.THROTTLED:
-            counts.throttled += 1
+            counts.throttled += messages
 
-    def _settle(self, run: Run, delivered: int, outcome: Outcome) -> None:
+    def settle(self, run: Run, delivered: int, outcome: Outcome) -> None:
         """Acknowledges the first `delivered` messages, and settles the next one with the outcome. Does not wait until that is committed:
         the consumer that handed out the run takes care of it."""
-        if delivered:
-            run.ack(run.messages[delivered - 1].sequence)
         action = outcome.action
+        if run.ended:
+            self.counts.lost += 1
+            return
+        if delivered:
+            run.ack(None if action is Action.ACK else run.messages[delivered - 1].sequence)
         if action is Action.RETRY:
             run.retry(outcome.delay, outcome.reason)
         elif action is Action.THROTTLED:

@@ -11,15 +11,15 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from spillway.client.dispatcher.connecting import AddressCheck
-from spillway.client.dispatcher.connections import Connections
+from spillway.client.dispatcher.attempts import AttemptLog
+from spillway.client.dispatcher.batching import Batching
+from spillway.client.dispatcher.callers import Callers, Shared
 from spillway.client.dispatcher.counts import Counts, total
 from spillway.client.dispatcher.courier import CLOSED, Courier
-from spillway.client.dispatcher.sender import Sender
 from spillway.client.dispatcher.source import Broker, Target
 from spillway.client.dispatcher.totals import Totals
 from spillway.client.errors import SpillwayError
-from spillway.contract.version import VERSION
+from spillway.contract.limits import CONCURRENCY_MAX
 
 if TYPE_CHECKING:
     from spillway.client.spans import Tracing
@@ -30,8 +30,6 @@ IDLE_SECONDS = 60.0  # without anything to deliver, until a destination is forgo
 READS_MAX = 1000  # destinations read at a time; one call reads a hundred
 READ_SECONDS_MIN, READ_SECONDS_MAX = 0.5, 10.0  # before a failed reading is repeated; the time doubles
 
-_USER_AGENT = f"spillway/{VERSION}"
-
 
 class ActiveDestination:
     """Tells how a destination is delivered, and what was last reported of it."""
@@ -40,7 +38,7 @@ class ActiveDestination:
         self.name = name
         self.etag = ""  # of the version in use; empty until it was read
         self.courier: Courier | None = None  # None until it has had a target that can be used
-        self.sender: Sender | None = None  # the courier's
+        self.batching: Batching | None = None  # None: each request has one message
         self.concurrency_max = 0  # requests that it may have at a time; 0 while it is not delivered
         self.unusable = ""  # why its target cannot be used
         self.busy_at = time.monotonic()  # when a lease last came, or a node first had something
@@ -56,24 +54,23 @@ class ActiveDestination:
 
 
 class Destinations:
-    """Keeps the active destinations. Each has a courier and a sender of its own."""
+    """Keeps the active destinations. Each has a courier of its own."""
 
-    def __init__(self, broker: Broker, connections: Connections, changed: Callable[[ActiveDestination], None],
-                 address_check: AddressCheck | None = None, tracing: Tracing | None = None) -> None:
+    def __init__(self, broker: Broker, shared: Shared, changed: Callable[[ActiveDestination], None],
+                 tracing: Tracing | None = None) -> None:
         """
         Args:
             broker: tells how destinations are delivered.
-            connections: shared by all senders.
+            shared: connections, secrets and tokens.
             changed: called after a destination was read that is delivered in another way now.
-            address_check: asked before every connection.
             tracing: makes spans of deliveries whose message is sampled.
         """
         self.active: dict[str, ActiveDestination] = {}
         self.totals = Totals()
+        self.attempts = AttemptLog(broker)
         self._broker = broker
-        self._connections = connections
+        self._shared = shared
         self._changed = changed
-        self._address_check = address_check
         self._tracing = tracing
         self._reads = asyncio.Semaphore(READS_MAX)
 
@@ -160,24 +157,22 @@ class Destinations:
             return
         if one.courier is None or target != one.courier.target:
             try:
-                sender = Sender(target, self._connections, _USER_AGENT, self._address_check)
+                callers = Callers(target, self._shared)
             except ValueError as error:
                 log.error("destination=%s is not delivered: %s", one.name, error)
                 one.unusable = str(error)
                 return
-            self._send_with(one, target, sender)
-        one.concurrency_max = target.concurrency_max
+            self._send_with(one, target, callers)
+        one.concurrency_max = CONCURRENCY_MAX if target.url_per_tenant else target.concurrency_max
 
-    def _send_with(self, one: ActiveDestination, target: Target, sender: Sender) -> None:
+    def _send_with(self, one: ActiveDestination, target: Target, callers: Callers) -> None:
         if one.courier is None:
-            one.courier = Courier(target, sender, tracing=self._tracing)
+            one.courier = Courier(callers, self.attempts, tracing=self._tracing)
             log.debug("destination=%s started: concurrency_max=%d timeout=%gs", one.name, target.concurrency_max, target.timeout)
         else:
-            assert one.sender is not None
-            one.sender.close()
-            one.courier.change(target, sender)
+            one.courier.change(callers)
             log.info("destination=%s changed", one.name)
-        one.sender = sender
+        one.batching = None if target.batch is None else Batching(one.courier, target.batch)
 
     # Forgetting
 
@@ -202,5 +197,4 @@ class Destinations:
             one.reading.cancel()
         if one.courier is not None:
             self.totals.ended(one.name, one.courier)
-        if one.sender is not None:
-            one.sender.close()
+            one.courier.callers.close()

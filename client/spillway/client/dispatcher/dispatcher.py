@@ -6,8 +6,12 @@ import logging
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING
 
+from spillway.client.dispatcher.attempts import REPORT_SECONDS
+from spillway.client.dispatcher.callers import Shared
 from spillway.client.dispatcher.connecting import AddressCheck
 from spillway.client.dispatcher.connections import Connections, raise_file_limit
 from spillway.client.dispatcher.counts import Counts
@@ -15,6 +19,7 @@ from spillway.client.dispatcher.courier import LEASE_SECONDS, Courier
 from spillway.client.dispatcher.destinations import ActiveDestination, Destinations
 from spillway.client.dispatcher.pace import STEP_SECONDS, Pace
 from spillway.client.dispatcher.patterns import matcher
+from spillway.client.dispatcher.proxy import Proxy
 from spillway.client.dispatcher.reports import SUMMARY_SECONDS, Reporter
 from spillway.client.dispatcher.resolver import Resolver
 from spillway.client.dispatcher.slots import Slots
@@ -32,6 +37,7 @@ PAYLOAD_BYTES_MAX = 128 << 20  # of messages that are held; beyond that, only de
 WATCH_SECONDS = 1.0  # how often states are looked at
 GRACE_SECONDS = 15.0  # Kubernetes gives 30 s before SIGKILL, and the last settlements take up to 10 s of them
 SETTLE_SECONDS_MAX = 5.0  # for runs to settle after their requests were given up
+LAST_REPORT_SECONDS = 1.0  # for the last attempts to be reported
 SUBSCRIBE_SECONDS = 1.0  # before another try, after the broker refused
 RESOLVER_THREADS = 64  # as many name servers may hang at a time without holding up anybody else
 
@@ -42,7 +48,7 @@ class Dispatcher:
     def __init__(self, broker: Broker, patterns: Sequence[str] = (), grace_seconds: float = GRACE_SECONDS,
                  address_check: AddressCheck | None = None, tracing: Tracing | None = None,
                  watch_seconds: float = WATCH_SECONDS, summary_seconds: float = SUMMARY_SECONDS,
-                 requests_max: int = REQUESTS_MAX) -> None:
+                 requests_max: int = REQUESTS_MAX, proxy: Proxy | None = None, secrets_dir: Path | None = None) -> None:
         """
         Args:
             broker: gives targets and leases.
@@ -53,6 +59,8 @@ class Dispatcher:
             watch_seconds: how often states are looked at.
             summary_seconds: how often a summary is logged.
             requests_max: requests under way at a time, for all destinations.
+            proxy: all requests go through it.
+            secrets_dir: has the files that targets refer to.
         """
         self._broker = broker
         self._patterns = tuple(patterns) or ("*",)
@@ -61,8 +69,8 @@ class Dispatcher:
 
         self._executor = ThreadPoolExecutor(RESOLVER_THREADS, "resolve")
         connections_max = raise_file_limit()
-        connections = Connections(connections_max, Resolver(self._executor))
-        self.destinations = Destinations(broker, connections, self._changed, address_check, tracing)
+        connections = Connections(connections_max, Resolver(self._executor), proxy=proxy)
+        self.destinations = Destinations(broker, Shared(connections, address_check, secrets_dir), self._changed, tracing)
         self._stand_in = StandIn(broker, matcher(patterns), self.destinations, self.deliver)
         self._reporter = Reporter(self.destinations, summary_seconds)
 
@@ -102,6 +110,7 @@ class Dispatcher:
 
     async def run(self) -> None:
         """Delivers until `stop`; then finishes what is under way, and gives back the rest."""
+        reporting = asyncio.create_task(self._report_attempts())
         try:
             while not self.stopping:
                 async with self._broker.lease(self._patterns, self, LEASE_SECONDS) as leases:
@@ -109,13 +118,23 @@ class Dispatcher:
                     await self._watch(leases)
                     await self._finish()  # before the leases are left: settlements need them
                 self._leases = None
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LAST_REPORT_SECONDS):
+                    await reporting
+                    await self.destinations.attempts.report()
         finally:
+            reporting.cancel()
             self._leases = None
             await self._stand_in.stop()
             self.destinations.close()
             self._executor.shutdown(wait=False, cancel_futures=True)
             self._reporter.summary()
             log.info("stopped")
+
+    async def _report_attempts(self) -> None:
+        while not self.stopping:
+            await self._pause(REPORT_SECONDS)
+            await self.destinations.attempts.report()
 
     async def _watch(self, leases: Leases) -> None:
         """Looks after everything now and then, until `stop` or until the broker refuses the subscription."""
@@ -171,41 +190,51 @@ class Dispatcher:
         self._slots.ended(node)
         self._plan_soon()
 
-    def came(self, node: str, run: Run) -> None:
+    def came(self, node: str, run: Run, *followers: Run) -> None:
         """See Listener."""
         self._slots.came(node, run.destination)
-        self.deliver(run, node)
+        self.deliver(run, node, followers)
 
     def lost(self, run: Run) -> None:
         """See Listener."""
         task = self._runs.get(run)
         if task is not None:
-            task.cancel()
+            task.get_loop().call_soon(task.cancel)  # not at once: a task that has not begun would end without tidying up
 
-    def deliver(self, run: Run, node: str = "") -> asyncio.Task[None] | None:
+    def deliver(self, run: Run, node: str = "", followers: Sequence[Run] = ()) -> asyncio.Task[None] | None:
         """Delivers a run in the background, and returns that task; None if it gives the run back. `node` is the one that was asked for
-        the run; leave it out for a run that has no slot."""
+        the run; leave it out for a run that has no slot. `followers` are the other runs of its bundle."""
         destination = self.destinations.get(run.destination)
         destination.busy_at = time.monotonic()
-        courier = destination.courier
+        courier, runs = destination.courier, (run, *followers)
         if courier is None or courier.stopping or self.stopping:
-            run.release()
+            for one in runs:
+                one.release()
             self._done(run, node)
             return None
         self._reporter.unreported.add(destination)
-        task = self._runs[run] = asyncio.get_running_loop().create_task(self._deliver(destination, courier, run, node))
+        task = asyncio.get_running_loop().create_task(self._deliver(destination, courier, runs, node))
+        for one in runs:
+            self._runs[one] = task
         return task
 
-    async def _deliver(self, destination: ActiveDestination, courier: Courier, run: Run, node: str) -> None:
-        size = run.bytes  # read now, because it shrinks as messages are settled
+    async def _deliver(self, destination: ActiveDestination, courier: Courier, runs: Sequence[Run], node: str) -> None:
+        run = runs[0]
+        size = sum([one.bytes for one in runs])  # read now, because it shrinks as messages are settled
         self._payload_bytes += size
         try:
-            await courier.deliver(run)
+            if destination.batching is not None:
+                await destination.batching.deliver(runs)
+            else:
+                for one in runs[1:]:  # they were asked for before batches were switched off
+                    one.release()
+                await courier.deliver(run)
         except Exception:  # a bug in one courier must not stop the others; once the lease expires, the queue goes on
             log.exception("destination=%s shard=%d token=%d: a run was dropped", run.destination, run.shard, run.fencing_token)
         finally:
             self._payload_bytes -= size
-            del self._runs[run]
+            for one in runs:
+                del self._runs[one]
             self._reporter.unreported.add(destination)
             self._done(run, node)
 
@@ -231,9 +260,10 @@ class Dispatcher:
             return
 
         for node, name, leases in self._slots.plan(self._pace.window, self._payload_bytes > PAYLOAD_BYTES_MAX):
-            courier = self.destinations.active[name].courier
+            destination = self.destinations.active[name]
+            courier, batching = destination.courier, destination.batching
             assert courier is not None, "no slots are given without a target"
-            self._leases.ask(node, name, leases, courier.run_messages_max)
+            self._leases.ask(node, name, leases, courier.run_messages_max, batching.demand() if batching else None)
 
         if self._pace.may_grow and self._slots.full(self._pace.window):
             asyncio.get_running_loop().call_later(STEP_SECONDS, self._plan_soon)

@@ -67,6 +67,8 @@ def _escaped(found: re.Match[str]) -> str:
 
 def credentials(url: str) -> tuple[str, str] | None:
     """Returns user and password of a URL, or None if it has none."""
+    if "@" not in url:
+        return None
     known = URL(url)
     return None if known.user is None else (known.user, known.password or "")
 

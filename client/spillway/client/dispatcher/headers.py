@@ -15,6 +15,7 @@ from spillway.client.dispatcher.source import Gap, Message, Run
 
 JSON, TEXT, BYTES = "application/json", "text/plain; charset=utf-8", "application/octet-stream"
 PREFIX = "spillway-"
+REPLAY = "spillway-replay"  # a header of messages, which the broker adds to copies; so a producer can set it, too
 
 # Hop-by-hop headers (RFC 9110 7.6.1, RFC 2616 13.5.1), and those that frame or route the request.
 CONNECTION_HEADERS = frozenset((
@@ -37,13 +38,16 @@ def run_headers(run: Run) -> dict[str, str]:
     Names (`Spillway-Message-Id`, `-Destination`, `-Tenant`, `-Key`) are percent-encoded as UTF-8 where they are not printable ASCII, and
     so are spaces and percent signs. So percent-decoding always gives the name back.
     """
-    return {
+    headers = {
         "Spillway-Shard": str(run.shard),
         "Spillway-Fencing-Token": str(run.fencing_token),
         "Spillway-Destination": encode(run.destination),
         "Spillway-Tenant": encode(run.tenant),
         "Spillway-Key": encode(run.key),
     }
+    if run.lane != "live":
+        headers["Spillway-Lane"] = run.lane
+    return headers
 
 
 def request_headers(shared: Mapping[str, str], shard: int, message: Message, gap: Gap | None = None,
@@ -57,7 +61,10 @@ def request_headers(shared: Mapping[str, str], shard: int, message: Message, gap
         gap: the messages missing right before it: the run's gap for the first message, None for the others.
         content_type: for messages that do not name theirs; if it is empty, the payload decides.
     """
-    headers = message_headers(message.headers)
+    own = message.headers
+    headers = message_headers(own)
+    if REPLAY in own:
+        headers["Spillway-Replay"] = "true"
     if "Content-Type" not in headers:
         headers["Content-Type"] = content_type or type_of(message.payload)
     headers.update(shared)

@@ -12,6 +12,7 @@ answer                              outcome     why
 all others                          RETRY       the failure may pass; the destination's policy says how often to try
 timeout after connecting, garbage   RETRY       nobody knows whether the receiver has the message
 no connection                       DOWN        the receiver got nothing
+no token, a missing secret          DOWN        the receiver got nothing
 address or redirect not allowed     DOWN        the destination's owner must configure it
 ==================================  ==========  ====================================================================
 
@@ -96,7 +97,7 @@ def decide(answer: Answer, now: float, rules: Rules = NO_RULES, sent: Mapping[st
         sent: the request's headers. If they are larger than web servers take, the reason of a refusal says so.
         payload: the request's body. The reason repeats nothing of it.
     """
-    status, headers, failure, detail, text = answer
+    status, headers, failure, detail, text, _, _ = answer
     if 200 <= status <= 299:
         return DELIVERED
 

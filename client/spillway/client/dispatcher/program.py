@@ -9,6 +9,7 @@ import signal
 import socket
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from spillway.client.connecting import Connection, add_arguments, connect, from_arguments
@@ -17,6 +18,7 @@ from spillway.client.dispatcher.broker import ClientBroker
 from spillway.client.dispatcher.dispatcher import GRACE_SECONDS, Dispatcher
 from spillway.client.dispatcher.metrics import collect
 from spillway.client.dispatcher.probes import LIVE, READY, ProbeServer
+from spillway.client.dispatcher.proxy import Proxy
 from spillway.client.dispatcher.status import HOST, status_server
 from spillway.client.errors import InvalidArgument, SpillwayError
 from spillway.client.tracing import tracing
@@ -46,6 +48,10 @@ def parser() -> argparse.ArgumentParser:
     out.add_argument("--name", default="", help="name of this dispatcher, for people")
     out.add_argument("--grace-seconds", type=float, default=GRACE_SECONDS,
                      help="on SIGTERM, how long to wait for requests under way (default: %(default)s)")
+    out.add_argument("--secrets-dir", type=Path, metavar="DIR", default=os.environ.get("SPILLWAY_SECRETS_DIR") or None,
+                     help='folder of the secrets that targets name as "file:PATH" (variable SPILLWAY_SECRETS_DIR)')
+    out.add_argument("--egress-proxy", type=_proxy, metavar="URL", default=os.environ.get("SPILLWAY_EGRESS_PROXY") or None,
+                     help="send all requests through this proxy, http://[user:password@]host:port (variable SPILLWAY_EGRESS_PROXY)")
     out.add_argument("--status-port", type=int, metavar="PORT",
                      help="serve GET /status as JSON on this port of 127.0.0.1; 0 takes a free one and logs it (default: do not)")
     out.add_argument("--metrics-listen", metavar="HOST:PORT", default=os.environ.get("SPILLWAY_METRICS_LISTEN", ""),
@@ -62,8 +68,16 @@ def parser() -> argparse.ArgumentParser:
     return out
 
 
+def _proxy(url: str) -> Proxy:
+    try:
+        return Proxy(url)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+
+
 async def dispatch(connection: Connection, patterns: Sequence[str], name: str, grace_seconds: float,
-                   status_port: int | None = None, metrics_listen: str = "", otlp_endpoint: str = "", probe_listen: str = "") -> None:
+                   status_port: int | None = None, metrics_listen: str = "", otlp_endpoint: str = "", probe_listen: str = "",
+                   proxy: Proxy | None = None, secrets_dir: Path | None = None) -> None:
     """Dispatches until SIGTERM or SIGINT. Raises SpillwayError if the connection cannot be used, and OSError if it cannot listen on a
     port."""
     provider: TracerProvider | None = None
@@ -77,7 +91,7 @@ async def dispatch(connection: Connection, patterns: Sequence[str], name: str, g
 
     async with AsyncExitStack() as stack, connect(connection, tracer_provider=provider) as client:
         dispatcher = Dispatcher(ClientBroker(client, name), patterns, grace_seconds,
-                                tracing=None if provider is None else tracing(provider))
+                                tracing=None if provider is None else tracing(provider), proxy=proxy, secrets_dir=secrets_dir)
 
         async def collected() -> list[Family]:
             return await collect(dispatcher.destinations, dispatcher.reachable)
@@ -145,6 +159,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     Waits for a cluster that cannot be reached."""
     options = parser().parse_args(argv)
     logs.configure(options.log_level, options.log_format, text="%(asctime)s %(levelname)s %(name)s %(message)s")
+    if options.secrets_dir is not None and not options.secrets_dir.is_dir():
+        log.error("--secrets-dir: %s is not a folder", options.secrets_dir)
+        return EXIT_USAGE
     try:
         connection = from_arguments(options)
     except ContextError as error:
@@ -153,7 +170,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         with asyncio.Runner(loop_factory=_event_loop) as runner:
             runner.run(dispatch(connection, options.destination, options.name, options.grace_seconds, options.status_port,
-                                options.metrics_listen, options.otlp_endpoint, options.probe_listen))
+                                options.metrics_listen, options.otlp_endpoint, options.probe_listen, options.egress_proxy,
+                                options.secrets_dir))
     except SpillwayError as e:
         log.error("cannot dispatch from %s: %s", ", ".join(connection.address), e)
         return EXIT_USAGE

@@ -64,10 +64,11 @@ class Headers(Mapping[str, str]):
 class Response:
     """Reads one answer while it arrives."""
 
-    __slots__ = ("_begin", "_body_left", "_chunks", "_in_head", "_received", "begun", "body", "head", "keep_alive", "reusable",
-                 "status")
+    __slots__ = ("_begin", "_body_left", "_body_max", "_chunks", "_in_head", "_received", "begun", "body", "head", "keep_alive",
+                 "reusable", "status")
 
-    def __init__(self) -> None:
+    def __init__(self, body_bytes_max: int = BODY_BYTES_MAX) -> None:
+        self._body_max = body_bytes_max
         self.begun = False  # whether anything has arrived
         self.status = 0  # 0 until it is known
         self.head = b""  # status line and headers, once they are complete
@@ -79,6 +80,18 @@ class Response:
         self._body_left: int | None = None  # bytes still to come; None: the body ends with the connection, or has chunks
         self._chunks: _Chunks | None = None
         self._received = 0  # bytes of the body
+
+    @property
+    def open_ended(self) -> bool:
+        """Whether the body ends when the connection does."""
+        return not self._in_head and self._body_left is None and self._chunks is None
+
+    @property
+    def whole(self) -> bool:
+        """Whether the body has arrived up to the end that its length or its chunks mark."""
+        if self._chunks is not None:
+            return self._chunks.done and not self._chunks.broken
+        return not self._in_head and self._body_left is not None and self._body_left <= 0
 
     def feed(self, data: bytes) -> bool:
         """Takes what has arrived. Returns whether the answer is complete, as far as it is of interest."""
@@ -143,7 +156,7 @@ class Response:
                     self.reusable = self.reusable and not left
                     return True
 
-        if self._received > BODY_BYTES_MAX:
+        if self._received > self._body_max:
             self.reusable = False
             return True
         return False

@@ -14,22 +14,26 @@ import ssl
 import time
 from base64 import b64encode
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from types import TracebackType
 from typing import Self
 
 from spillway.client.dispatcher.addresses import AddressForbidden, check_public
 from spillway.client.dispatcher.answer import Answer, Failure
-from spillway.client.dispatcher.connecting import AddressCheck, connect
+from spillway.client.dispatcher.connecting import AddressCheck, connect, tls_context_with
 from spillway.client.dispatcher.connection import Connection, End
 from spillway.client.dispatcher.connections import Connections, Pool
-from spillway.client.dispatcher.endpoint import HTTP, Endpoint, credentials, parse, redirected
+from spillway.client.dispatcher.endpoint import HTTP, Endpoint, Origin, credentials, parse, redirected
 from spillway.client.dispatcher.excerpt import excerpt, pieces
 from spillway.client.dispatcher.headers import message_headers
-from spillway.client.dispatcher.response import Headers, Response
+from spillway.client.dispatcher.proxy import ProxyFailed
+from spillway.client.dispatcher.response import BODY_BYTES_MAX, Headers, Response
 from spillway.client.dispatcher.signing import SIGNATURE_HEADERS, Signer
 from spillway.client.dispatcher.source import Target
+from spillway.contract.limits import CONCURRENCY_MAX
 
 CONNECT_SECONDS_MAX = 10.0  # connecting may take up to half of the timeout, and not longer than this
+BATCH_ANSWER_BYTES_MAX = 2 << 20  # it may say something of each message
 
 _FOLLOWED = frozenset((307, 308))  # redirects that keep method and body
 _REQUEST_TIMEOUT = 408
@@ -37,6 +41,7 @@ _CREDENTIALS = frozenset(("authorization", "cookie"))  # headers that other orig
 _FOR_ANYBODY = frozenset(("content-type", "user-agent"))  # headers of targets that are no secret
 _SECRET_NAME = re.compile(r"(?!spillway-).*(?:auth|cookie|credential|key|passw|secret|session|signature|token)")  # headers of messages
 _URL_PARTS = re.compile(r"[^/?&=]+")
+_CERTIFICATE_REFUSED = re.compile(r"ALERT_\w*(CERTIFICATE|UNKNOWN_CA)")
 _DIGIT = re.compile(r"[0-9]")
 
 Lines = Mapping[str, str]
@@ -77,7 +82,7 @@ class Sender:
         # `message_headers`, because the target's headers may not forge the dispatcher's either.
         own = {name.lower(): f"{name}: {value}\r\n" for name, value in message_headers(dict(target.headers)).items()
                if name.lower() not in SIGNATURE_HEADERS}
-        if user is not None:
+        if user is not None and target.oauth2 is None:
             own.setdefault("authorization", f"Authorization: Basic {b64encode(':'.join(user).encode()).decode()}\r\n")
         self._own = own  # the target's headers, as Lines
         self._withheld = _CREDENTIALS | own.keys() - _FOR_ANYBODY  # headers that other origins do not get
@@ -92,7 +97,12 @@ class Sender:
             self._checks.append(address_check)
 
         self._connections = connections
-        self._pool = Pool(target.concurrency_max)
+        self._pool = Pool(CONCURRENCY_MAX if target.url_per_tenant else target.concurrency_max)  # then the broker limits each tenant
+        self.idle_pool = self._pool
+        """Holds its connections between requests. Senders of one destination may share one if they have the same certificates."""
+        self._method = target.method
+        self._tls = None if target.tls is None else tls_context_with(target.tls)
+        self._answer_bytes_max = BODY_BYTES_MAX if target.batch is None else BATCH_ANSWER_BYTES_MAX
         self._wall = wall
         self._url_secrets = user or ()
         self._hidden: frozenset[str] | None = None  # what excerpts of answers may not show; made for the first excerpt
@@ -155,13 +165,17 @@ class Sender:
 
     async def _post_once(self, endpoint: Endpoint, payload: bytes, lines: Lines, deadline: _Deadline) -> Answer:
         """Sends a request, over an idle connection if there is one."""
-        head = (f"POST {endpoint.target} HTTP/1.1\r\nHost: {endpoint.authority}\r\n{''.join(lines.values())}"
+        target, proxy = endpoint.target, self._connections.proxy
+        if proxy is not None and not endpoint.origin.secure:
+            target = f"http://{endpoint.authority}{target}"
+            lines = {**lines, "proxy-authorization": proxy.login} if proxy.login else lines
+        head = (f"{self._method} {target} HTTP/1.1\r\nHost: {endpoint.authority}\r\n{''.join(lines.values())}"
                 f"Content-Length: {len(payload)}\r\n\r\n").encode()
         assert head.count(b"\n") == len(lines) + 4, "a header with a line end could smuggle a request in"
 
         connections = self._connections
         ticks = connections.ticks
-        connection = connections.take(self._pool, endpoint.origin)
+        connection = connections.take(self.idle_pool, endpoint.origin)
         reused = connection is not None
         while True:
             if connection is None:
@@ -176,19 +190,21 @@ class Sender:
                 except OSError as e:
                     return Answer(0, failure=Failure.CONNECT, detail=_described(e))
 
-            response = Response()
+            response = Response(self._answer_bytes_max)
             end = await connection.exchange(head, payload, response, ticks, max(deadline.tick, ticks.now + 1))
             if not reused or not _unheard(response, end):
                 break
             reused, connection = False, None
 
         if connection.usable:
-            connections.keep(self._pool, connection, response.keep_alive)
+            connections.keep(self.idle_pool, connection, response.keep_alive)
         if response.status:
-            return self._answer(response, lines)
+            return self._answer(response, lines, response.whole or (end is End.CLOSED and response.open_ended))
         if end is End.LATE:
             return Answer(0, failure=Failure.TIMEOUT)
         error = connection.error
+        if isinstance(error, ssl.SSLError) and _CERTIFICATE_REFUSED.search(str(error)):  # TLS 1.3 says so only after the handshake
+            return Answer(0, failure=Failure.CONNECT, detail="the receiver wants another client certificate")
         return Answer(0, failure=Failure.BROKEN, detail="no HTTP" if response.begun else
                       "closed without an answer" if error is None else type(error).__name__)
 
@@ -196,22 +212,36 @@ class Sender:
         connections = self._connections
         ticks = connections.ticks
         began = ticks.now
-        addresses = await connections.resolver.resolve(endpoint.origin.host, endpoint.origin.port, ticks)
+        proxy = connections.proxy
+        if proxy is not None:
+            await self._check_for_proxy(endpoint.origin)
+        to = endpoint.origin if proxy is None else proxy.origin
+        addresses = await connections.resolver.resolve(to.host, to.port, ticks)
         deadline.tick += ticks.now - began  # a slow name server is not the endpoint's fault
 
         connection = connections.new(endpoint.origin)
         async with ticks.limit(min(ticks.after(self._connect_seconds), deadline.tick)):
-            await connect(connection, addresses, self._checks)
+            await connect(connection, addresses, self._checks if proxy is None else (),
+                          self._tls if endpoint.origin == self.endpoint.origin else None,
+                          proxy.tunnel if proxy is not None and endpoint.origin.secure else None)
         return connection
+
+    async def _check_for_proxy(self, origin: Origin) -> None:
+        """Raises AddressForbidden if any address of a host is not allowed. A name that cannot be resolved here is left to the proxy."""
+        if self._checks:
+            with suppress(socket.gaierror, TimeoutError):
+                for address in await self._connections.resolver.resolve(origin.host, origin.port, self._connections.ticks):
+                    for check in self._checks:
+                        check(address.host, address.port)
 
     # What people are shown
 
-    def _answer(self, response: Response, lines: Lines) -> Answer:
+    def _answer(self, response: Response, lines: Lines, complete: bool) -> Answer:
         headers = Headers(response.head)
-        text = "" if 200 <= response.status <= 299 or not response.body else self._excerpt(response.body, headers, lines)
-        return Answer(response.status, headers, text=text)
+        text = "" if 200 <= response.status <= 299 or not response.body else self.excerpt(response.body, headers, lines)
+        return Answer(response.status, headers, text=text, body=response.body, complete=complete)
 
-    def _excerpt(self, body: bytes, headers: Headers, lines: Lines) -> str:
+    def excerpt(self, body: bytes, headers: Mapping[str, str], lines: Lines) -> str:
         """Returns the first words of an answer's body, without secrets that the receiver repeats from the request."""
         if headers.get("Content-Encoding", "identity").lower() != "identity":
             return ""  # nobody asked for compression, and the body may unpack to gigabytes
@@ -241,4 +271,4 @@ def _described(error: OSError) -> str:
         return f"unknown host: {error.strerror}"
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"bad certificate: {error.verify_message}"
-    return type(error).__name__
+    return str(error) if isinstance(error, ProxyFailed) else type(error).__name__

@@ -6,16 +6,13 @@ escaped. Otherwise the end of an id could be passed off as the timestamp, and th
 from __future__ import annotations
 
 import hmac
-import re
-from base64 import b64decode, b64encode
-from collections.abc import Sequence
+from base64 import b64encode
+from collections.abc import Callable, Sequence
+
+from spillway.contract.secrets import ASYMMETRIC, SIGNING_FORMS, signing_key
 
 ID, TIMESTAMP, SIGNATURE = "webhook-id", "webhook-timestamp", "webhook-signature"
 SIGNATURE_HEADERS = frozenset((ID, TIMESTAMP, SIGNATURE))
-SECRET_PREFIX = "whsec_"  # noqa: S105 - it is no secret, but begins one
-SECRET_BYTES_MIN, SECRET_BYTES_MAX = 24, 64  # as the specification demands
-
-_BASE64 = re.compile(r"[A-Za-z0-9+/]*={0,2}", re.ASCII)
 
 
 class Signer:
@@ -24,15 +21,15 @@ class Signer:
     def __init__(self, secrets: Sequence[str]) -> None:
         """
         Args:
-            secrets: each is "whsec_" and the base64 of 24 to 64 bytes.
+            secrets: each has one of the SIGNING_FORMS.
 
         Raises:
             ValueError: a secret has another form. The message tells its place in the list, and does not show it.
         """
-        self._keys = [_key(place, secret) for place, secret in enumerate(secrets)]
+        self._signs = [_signing_with(place, secret) for place, secret in enumerate(secrets)]
 
     def __repr__(self) -> str:
-        return f"<Signer: {len(self._keys)} secrets>"
+        return f"<Signer: {len(self._signs)} secrets>"
 
     def headers(self, message_id: str, payload: bytes, now: float) -> dict[str, str]:
         """Returns the three headers of a signed request.
@@ -45,16 +42,18 @@ class Signer:
         webhook_id = message_id.replace(".", "%2E")
         timestamp = str(int(now))
         signed = b"%b.%b.%b" % (webhook_id.encode(), timestamp.encode(), payload)
-        return {ID: webhook_id, TIMESTAMP: timestamp, SIGNATURE: " ".join(
-            "v1," + b64encode(hmac.digest(key, signed, "sha256")).decode() for key in self._keys)}
+        return {ID: webhook_id, TIMESTAMP: timestamp, SIGNATURE: " ".join([sign(signed) for sign in self._signs])}
 
 
-def _key(place: int, secret: str) -> bytes:
-    if secret.startswith(SECRET_PREFIX):
-        text = secret.removeprefix(SECRET_PREFIX).rstrip("=")
-        if _BASE64.fullmatch(text) and len(text) % 4 != 1:
-            key = b64decode(text + "=" * (-len(text) % 4))
-            if SECRET_BYTES_MIN <= len(key) <= SECRET_BYTES_MAX:
-                return key
-    raise ValueError(f"signing_secrets[{place}] is not {SECRET_PREFIX!r} and base64 of {SECRET_BYTES_MIN} to"
-                     f" {SECRET_BYTES_MAX} bytes")
+def _signing_with(place: int, secret: str) -> Callable[[bytes], str]:
+    prefix, _, text = secret.rstrip("=").partition("_")
+    key = signing_key(f"{prefix}_{text}{'=' * (-len(text) % 4)}")
+    if key is None:
+        raise ValueError(f"signing_secrets[{place}] is not {SIGNING_FORMS}")
+    if not secret.startswith(ASYMMETRIC):
+        return lambda signed: "v1," + b64encode(hmac.digest(key, signed, "sha256")).decode()
+
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey  # late, as few use it and it takes 10 MB
+
+    private = Ed25519PrivateKey.from_private_bytes(key)
+    return lambda signed: "v1a," + b64encode(private.sign(signed)).decode()

@@ -4,14 +4,18 @@ The client library fulfils these protocols, by way of `ClientBroker`. Tests fulf
 """
 from __future__ import annotations
 
+import builtins
 from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from typing import Protocol
 
 from spillway.client.dispatcher.outcome import Rules
+from spillway.client.endpoints import Batch, Certificates, OAuth2
 from spillway.client.errors import SpillwayError
 from spillway.client.on_demand import Listener
+from spillway.v1.history_pb2 import RecordAttemptsRequest
+from spillway.v1.queue_service_pb2 import BundleDemand
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +32,12 @@ class Target:
     redirects_max: int = 0
     rules: Rules = field(default_factory=dict, hash=False)  # what statuses mean here, where it differs from the table in `outcome`
     content_type: str = ""  # for messages that do not name theirs; if it is empty, the payload decides
+    method: str = "POST"
+    oauth2: OAuth2 | None = None
+    tls: Certificates | None = None
+    secrets: Mapping[str, str] = field(default_factory=dict, hash=False)  # name -> reference
+    batch: Batch | None = None
+    url_per_tenant: bool = False
 
 
 class Message(Protocol):
@@ -98,6 +108,18 @@ class Run(Protocol):
         """The queue's key."""
 
     @property
+    def lane(self) -> str:
+        """The queue's lane: "live" or "bulk"."""
+
+    @property
+    def endpoint(self) -> builtins.bytes:
+        """The tenant's serialized Endpoint, or nothing. In a bundle, only the first run has it."""
+
+    @property
+    def payloads(self) -> list[builtins.bytes]:
+        """The payloads of the messages."""
+
+    @property
     def messages(self) -> Sequence[Message]:
         """The messages, oldest first."""
 
@@ -116,8 +138,8 @@ class Run(Protocol):
     def seconds_left(self) -> float:
         """Returns how long the lease lasts, by the caller's clock; negative if it has ended."""
 
-    def ack(self, upto: int) -> object:
-        """Acknowledges the message with this sequence, and all before it."""
+    def ack(self, upto: int | None = None) -> object:
+        """Acknowledges the message with this sequence and all before it, or the whole run."""
 
     def retry(self, delay: float | None, reason: str) -> object:
         """Settles the first unsettled message as failed. It is tried again after `delay` seconds. Here and below, None leaves the time to
@@ -142,7 +164,7 @@ class Run(Protocol):
 class Leases(Protocol):
     """Gives leases on demand, of all destinations with an HTTP target that were subscribed to."""
 
-    def ask(self, node: str, destination: str, leases: int, run_messages_max: int) -> None:
+    def ask(self, node: str, destination: str, leases: int, run_messages_max: int, bundle: BundleDemand | None) -> None:
         """Asks a node for more leases; a negative number takes some back. `Listener.unused` is told of those that will not come."""
 
     @property
@@ -166,6 +188,9 @@ class Broker(Protocol):
 
     async def destinations(self) -> list[str]:
         """Returns the names of all destinations with an HTTP target. Raises SpillwayError."""
+
+    async def record(self, attempts: RecordAttemptsRequest) -> None:
+        """Reports attempts. Raises SpillwayError."""
 
     def lease(self, patterns: Sequence[str], listener: Listener, lease_seconds: float) -> AbstractAsyncContextManager[Leases]:
         """Subscribes to destinations whose names fit one of the patterns. Leaving gives back the leases that are held, and waits for

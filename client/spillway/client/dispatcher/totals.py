@@ -1,6 +1,6 @@
 """Sums up what was done for each destination, over all the couriers that it had.
 
-Couriers end when their destination has nothing to deliver, and begin again from 0. Counters must only grow, so the sums of ended couriers are
+Couriers end when their destination has nothing to deliver, and begin again from 0. Counters must only grow, so their sums are
 kept. They are bounded: the first DESTINATIONS_MAX destinations have sums of their own, all others share one.
 """
 from __future__ import annotations

@@ -188,7 +188,8 @@ class Directory:
 
         if old is None and len(self._names) == len(self.destinations):
             insort(self._names, name)
-        change.record = self.destinations[name] = replace(c.destination, revision=index)
+        traits = c.destination.traits | (old.traits if old is not None else 0)
+        change.record = self.destinations[name] = replace(c.destination, revision=index, traits=traits)
         rows.put(change.record)
 
     def _drop_destination(self, c: DropDestination, change: Change, rows: _Rows) -> None:

@@ -34,11 +34,13 @@ class HttpTarget(HttpTargetV2, array_like=True, frozen=True, forbid_unknown_fiel
 
     statuses: dict[str, Count] = {}  # "404" or "4xx" -> a StatusOutcome of the public protocol
     content_type: str = ""  # of messages that name none; "": it depends on their payload
+    url_per_tenant: bool = False
+    delivery: bytes = b""  # a serialized spillway.v1.HttpTarget with the fields that only dispatchers use: method, logins and batches
 
     @property
     def is_v2(self) -> bool:
         """Whether HttpTargetV2 can store all of it."""
-        return not self.statuses and not self.content_type
+        return not (self.statuses or self.content_type or self.url_per_tenant or self.delivery)
 
 
 def _current(old: HttpTargetV2 | None) -> HttpTarget | None:
@@ -86,6 +88,7 @@ class Destination(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_f
     revision: Number  # log index of its last change: its etag
     policy: Policy
     http: HttpTarget | None = None
+    traits: Count = 0  # of its tenants' settings, see `core.settings`; a change of the destination only ever adds some
 
     def current(self) -> Destination:
         """Returns itself, as the older shapes return this one."""
@@ -94,11 +97,10 @@ class Destination(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_f
     def stored(self) -> Destination | DestinationV2:
         """Returns the oldest shape that can hold all of it."""
         http = self.http
-        if http is None:
-            return DestinationV2(self.name, self.revision, as_stored(self.policy))
-        if http.is_v2:
-            return DestinationV2(self.name, self.revision, as_stored(self.policy), HttpTargetV2(*msgspec.structs.astuple(http)[:-2]))
-        return Destination(self.name, self.revision, as_stored(self.policy), http)
+        if self.traits or (http is not None and not http.is_v2):
+            return Destination(self.name, self.revision, as_stored(self.policy), http, self.traits)
+        old = None if http is None else HttpTargetV2(*msgspec.structs.astuple(http)[:len(HttpTargetV2.__struct_fields__)])
+        return DestinationV2(self.name, self.revision, as_stored(self.policy), old)
 
 
 def destination(name: str, policy: Policy, http: HttpTarget | None = None) -> Destination:

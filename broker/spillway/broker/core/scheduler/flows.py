@@ -3,12 +3,13 @@ have the rules."""
 from __future__ import annotations
 
 from collections import deque
-from typing import Final
+from typing import Final, NamedTuple
 
-from spillway.broker.core.gates import OPEN
+from spillway.broker.core.gates import FOR_EVER, OPEN
 from spillway.broker.core.policy import UNLIMITED, Adaptive, Limit, Policy, TenantPolicy, tenant_limit
 from spillway.broker.core.scheduler.limits import Bucket, Congestion, slots
 from spillway.broker.core.scheduler.names import NameQueue
+from spillway.broker.core.settings import UNIFORM, UNSET, Settings, SettingsSource, Tenancy
 from spillway.contract.patterns import fits
 
 HOLD_MS_START = 1.0  # first guess of how long a lease is held
@@ -41,7 +42,7 @@ class Tenant(FlowAccount):
     """A tenant inside a destination."""
 
     __slots__ = ("asleep_until", "blocked", "bucket", "destination", "gate", "hold", "leases_max", "limited", "name", "prober",
-                 "queued", "ready", "slots", "weight")
+                 "queued", "ready", "settings", "slots", "waits_until", "weight")
 
     def __init__(self, name: bytes, destination: Destination, hold: int, now_ms: int) -> None:
         super().__init__()
@@ -60,24 +61,36 @@ class Tenant(FlowAccount):
         self.leases_max = 0
         self.slots = 0  # leases that may be out at a time on this node; 0: no limit
         self.limited = False  # whether limits must be checked before it is picked
+        self.settings: Settings = UNSET
+        self.waits_until = 0  # ms until which its batch may fill; FOR_EVER while its settings are unknown or stop it
         if destination.special or hold:
             self.follow(now_ms)
 
     def follow(self, now_ms: int) -> None:
-        """Applies what the destination's policy says of this tenant."""
+        """Applies this tenant's settings, and what the destination's policy says of it."""
+        self._follow_settings()
         policy = self.destination.policy
         name = self.name.decode()
         own = policy.tenants.get(name, _ORDINARY)
-        self.weight = own.weight
-        limit = tenant_limit(policy, name)
+        self.weight = self.settings.weight or own.weight
+        limit = self.settings.limit or tenant_limit(policy, name)
         self.bucket = _bucket(self.bucket, limit, self.destination.limit_fraction, now_ms)
         self.leases_max = limit.leases_max
         self.look()
-        self.limited = limit != UNLIMITED or self.hold != 0
+        self.limited = limit != UNLIMITED or self.hold != 0 or self.slots > 0
+
+    def _follow_settings(self) -> None:
+        destination = self.destination
+        found = destination.source.of(destination.name + b"\0" + self.name) if destination.tenancy.traits else UNSET
+        self.settings = found or UNSET
+        stopped = found is None or found.disabled or (destination.tenancy.requests_max > 0 and not found.has_url)
+        self.waits_until = FOR_EVER if stopped else 0
 
     def look(self) -> None:
         """Updates how many leases may be out on this node."""
         self.slots = slots(self.leases_max, self.destination.limit_fraction)
+        if most := self.destination.tenancy.requests_max:
+            self.slots = min(self.slots or most, most)
 
     def __repr__(self) -> str:
         return f"<Tenant {self.name!r}: {len(self.ready)} ready, {self.held} held, start {self.start:.1f}>"
@@ -87,11 +100,13 @@ class Destination:
     """A destination with work or leases."""
 
     __slots__ = ("asleep_until", "blocked", "bucket", "congestion", "gate", "heap", "held", "hold", "light", "light_ms",
-                 "limit_fraction", "limited", "name", "policy", "prober", "ready", "slots", "special", "subscriptions", "tenants",
-                 "usual_ms", "virtual", "weight", "weights")
+                 "limit_fraction", "limited", "name", "policy", "prober", "ready", "slots", "source", "special", "subscriptions",
+                 "tenancy", "tenants", "usual_ms", "virtual", "weight", "weights")
 
-    def __init__(self, name: bytes, policy: Policy, hold: int, limit_fraction: float, now_ms: int) -> None:
+    def __init__(self, name: bytes, policy: Policy, hold: int, limit_fraction: float, now_ms: int, source: SettingsSource) -> None:
         self.name = name
+        self.source = source
+        self.tenancy: Tenancy = UNIFORM
         self.tenants: dict[bytes, Tenant] = {}
         self.weights = 0.0  # sum of the tenants' weights
         self.ready = 0  # queues of all tenants that may be leased
@@ -119,10 +134,11 @@ class Destination:
     def follow(self, policy: Policy, now_ms: int) -> None:
         """Applies a policy."""
         self.policy = policy
+        self.tenancy = self.source.tenancy(self.name)
         self.weight = policy.weight
         self.bucket = _bucket(self.bucket, policy.limit, self.limit_fraction, now_ms)
         self.congestion.follow(self._adaptive())
-        self.special = bool(policy.tenants) or policy.tenant_limit != UNLIMITED
+        self.special = bool(policy.tenants) or policy.tenant_limit != UNLIMITED or self.tenancy != UNIFORM
         self.look()
 
     def _adaptive(self) -> Adaptive:
@@ -155,16 +171,27 @@ def _bucket(old: Bucket | None, limit: Limit, fraction: float, now_ms: int) -> B
     return bucket
 
 
+class BundleDemand(NamedTuple):
+    """Says what bundles a consumer wants; see queue_service.proto."""
+
+    messages: int
+    size: int
+    wait_ms: int
+    one_per_queue: bool
+    batches: int
+
+
 class Consumer:
     """Takes leases while it has credit. It is an open Lease stream or, on demand, one destination of such a stream."""
 
-    __slots__ = ("active", "bytes", "held", "lease_ms", "messages", "name", "run_messages_max", "session", "sink", "subscription")
+    __slots__ = ("active", "bundle", "bytes", "held", "lease_ms", "messages", "name", "run_messages_max", "session", "sink", "subscription")
 
     def __init__(self, name: str, run_messages_max: int = 0, lease_ms: int = 0, session: str = "") -> None:
         self.name = name  # for people
         self.session = session  # stays the same when it reconnects
         self.run_messages_max = run_messages_max  # 0: the destination's policy
         self.lease_ms = lease_ms  # 0: the destination's policy
+        self.bundle: BundleDemand | None = None
         self.sink: object = None  # where its runs are sent
         self.messages = 0  # credit that is left, on demand in leases; below 0 if credit was withdrawn while a lease was granted
         self.bytes = 0
@@ -241,13 +268,14 @@ class Subscription:
 class Pick:
     """A queue that the scheduler chose for a consumer. Answer with `charge` or `discard`."""
 
-    __slots__ = ("account", "bytes", "consumer", "counted", "credit", "due_ms", "hold_ms", "messages_max", "probe", "queue", "since_ms",
-                 "subscription", "tenant")
+    __slots__ = ("account", "bundle", "bytes", "consumer", "counted", "credit", "due_ms", "endpoint", "failed", "hold_ms",
+                 "messages_max", "parts", "probe", "queue", "since_ms", "subscription", "tenant", "whole")
 
     def __init__(self, queue: bytes, tenant: Tenant, consumer: Consumer, probe: bool, subscription: Subscription,
                  account: FlowAccount) -> None:
         self.queue = queue
         self.tenant = tenant
+        self.endpoint = tenant.settings.endpoint  # as of now: the settings may be gone when the lease is sent
         self.consumer = consumer
         self.probe = probe  # a gate is half open, so one message may be leased
         self.subscription = subscription
@@ -260,3 +288,15 @@ class Pick:
         self.bytes = 0  # of credit
         self.since_ms = 0  # when it was granted
         self.due_ms = 0  # when it was expected to end
+        # A bundle is charged as one pick, which has a part for each lease.
+        self.whole: Pick | None = None  # of a part
+        self.bundle: object = None  # of a part: where its run waits for the others
+        self.parts = 0  # of the whole: how many have not ended
+        self.failed: bool | None = None  # of the whole: whether all parts failed that said anything
+
+    def part(self, queue: bytes, bundle: object) -> Pick:
+        """Returns a pick for one lease of this bundle. The bundle ends when all of them are `settled`."""
+        part = Pick(queue, self.tenant, self.consumer, self.probe, self.subscription, self.account)
+        part.whole, part.bundle, part.since_ms = self, bundle, self.since_ms
+        self.parts += 1
+        return part

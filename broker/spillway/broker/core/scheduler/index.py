@@ -13,6 +13,9 @@ from heapq import heapify, heappop, heappush
 from spillway.broker.core.gates import CLOSED, FOR_EVER, HALF_OPEN, OPEN, PASSABLE, PROBING
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.scheduler.flows import Consumer, Destination, FlowAccount, Subscription, Tenant
+from spillway.broker.core.scheduler.names import Lanes
+from spillway.broker.core.settings import NO_SETTINGS
+from spillway.contract.hashing import BULK
 
 _PLAIN = Policy()
 LINGER_MS = 60_000  # an empty flow is remembered for this long after one of its leases came back
@@ -49,6 +52,7 @@ class Index:
         self.stirred: dict[Subscription, None] = {}  # those of them where something may be ready or wanted; in order
         self.listeners: Callable[[bytes], int] = lambda name: 0
         """Returns how many consumers lease from a destination on demand."""
+        self.settings = NO_SETTINGS
         self._order = 0  # of flows with the same tag, the first one that came goes first
         self._now_ms = 0  # the latest time that a caller gave
 
@@ -56,13 +60,15 @@ class Index:
 
     def add(self, queue: bytes) -> None:
         """Adds a queue that may be leased, behind the others of its tenant."""
-        name, tenant_name, _ = queue.split(b"\0", 2)
+        name, tenant_name, key = queue.split(b"\0", 2)
         destination = self.destinations.get(name)
         if destination is None:
             destination = self._destination(name)
         tenant = destination.tenants.get(tenant_name)
         if tenant is None:
             tenant = self._tenant(destination, tenant_name)
+        if BULK[0] in key and BULK in key and not isinstance(tenant.ready, Lanes):  # a single byte is found much faster
+            tenant.ready = Lanes(tenant.ready)
         tenant.ready.append(queue)
         destination.ready += 1
         if not tenant.queued and not tenant.blocked and tenant.gate in PASSABLE:
@@ -72,7 +78,7 @@ class Index:
         destination = self.destinations.get(name)
         if destination is None:
             destination = self.destinations[name] = Destination(
-                name, self._policy_of(name), self._holds.get(name, 0), self._limit_fractions.get(name, 1.0), self._now_ms)
+                name, self._policy_of(name), self._holds.get(name, 0), self._limit_fractions.get(name, 1.0), self._now_ms, self.settings)
             destination.subscriptions = [s for s in self.subscriptions.values() if s.matches(name)]
         return destination
 
@@ -199,6 +205,21 @@ class Index:
             self._unblock(tenant)
         self._unblock(destination)
 
+    def known_tenant(self, scope: bytes) -> Tenant | None:
+        """Returns the tenant `destination NUL tenant` if it has work, or had some lately."""
+        name, _, tenant_name = scope.partition(b"\0")
+        destination = self.destinations.get(name)
+        return None if destination is None else destination.tenants.get(tenant_name)
+
+    def settings_changed(self, scope: bytes) -> None:
+        """Applies a tenant's new settings."""
+        tenant = self.known_tenant(scope)
+        if tenant is not None:
+            before = tenant.weight
+            tenant.follow(self._now_ms)
+            tenant.destination.weights += tenant.weight - before
+            self._unblock(tenant)
+
     def set_limit_fraction(self, name: bytes, fraction: float) -> None:
         """Sets this node's part of the limits of a destination and its tenants: above 0, at most 1."""
         assert 0 < fraction <= 1, fraction
@@ -278,6 +299,16 @@ class Index:
         who.blocked = True
         if until != FOR_EVER:
             self._sleep(who, until)
+        return True
+
+    def _waits(self, tenant: Tenant) -> bool:
+        """Returns whether `waits_until` stops a tenant. Then it is out of the index until something wakes it."""
+        if 0 < tenant.waits_until <= self._now_ms:
+            tenant.waits_until = 0
+            return False
+        tenant.blocked = True
+        if tenant.waits_until != FOR_EVER:
+            self._sleep(tenant, tenant.waits_until)
         return True
 
     def _held_until(self, who: Destination | Tenant) -> int:

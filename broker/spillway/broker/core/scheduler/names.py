@@ -10,8 +10,11 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from spillway.contract.hashing import BULK
+
 CHUNK_BYTES = 128 << 10  # a new buffer begins after this many bytes
 LOOSE_MAX: Final = 16  # the first names stay objects: while consumers keep up, there are no others
+BULK_EVERY: Final = 10  # while both lanes have queues, one in this many is bulk
 _LENGTH_BYTES: Final = 2
 
 
@@ -100,3 +103,38 @@ class NameQueue:
                 kept.append(name)
         self._loose = kept._loose
         self._first, self._at, self._more, self._last, self._count = kept._first, kept._at, kept._more, kept._last, kept._count
+
+
+class Lanes(NameQueue):
+    """Stands in for the NameQueue of a tenant that uses the bulk lane. Live names come first, but bulk ones do not starve."""
+
+    __slots__ = ("_bulk", "_live", "_passed")
+
+    def __init__(self, live: NameQueue) -> None:
+        super().__init__()
+        self._live = live
+        self._bulk = NameQueue()
+        self._passed = 0  # live names that were taken since the last bulk one
+
+    def __len__(self) -> int:
+        return len(self._live) + len(self._bulk)
+
+    def append(self, name: bytes) -> None:
+        """Adds a name at the end of its lane."""
+        (self._bulk if BULK in name else self._live).append(name)
+
+    def popleft(self) -> bytes:
+        """Takes the first name of the lane whose turn it is."""
+        if self._live and (not self._bulk or self._passed < BULK_EVERY - 1):
+            self._passed += 1
+            return self._live.popleft()
+        self._passed = 0
+        return self._bulk.popleft()
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter([*self._live, *self._bulk])
+
+    def retain(self, wanted: Callable[[bytes], bool]) -> None:
+        """See NameQueue."""
+        self._live.retain(wanted)
+        self._bulk.retain(wanted)

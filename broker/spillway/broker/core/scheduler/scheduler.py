@@ -54,6 +54,7 @@ from spillway.broker.core.scheduler.flows import (
     Subscription,
     Tenant,
 )
+from spillway.broker.core.settings import URLS
 
 COST_PER_MESSAGE_MS: Final = 0.05  # what a message costs a consumer beside its bytes and time
 COST_PER_BYTE_MS: Final = 1 / 65_536  # 64 KiB cost as much as a millisecond of a consumer's time
@@ -154,7 +155,8 @@ class Scheduler(Demands):
         while heap:
             tag, _, tenant = heap[0]
             gate = tenant.gate
-            if tenant.ready and gate in PASSABLE and not (tenant.limited and self._is_full(tenant, destination.limit_fraction)):
+            if tenant.ready and gate in PASSABLE and not (tenant.limited and self._is_full(tenant, destination.limit_fraction)) and not (
+                    tenant.waits_until and self._waits(tenant)):
                 start = tenant.start
                 overdue = tenant.held * now - tenant.due_sum
                 if overdue > 0:
@@ -205,6 +207,19 @@ class Scheduler(Demands):
 
     def discard(self, pick: Pick) -> None:
         """Forgets a pick, as the queue has changed since it was added and cannot be leased now. It has left the index."""
+
+    def another_of(self, pick: Pick) -> bytes | None:
+        """Takes a further queue of a pick's tenant for a bundle. Returns None if it has no more."""
+        if not pick.tenant.ready:
+            return None
+        pick.tenant.destination.ready -= 1
+        return pick.tenant.ready.popleft()
+
+    def put_off(self, pick: Pick, queues: list[bytes], until_ms: int) -> None:
+        """Takes back the queues of a bundle that is not full. Their tenant has no turn before `until_ms`."""
+        pick.tenant.waits_until = until_ms
+        for queue in queues:
+            self.add(queue)
 
     def charge(self, pick: Pick, messages: int, size: int, now_ms: int) -> None:
         """Takes the consumer's credit, and charges tenant and destination, as the picked queue is being leased."""
@@ -258,8 +273,19 @@ class Scheduler(Demands):
     def settled(self, pick: Pick, now_ms: int, failed: bool | None = False) -> None:
         """Ends the lease of a charged pick, and corrects the estimate by what it really cost. `failed` says whether its destination
         throttled or failed; None: that is not known."""
+        whole = pick.whole
+        if whole is not None:
+            whole.parts -= 1
+            if failed is not None and whole.failed is not False:
+                whole.failed = failed
+            if not whole.parts:
+                self.settled(whole, now_ms, whole.failed)
+            return
+
         tenant, subscription, account, credit = pick.tenant, pick.subscription, pick.account, pick.credit
         destination = tenant.destination
+        if failed and destination.tenancy.traits & URLS:
+            failed = None  # one endpoint's trouble must not slow down the others
         if failed is not None and (failed or destination.congestion.watching) and not subscription.internal:
             destination.congestion.settled(pick.since_ms, now_ms, destination.held, failed)
             destination.look()

@@ -1,7 +1,7 @@
-"""What removes messages from queues without a lease: their time to live, the outbox's copier, and operators."""
+"""What removes messages from queues without a lease: their time to live, filters, the outbox's copier, and operators."""
 from __future__ import annotations
 
-from spillway.broker.core.entry import DEAD, DONE, RELEASE, Head, Trim
+from spillway.broker.core.entry import DEAD, DONE, FILTERED, RELEASE, Head, Trim
 from spillway.broker.core.shard.dead_letters import DeadLetters
 from spillway.broker.core.shard.effects import Effects
 from spillway.broker.core.shard.leases import Leases
@@ -28,6 +28,11 @@ class Chores:
         if trim.fate == DONE:
             queue.counters.acked += count
             self._queues.remove_head(queue, count)
+        elif trim.fate == FILTERED:
+            queue.counters.discarded += count
+            gap = queue.gap  # is still to be reported with the next delivery
+            self._queues.remove_head(queue, count)
+            queue.gap = gap
         else:
             queue.counters.ttl_expired += count
             self._dead_letters.drop(queue, count, trim.fate, queue.attempts, trim.reason, effects)

@@ -13,6 +13,7 @@ from spillway.broker.core.queue import Queue
 from spillway.broker.core.shard.dead_letters import DeadLetters
 from spillway.broker.core.shard.effects import Effects, SettleStatus
 from spillway.broker.core.shard.gates import Gates
+from spillway.broker.core.shard.kept import Kept
 from spillway.broker.core.shard.queues import Queues
 from spillway.broker.core.view import View
 
@@ -22,12 +23,14 @@ SETTLED_MAX = 4_096  # recent settled leases remembered, to tell "already settle
 class Leases:
     """The leases of a shard. Each is saved with its queue's row."""
 
-    def __init__(self, queues: Queues, dead_letters: DeadLetters, gates: Gates, failures: Failures) -> None:
+    def __init__(self, queues: Queues, dead_letters: DeadLetters, gates: Gates, failures: Failures, kept: Kept) -> None:
         self.live: dict[int, Queue] = {}  # leased queues, by the fencing token of their lease
         self._queues = queues
         self._dead_letters = dead_letters
         self._gates = gates
         self._failures = failures
+        self._kept = kept
+        self._keeping = kept.keeping
         # Token -> (messages of the run that were acknowledged, first sequence that was not). In memory only.
         self.settled: dict[int, tuple[int, int]] = {}
         self._settled_order: deque[int] = deque()  # asking the dictionary for its oldest key would walk over all deleted ones
@@ -119,6 +122,9 @@ class Leases:
         queue.lease_acked += count
         if counters.meter is not None:
             self._measure(queue, count, effects.now_ms)
+        if self._keeping and counters.name in self._keeping:
+            self._queues.ensure(queue, count)
+            self._kept.add(queue, queue.front[:count], effects.now_ms)
         if not self._queues.remove_unread(queue, last):
             self._queues.remove_head(queue, count)
         if queue.lease_acked == queue.lease_size:

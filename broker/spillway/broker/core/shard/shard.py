@@ -12,11 +12,12 @@ import zlib
 
 from spillway.broker.core import rows
 from spillway.broker.core.bounds import check_scope
-from spillway.broker.core.entry import Entry, HeadsEntry
+from spillway.broker.core.entry import Entry, HeadsEntry, Notes
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.failures import Failures
 from spillway.broker.core.producers import Producers
 from spillway.broker.core.queue import Queue
+from spillway.broker.core.shard.attempts import Attempts
 from spillway.broker.core.shard.chores import Chores
 from spillway.broker.core.shard.copiers import Copiers
 from spillway.broker.core.shard.dead_letters import DeadLetters
@@ -25,8 +26,11 @@ from spillway.broker.core.shard.effects import Effects
 from spillway.broker.core.shard.gates import Gates
 from spillway.broker.core.shard.heads import Heads
 from spillway.broker.core.shard.intake import Intake
+from spillway.broker.core.shard.kept import Kept
 from spillway.broker.core.shard.leases import Leases
+from spillway.broker.core.shard.overlay import Overlay
 from spillway.broker.core.shard.queues import Queues
+from spillway.broker.core.shard.settings import StoredSettings
 from spillway.broker.core.shard.usage import Usage
 from spillway.broker.core.view import Checkpoint, View
 
@@ -34,7 +38,7 @@ SEQUENCE_SHIFT = 20  # sequence = log index << 20 | position: an entry holds few
 
 
 class Shard:
-    """One shard. Others read `queues`, `leases`, `counters`, `gates`, `producers` and `failures`, and never change them."""
+    """One shard. Others read its public parts, and never change them."""
 
     def __init__(self, view: View) -> None:
         self.view = view
@@ -43,11 +47,15 @@ class Shard:
         self.producers = Producers()
         self.copiers = Copiers()
         self.gates = Gates()
+        self._overlay = Overlay()
+        self.settings = StoredSettings(self._overlay)
+        self.attempts = Attempts(self._overlay)
+        self.kept = Kept(self._overlay)
         self._dedup_ids = DedupIds()
         self._usage = Usage()
         self._queues = Queues(self._usage)
         self._dead_letters = DeadLetters(self._queues, self._usage)
-        self._leases = Leases(self._queues, self._dead_letters, self.gates, self.failures)
+        self._leases = Leases(self._queues, self._dead_letters, self.gates, self.failures, self.kept)
         self._intake = Intake(self._queues, self._usage, self.producers, self.copiers, self._dedup_ids)
         self._chores = Chores(self._queues, self._leases, self._dead_letters)
         self._heads = Heads(self._queues)
@@ -71,7 +79,7 @@ class Shard:
         self.now_ms = 0 if clock is None else rows.decode_row(rows.ClockRow, clock).now_ms
         self.failures.clear()
         for part in (self._usage, self.producers, self.copiers, self.gates, self._dedup_ids, self._dead_letters, self._heads,
-                     self._queues, self._leases):  # leases load their queues
+                     self._overlay, self.settings, self.kept, self._queues, self._leases):  # leases load their queues
             part.load(self.view)
 
     def open(self, name: bytes) -> Queue | None:
@@ -90,6 +98,9 @@ class Shard:
         effects.index = index
         effects.now_ms = self.now_ms = max(self.now_ms, entry.now_ms)
         effects.base = sequence = index << SEQUENCE_SHIFT
+        notes = entry.notes if isinstance(entry, HeadsEntry) else None
+        if notes is not None:
+            self.kept.keeping.update([keep.destination for keep in notes.keeps])
 
         for batch in entry.enqueues:
             sequence = self._intake.enqueue(batch, sequence, effects)
@@ -116,10 +127,21 @@ class Shard:
         for name, copies in entry.overflows:
             check_scope(name)
             self._usage.of(name).overflowed += copies
+        if notes is not None:
+            self._note(index, notes)
 
         # Last, so that leases are of what the other operations left.
         if entry.grants:
             self._leases.grant_all(entry.grants, entry.consumers, effects)
+
+    def _note(self, index: int, notes: Notes) -> None:
+        for put in notes.settings:
+            self.settings.put(index, put.scope, put.row)
+        for attempted in notes.attempts:
+            self.attempts.add(attempted, self.now_ms)
+        for keep in notes.keeps:
+            self.kept.trim(keep, self.now_ms)
+        self.kept.keeping.clear()
 
     # Checkpoint
 
@@ -130,8 +152,8 @@ class Shard:
 
     @property
     def unsaved_bytes(self) -> int:
-        """Bytes of message bodies without a row."""
-        return self._queues.unsaved_bytes
+        """Bytes of message bodies and notes without a row."""
+        return self._queues.unsaved_bytes + self._overlay.unsaved_bytes
 
     def checkpoint(self) -> Checkpoint:
         """Returns the rows to commit with the applied index. They are taken as committed when this returns: the caller
@@ -145,6 +167,8 @@ class Shard:
         self._usage.save(made)
         self._usage.keep_tenants(self.queues.values())
         self._dedup_ids.save(made, self.now_ms)
+        self.attempts.sweep(self.now_ms)
+        self._overlay.save(made)
         made.puts.append((rows.CLOCK, rows.encode_row(rows.ClockRow(rows.VERSION, self.now_ms))))
         return made
 
@@ -169,6 +193,11 @@ class Shard:
                                      c.deduplicated, c.overflowed)).encode(), total)
             for tenant in sorted(self.top_tenants(c.name, 1 << 30)):
                 total = zlib.crc32(repr(tenant).encode(), total)
+
+        for kind in (rows.SETTINGS, rows.KEPT, rows.KEPT_ORDER, rows.KEPT_SPAN, rows.ATTEMPTS):
+            for key, value in self._overlay.scan(kind):
+                if kind != rows.ATTEMPTS or any(self.attempts.of(key[1:], self.now_ms)):
+                    total = zlib.crc32(key + value, total)
 
         total = zlib.crc32(repr(self._dedup_ids.remembered(self.now_ms)).encode(), total)
         return zlib.crc32(repr((sorted(self.producers.items()), sorted(self.copiers.items()), sorted(self.gates.items()),

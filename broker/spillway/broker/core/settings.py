@@ -1,0 +1,63 @@
+"""Defines the settings of one tenant as nodes use them, and what a destination knows about those of all its tenants. Pure.
+
+Settings are stored in shards. The destination only has *traits*, which say what kinds of settings its tenants have ever had. So a
+destination pays nothing for a kind that it does not use.
+"""
+from __future__ import annotations
+
+from typing import Literal, NamedTuple
+
+import msgspec
+from spillway.broker.core.bounds import Rate
+from spillway.broker.core.policy import Limit, Retention
+
+SOME, URLS, LOGINS, LIMITS, BUDGETS, AGES = (1 << bit for bit in range(6))  # the traits
+ALL_TRAITS = 2 * AGES - 1
+
+
+class Settings(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
+    """Is the row of a tenant's settings."""
+
+    version: Literal[1]
+    endpoint: bytes = b""  # serialized spillway.v1.Endpoint
+    has_url: bool = False
+    disabled: bool = False
+    filter: str = ""
+    weight: Rate = 0.0  # 0, and None below: the destination's policy decides
+    limit: Limit | None = None
+    retention: Retention | None = None
+
+    @property
+    def traits(self) -> int:
+        """The traits that its destination must have."""
+        budget = self.retention
+        return (SOME | URLS * self.has_url | LOGINS * bool(self.endpoint) | LIMITS * (self.limit is not None)
+                | BUDGETS * (budget is not None) | AGES * bool(budget is not None and budget.age_ms_max))
+
+
+UNSET = Settings(1)
+
+
+class Tenancy(NamedTuple):
+    """Says how the tenants of a destination differ."""
+
+    traits: int = 0
+    requests_max: int = 0  # at a time for each tenant, if only tenants have URLs; else 0
+
+
+UNIFORM = Tenancy()
+
+
+class SettingsSource:
+    """Tells the scheduler about settings. In this base class, no tenant has any."""
+
+    def tenancy(self, destination: bytes) -> Tenancy:
+        """Returns how the tenants of a destination differ."""
+        return UNIFORM
+
+    def of(self, scope: bytes) -> Settings | None:
+        """Returns the settings of `destination NUL tenant`, or None while they are being fetched."""
+        return UNSET
+
+
+NO_SETTINGS = SettingsSource()

@@ -1,0 +1,47 @@
+"""Stores the last attempts of the tenants that belong in a shard, one row for each."""
+from __future__ import annotations
+
+from itertools import islice
+
+from spillway.broker.core import rows
+from spillway.broker.core.bounds import check_scope
+from spillway.broker.core.entry import Attempted
+from spillway.broker.core.shard.overlay import Overlay
+from spillway.contract.limits import ATTEMPTS_KEPT
+
+KEPT_MS = 7 * 86_400_000  # after a tenant's last attempt
+
+
+class Attempts:
+    """Holds serialized `spillway.v1.Attempt`s by `destination NUL tenant`."""
+
+    def __init__(self, overlay: Overlay) -> None:
+        self._rows = overlay
+        self._created = 0  # rows since the last sweep
+        self._swept = b""  # key at which the next sweep goes on
+
+    def add(self, new: Attempted, now: int) -> None:
+        """Adds attempts, and forgets the oldest ones."""
+        check_scope(new.scope)
+        succeeded, failed = self.of(new.scope, now)
+        self._created += not succeeded and not failed
+        self._rows.put(rows.ATTEMPTS + new.scope, rows.encode_row(rows.AttemptsRow(
+            rows.VERSION, now, (succeeded + new.succeeded)[-ATTEMPTS_KEPT:], (failed + new.failed)[-ATTEMPTS_KEPT:])))
+
+    def of(self, scope: bytes, now: int) -> tuple[list[bytes], list[bytes]]:
+        """Returns a tenant's attempts that succeeded, and those that failed."""
+        value = self._rows.get(rows.ATTEMPTS + scope)
+        if value and (row := rows.decode_row(rows.AttemptsRow, value)).at_ms + KEPT_MS > now:
+            return row.succeeded, row.failed
+        return [], []
+
+    def sweep(self, now: int) -> None:
+        """Looks at two rows for each new one, and deletes those that are too old. Replicas may do that at different times, because such
+        rows no longer count."""
+        count, self._created = 2 * self._created, 0
+        if count:
+            found = list(islice(self._rows.scan(rows.ATTEMPTS, self._swept), count))
+            self._swept = found[-1][0] if len(found) == count else b""
+            for key, value in found:
+                if rows.decode_row(rows.AttemptsRow, value).at_ms + KEPT_MS <= now:
+                    self._rows.put(key, b"")

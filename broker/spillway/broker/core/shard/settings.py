@@ -1,0 +1,54 @@
+"""Stores the settings of the tenants that belong in a shard, and remembers which changed last. They take no memory."""
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+
+from spillway.broker.core import rows
+from spillway.broker.core.bounds import check_scope
+from spillway.broker.core.shard.overlay import Overlay
+from spillway.broker.core.view import View
+
+RECENT_MAX = 1024  # changes; a node that has missed more reads all its tenants of this shard again
+
+
+class StoredSettings:
+    """Holds encoded `Settings` by `destination NUL tenant`."""
+
+    def __init__(self, overlay: Overlay) -> None:
+        self._rows = overlay
+
+    def load(self, view: View) -> None:
+        """Starts with what is in the store."""
+        self.revision = rows.sequence_of(view.get(rows.SETTINGS_REVISION) or b"")
+        """Index of the last entry that changed settings."""
+        self._recent: deque[tuple[int, bytes]] = deque()  # (revision, scope)
+        self._complete_after = self.revision
+
+    def put(self, index: int, scope: bytes, row: bytes) -> None:
+        """Replaces a tenant's settings. An empty row removes them. Raises CorruptEntry."""
+        check_scope(scope)
+        rows.decode_settings(row)
+        self._rows.put(rows.SETTINGS + scope, row)
+        self._rows.put(rows.SETTINGS_REVISION, index.to_bytes(8, "big"))
+        self.revision = index
+
+        self._recent.append((index, scope))
+        if len(self._recent) > RECENT_MAX:
+            self._complete_after, _ = self._recent.popleft()
+
+    def get(self, scope: bytes) -> bytes:
+        """Returns a tenant's row, which is empty if it has no settings."""
+        return self._rows.get(rows.SETTINGS + scope)
+
+    def after(self, destination: bytes, scope: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yields (scope, row) for the tenants of a destination that come after `scope`."""
+        return ((key[1:], row) for key, row in self._rows.scan(rows.SETTINGS + destination + b"\0", rows.SETTINGS + scope))
+
+    def changed_since(self, revision: int) -> list[bytes] | None:
+        """Returns the tenants that changed after a revision, or None if that is not known."""
+        if revision == self.revision:
+            return []
+        if not self._complete_after <= revision < self.revision:
+            return None
+        return [scope for index, scope in self._recent if index > revision]

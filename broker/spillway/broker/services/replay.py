@@ -1,0 +1,126 @@
+"""Serves AdminService.ReplayMessages: appends copies of kept messages to their queues.
+
+A copy is a new message with a new sequence, so receivers that drop old sequences take it. Each has a dedup id made of the request's id. So
+after a change of leader the work can simply begin again.
+"""
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from typing import Any
+
+from spillway.broker.core.entry import Option
+from spillway.broker.core.rows import KeptRow, sequence_of
+from spillway.broker.core.shard.kept import REPLAYED
+from spillway.broker.errors import RequestError, TooMuch, Unavailable
+from spillway.broker.runtime.calls import Batch, Call
+from spillway.broker.runtime.context import Context
+from spillway.broker.runtime.disk import Disk
+from spillway.broker.services.audit import note
+from spillway.broker.services.meta_leader import MetaLeader
+from spillway.broker.services.names import check_name
+from spillway.broker.services.produce import DIGEST_BYTES
+from spillway.broker.services.scopes import gate_of, scope_of_request
+from spillway.broker.services.shard_leaders import ShardLeaders
+from spillway.contract.hashing import BULK, PART
+from spillway.v1 import history_pb2 as pb
+from spillway.v1.message_pb2 import Message
+
+PAGE, PAGE_BYTES = 256, 64 << 10  # that are read and queued at a time
+REMEMBER_MS = 3_600_000
+STREAM = -1 << 32  # replays take turns with producers as one more stream
+
+
+class Replay:
+    """Handles the call."""
+
+    def __init__(self, context: Context, leader: MetaLeader, shards: ShardLeaders, disk: Disk) -> None:
+        self._context = context
+        self._leader = leader
+        self._shards = shards
+        self._disk = disk
+
+    async def ReplayMessages(self, request: pb.ReplayMessagesRequest, context: Any) -> pb.ReplayMessagesResponse:
+        """See admin_service.proto."""
+        await self._check(request)
+        request.request_id = request.request_id or str(self._context.random())
+        if not request.HasField("end_time"):  # or it would chase new deliveries
+            request.end_time.FromMilliseconds(self._context.now_ms() + 1)
+        total = pb.ReplayMessagesResponse()
+
+        async def once() -> None:
+            total.Clear()
+            plan = await self._shards.plan(context)
+            for shard in self._shards.own_part(plan):
+                total.messages += await self._replay(shard.number, request)
+            async for part in self._shards.others_of(plan, "ReplayMessages", request):
+                total.messages += part.messages
+
+        await self._shards.insist(once)
+        note(messages=total.messages)
+        return total
+
+    async def _check(self, request: pb.ReplayMessagesRequest) -> None:
+        await self._leader.check_scope(*scope_of_request(request))
+        check_name("request_id", request.request_id, empty=True)
+        check_name("message_id", request.message_id, empty=True)
+        if self._shards.peer:
+            return
+        if request.HasField("end_time") and _ms(request.end_time) <= _ms(request.start_time):
+            raise RequestError("end_time", "must be after the start")
+        if not self._context.policy(request.destination.encode()).keep_delivered_ms:
+            raise RequestError("destination", f"{request.destination!r} keeps no delivered messages; set keep_delivered (--keep-delivered) "
+                                              "to keep those from now on")
+
+    async def _replay(self, number: int, request: pb.ReplayMessagesRequest) -> int:
+        """Queues the chosen messages of a shard, each page after the one before is stored. Returns their number. Raises Unavailable."""
+        count, after = 0, b""
+        while page := self._page(number, gate_of(request), after):
+            after = page[-1][0]
+            chosen = [(place, row) for key, row in page if _fits(request, place := f"{number}-{sequence_of(key)}", row)]
+            count += len(chosen)
+            if chosen and not request.validate_only:
+                await self._queue(number, request, chosen)
+            await asyncio.sleep(0)
+        return count
+
+    def _page(self, number: int, scope: bytes, after: bytes) -> list[tuple[bytes, KeptRow]]:
+        page, size = [], 0
+        for key, row in self._shards.led_here(number).state.kept.after(scope, after):
+            page.append((key, row))
+            size += len(row.body)
+            if len(page) == PAGE or size >= PAGE_BYTES:
+                break
+        return page
+
+    async def _queue(self, number: int, request: pb.ReplayMessagesRequest, chosen: list[tuple[str, KeptRow]]) -> None:
+        if self._disk.full:
+            raise TooMuch("the disk of a node is nearly full (disk_free_bytes_min); the replay has stopped")
+        call = Call(len(chosen), 0, asyncio.get_running_loop(), lambda call: None)
+        batch = Batch(call, "", 0)
+        batch.options = {}
+        own_queue = b"" if self._context.policy(request.destination.encode()).ordered else PART
+        for i, (place, row) in enumerate(chosen):
+            name = row.queue.partition(PART)[0] + (BULK if BULK in row.queue else b"") + own_queue
+            named = b"" if Message.FromString(row.body).id else Message(id=place).SerializeToString()
+            digest = hashlib.blake2b(f"\0{request.request_id}\0{place}".encode(), digest_size=DIGEST_BYTES).digest()
+            batch.options[i] = Option(0, 0, digest, self._context.now_ms() + REMEMBER_MS)
+            batch.add(i, name, row.body + named + REPLAYED)
+
+        self._shards.led_here(number).enqueue(STREAM, batch)
+        self._shards.wake(number)
+        await call.done
+        if call.errors:
+            raise Unavailable(f"shard {number}: the leader changed; ask again")
+
+
+def _fits(request: pb.ReplayMessagesRequest, place: str, row: KeptRow) -> bool:
+    """Returns whether a request means a kept message."""
+    return (_ms(request.start_time) <= row.enqueue_ms < _ms(request.end_time)
+            and (not request.HasField("key") or row.queue.partition(PART)[0].rpartition(b"\0")[2] == request.key.encode())
+            and (request.message_id in ("", place) or request.message_id == Message.FromString(row.body).id))
+
+
+def _ms(time: Any) -> int:
+    """Returns a Timestamp in ms since 1970, also one that is out of range."""
+    return int(time.seconds * 1000 + time.nanos // 1_000_000)

@@ -1,0 +1,114 @@
+"""Delivers bundles as batches. The rules about leases are those of `courier`, which sends and counts the requests."""
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from weakref import WeakSet
+
+from spillway.client.dispatcher.answer import Answer
+from spillway.client.dispatcher.attempts import Exchange
+from spillway.client.dispatcher.batch import NOT_JSON, Batches, Item, id_of, message_of
+from spillway.client.dispatcher.batch_answer import Refusal, Unreadable, refusals_in
+from spillway.client.dispatcher.callers import Caller
+from spillway.client.dispatcher.courier import Courier
+from spillway.client.dispatcher.echo import without_echo
+from spillway.client.dispatcher.outcome import Action, Outcome, decide, readable
+from spillway.client.dispatcher.source import Run
+from spillway.client.endpoints import Batch
+from spillway.client.errors import SpillwayError
+from spillway.contract.limits import BATCH_BYTES, BATCH_MESSAGES, BUNDLE_BATCHES_MAX
+from spillway.v1.queue_service_pb2 import BundleDemand
+
+SLICE_SECONDS = 0.25  # for the batches of a bundle; longer than for a run, because a bundle has a lease for each queue
+
+
+class Batching:
+    """Works for one version of a destination."""
+
+    def __init__(self, courier: Courier, settings: Batch) -> None:
+        self._courier = courier
+        self._callers = courier.callers
+        self._settings = settings
+        self._partial = settings.partial or bool(settings.failed)
+        self._partial_callers: WeakSet[Caller] = WeakSet()  # whose receivers refused single messages, whatever the settings say
+
+    def demand(self) -> BundleDemand:
+        """Returns what bundles to ask for: as many batches as can be sent in a slice of time."""
+        settings = self._settings
+        batches = max(1, min(BUNDLE_BATCHES_MAX, int(SLICE_SECONDS / self._courier.request_seconds)))
+        return BundleDemand(messages=settings.messages_max or BATCH_MESSAGES, bytes=settings.bytes_max or BATCH_BYTES,
+                            wait_ms=round(1000 * (settings.wait or 0)), one_per_queue=self._partial, batches=batches)
+
+    async def deliver(self, runs: Sequence[Run]) -> None:
+        """Sends the messages of a bundle, and settles each of its runs. If one lease is lost, the others are given back."""
+        courier = self._courier
+        caller = self._callers.of(runs[0].tenant, runs[0].endpoint)
+        batches = Batches(runs, self._settings)
+        shortest = min(runs, key=lambda run: run.seconds_left())
+        until = time.monotonic() + 2 * SLICE_SECONDS  # with room for requests that take longer than usual
+        try:
+            while not courier.stopping and (items := batches.take(self._partial or caller in self._partial_callers)):
+                if (extension := courier.extend_if_short(shortest)) is not None:
+                    await asyncio.gather(extension, *filter(None, [courier.extend_if_short(run) for run in runs if run is not shortest]))
+                    shortest = min(runs, key=lambda run: run.seconds_left())
+                if any(run.ended for run in runs):
+                    break
+                await self._send(caller, batches, items)
+                if time.monotonic() > until and not batches.halving:
+                    break
+        except asyncio.CancelledError:
+            if not courier.stopping and not any(run.ended for run in runs):
+                raise
+        except SpillwayError:
+            pass  # a lease could not be extended
+
+        for one in batches.progress:
+            if (outcome := one.outcome) is NOT_JSON:
+                courier.count(outcome, 0)
+            courier.settle(one.run, one.delivered, outcome)
+
+    async def _send(self, caller: Caller, batches: Batches, items: list[Item]) -> None:
+        courier, first = self._courier, items[0]
+        body, headers = batches.request(items, self._callers.target.content_type)
+        exchange, outcome = await courier.exchange(caller, first[0].run, message_of(first), body, headers)
+        status = exchange.answer.status
+        try:
+            failures = self._failures(exchange, items) if outcome.action is Action.ACK else None
+        except Unreadable as error:
+            failures, outcome = None, Outcome(Action.RETRY, reason=f"HTTP {status}: {_shown(str(error), caller, body)}")
+
+        if failures is None:
+            batches.failed(items, outcome)
+            halved = outcome.action is Action.REJECT and len(items) > 1
+            courier.count(outcome, status, 0 if halved else len(items))
+            outcome = replace(outcome, action=Action.RETRY) if halved else outcome
+        else:
+            batches.answered(items, failures)
+            courier.count(outcome, status, len(items) - len(failures))
+            for position in sorted(failures, reverse=True):
+                first, outcome = items[position], failures[position]
+                courier.count(outcome, status)
+        courier.attempts.note(exchange, first[0].run, message_of(first), outcome, len(items), len(items if failures is None else failures))
+
+    def _failures(self, exchange: Exchange, items: list[Item]) -> dict[int, Outcome]:
+        """Returns the outcomes of the messages that an answer names as failed, by their positions. Raises Unreadable."""
+        refusals = refusals_in(exchange.answer, self._settings, len(items), lambda: [id_of(one[0].run, message_of(one)) for one in items])
+        if refusals:
+            self._partial_callers.add(exchange.caller)
+        outcomes = {position: self._outcome(refusal, exchange, items[position]) for position, refusal in refusals.items()}
+        return {position: outcome for position, outcome in outcomes.items() if outcome.action is not Action.ACK}
+
+    def _outcome(self, refusal: Refusal, exchange: Exchange, item: Item) -> Outcome:
+        """Judges the status of one message as that of a request. It never parks the destination, which has just answered."""
+        text = _shown(refusal.text, exchange.caller, message_of(item).payload)
+        if not refusal.status:
+            return Outcome(Action.RETRY, reason=f"refused in a batch: {text}".removesuffix(": "))
+        outcome = decide(Answer(refusal.status, exchange.answer.headers, text=text), time.time(), self._callers.target.rules)
+        return replace(outcome, action=Action.RETRY) if outcome.action is Action.DOWN else outcome
+
+
+def _shown(text: str, caller: Caller, payload: bytes) -> str:
+    """Returns a receiver's words without secrets or what they repeat of the payload."""
+    return text and readable(without_echo(caller.start_of(text.encode(errors="replace")), payload))

@@ -1,0 +1,59 @@
+"""Reads the secrets that targets refer to, and puts them in their places."""
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from pathlib import Path
+
+from spillway.client.endpoints import Certificates, Endpoint
+from spillway.contract.secrets import REFERENCE, REFERENCE_FORMS, expanded
+from spillway.contract.text_files import text_of
+
+FILE_BYTES_MAX = 1 << 20
+
+
+def resolved(endpoint: Endpoint, folder: Path | None) -> Endpoint:
+    """Returns an endpoint with the present value of each `${name}`. Raises ValueError, which shows no secret."""
+    if not endpoint.secrets:
+        return endpoint
+    values = {name: _read(reference, folder) for name, reference in endpoint.secrets.items()}
+
+    def full(text: str) -> str:
+        return expanded(text, values)
+
+    headers = {name: full(value) for name, value in endpoint.headers.items()}
+    for name, value in headers.items():
+        if not (value.isascii() and value.isprintable()):
+            raise ValueError(f"the secret in the header {name} is not one line of printable ASCII")
+    login, tls = endpoint.oauth2, endpoint.tls
+    return Endpoint(
+        full(endpoint.url), headers, tuple(map(full, endpoint.signing_secrets)),
+        login and replace(login, token_url=full(login.token_url), client_id=full(login.client_id), client_secret=full(login.client_secret),
+                          parameters={name: full(value) for name, value in login.parameters.items()}),
+        tls and Certificates(full(tls.certificate), full(tls.key), full(tls.ca)))
+
+
+def _read(reference: str, folder: Path | None) -> str:
+    if not REFERENCE.fullmatch(reference):
+        raise ValueError(f"a reference must be {REFERENCE_FORMS}")
+    kind, _, name = reference.partition(":")
+    if kind == "env":
+        value = os.environ.get(name, "")
+    elif folder is None:
+        raise ValueError(f"{reference} needs a dispatcher with --secrets-dir")
+    else:
+        value = _read_file(reference, folder / name)
+    if not value.strip():
+        raise ValueError(f"{reference} is missing or empty at the dispatcher")
+    return value.strip()
+
+
+def _read_file(reference: str, path: Path) -> str:
+    try:
+        if not path.is_file():  # a pipe would block all deliveries
+            return ""
+        if path.stat().st_size > FILE_BYTES_MAX:
+            raise ValueError(f"it has more than {FILE_BYTES_MAX} bytes")
+        return text_of(path.read_bytes())
+    except (OSError, ValueError) as error:
+        raise ValueError(f"{reference} cannot be read: {error.strerror if isinstance(error, OSError) else error}") from None

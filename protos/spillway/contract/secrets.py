@@ -1,0 +1,38 @@
+"""Defines how HTTP targets refer to secrets that only dispatchers have, and the forms of signing secrets. Pure.
+
+A reference can name only what was set aside for this: a file below one folder, or a variable with one prefix. Otherwise the right to change
+a destination would be the right to read any file of a dispatcher.
+"""
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Mapping
+
+NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
+REFERENCE = re.compile(r"env:SPILLWAY_SECRET_\w{1,200}|file:(?:\w[\w.@-]{0,200}/){0,8}\w[\w.@-]{0,200}", re.ASCII)
+REFERENCE_FORMS = '"file:PATH" with a path below the dispatcher\'s --secrets-dir, or "env:SPILLWAY_SECRET_NAME"'
+SYMMETRIC, ASYMMETRIC = "whsec_", "whsk_"  # prefixes of Standard Webhooks
+SIGNING_FORMS = f"{SYMMETRIC!r} and base64 of 24 to 64 bytes, or {ASYMMETRIC!r} and base64 of an Ed25519 private key"
+_USE = re.compile(rf"\$\{{({NAME.pattern})\}}")
+
+
+def used_in(text: str) -> list[str]:
+    """Returns the names that a text has as `${name}`."""
+    return _USE.findall(text)
+
+
+def expanded(text: str, values: Mapping[str, str]) -> str:
+    """Replaces each `${name}` that has a value."""
+    return _USE.sub(lambda found: values.get(found[1], found[0]), text) if values else text
+
+
+def signing_key(secret: str) -> bytes | None:
+    """Returns the key in a signing secret, or None if that has neither of the SIGNING_FORMS."""
+    try:
+        key = base64.b64decode(secret.partition("_")[2], validate=True)
+    except ValueError:
+        return None
+    if secret.startswith(ASYMMETRIC):
+        return key[:32] if len(key) in (32, 64) else None  # some libraries append the public key
+    return key if secret.startswith(SYMMETRIC) and 24 <= len(key) <= 64 else None

@@ -1,0 +1,180 @@
+"""Tests tenants' own endpoints, batches, attempts and replays with three real nodes, the dispatcher and the command line."""
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+from collections import defaultdict
+
+import pytest
+from aiohttp import web
+from cluster_process import ClusterProcesses
+from doc_page import ROOT
+from doc_page import blocks as blocks_of
+from spillway.client import Batch, Client, DeliveryPolicy, Destination, Endpoint, HttpTarget, Record, Tenant, cli
+from spillway.client.dispatcher.broker import ClientBroker
+from spillway.client.dispatcher.dispatcher import Dispatcher
+
+from demo.ports import free_ports
+from tests.integration.http_receiver import SECONDS_MAX, Receiver
+
+pytestmark = pytest.mark.xdist_group("tenants")  # one process runs all tests that share the cluster
+
+POLICY = DeliveryPolicy(backoff_base=0.01, backoff_cap=0.05, keep_delivered=3600)
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory):
+    made = ClusterProcesses(tmp_path_factory.mktemp("tenants"), 3, ["--shards", "6"])
+    try:
+        made.start()
+        made.wait_ready(preferred=True)
+        yield made
+    finally:
+        made.end()
+
+
+@pytest.fixture
+async def receiver():
+    made = Receiver()
+    await made.server.start_server()
+    made.url = str(made.server.make_url("/"))
+    yield made
+    await made.server.close()
+
+
+@pytest.fixture
+async def client(nodes):
+    """Provides a client beside a dispatcher."""
+    async with Client(nodes.addresses) as made:
+        dispatcher = Dispatcher(ClientBroker(made), ["http-*"])
+        running = asyncio.create_task(dispatcher.run())
+        yield made
+        dispatcher.stop()
+        await running
+
+
+@pytest.fixture
+def spillway(nodes, capsys):
+    def run(*words, code=0):
+        assert cli.main([*" ".join(words).split(), "--address", nodes.addresses[1]]) == code, capsys.readouterr()
+        return "".join(capsys.readouterr())
+    return run
+
+
+async def send(client, records):
+    async with client.producer() as producer:
+        await producer.send_many(records)
+
+
+async def eventually(ask):
+    async with asyncio.timeout(SECONDS_MAX):
+        while not (found := await ask()):
+            await asyncio.sleep(0.05)
+    return found
+
+
+@pytest.mark.parametrize("processed", ["all or nothing", "each by itself"])
+async def test_batches_with_random_answers_lose_double_and_reorder_nothing(client, receiver, processed):
+    chance, applied, partial = random.Random(1), defaultdict(list), processed == "each by itself"
+    name = f"http-batches-{partial}"
+
+    async def answer(body, headers):
+        events = json.loads(body)
+        statuses = [422 if number % 97 == 0 else 500 if partial and chance.random() < 0.1 else 200 for number in events]
+        if chance.random() < 0.05 or (422 in statuses and not partial):
+            return web.Response(status=422 if 422 in statuses else 500)
+        for number, status in zip(events, statuses, strict=True):
+            if status == 200:
+                applied[headers["Spillway-Tenant"], number % 100].append(number)
+        return web.json_response(statuses, status=207) if partial else None
+
+    async def drained():
+        return not (await client.admin.destination_stats(name)).messages
+
+    receiver.answer = answer
+    await client.admin.create_destination(Destination(name, POLICY, HttpTarget(
+        receiver.url, allow_private_addresses=True, batch=Batch(20, wait=0.02, partial=partial))))
+    await send(client, [Record(name, b"%d" % n, f"t{n % 2}", f"k{n % 100}") for n in range(2000)])
+    await eventually(drained)
+    assert applied == {(f"t{key % 2}", key): [n for n in range(key, 2000, 100) if n % 97] for key in range(100)}
+    assert sorted([int(one.payload) async for one in client.admin.list_dead_letters(name)]) == list(range(0, 2000, 97))
+    assert 1 < max(len(json.loads(body)) for body, _ in receiver.requests) <= 20
+
+
+def test_a_file_is_applied_whole_or_not_at_all(spillway, tmp_path):
+    file = tmp_path / "tenants"
+    spillway("destination apply files --url-per-tenant")
+    lines = [json.dumps({"name": f"t{i}", "http": {"url": f"https://t{i}.example/"}}) for i in range(1200)]
+    for bad, field in (('"http": {"url": "nowhere"}', "http.url"), ('"weight": -1', "weight"), ('"urls": 1', "urls")):
+        file.write_text("\n".join([*lines, f'{{"name": "last", {bad}}}']))
+        assert f"line 1201: {field}" in spillway(f"tenant apply files -f {file}", code=2)
+    file.write_text("\n".join(lines))
+    assert "1200 would be created" in spillway(f"tenant apply files -f {file} --dry-run")
+    assert "1200 created" in spillway(f"tenant apply files -f {file}")
+
+    file.write_text('[[tenant]]\nname = "t7"\nweight = 2\nlimit = {}\nretention.bytes_max = "1 MiB"\nhttp.url = "https://new.example/"\n'
+                    'http.oauth2 = {token_url = "https://new.example/token", client_id = "me", client_secret = "hush"}\n')
+    assert "1 changed" in spillway(f"tenant apply files -f {file}")
+    spillway("tenant", "apply", "files t7 --disable")
+    assert "new.example" in (shown := spillway("tenant show files t7")) and "hush" not in shown
+    for form in ("jsonl", "json"):
+        file.write_text(spillway("tenant", "export", "files -o", form))
+        assert "1200 unchanged" in spillway(f"tenant apply files -f {file}")
+    assert json.loads(spillway("tenant", "delete", "files --all --yes -o json"))["tenants"] == 1200
+
+
+async def test_a_customer_breaks_its_endpoint_mends_it_and_asks_for_a_replay(nodes, client, receiver, spillway):
+    """Its queues are on all nodes, and its settings in one shard. All of it outlives a node."""
+    admin, name, keys = client.admin, "http-own", [f"k{i}" for i in range(12)]
+
+    async def answer(body, headers):
+        return web.Response(text="thanks")
+
+    def tenant(who, url):
+        return Tenant(who, Endpoint(url, {"X-Who": who}))
+
+    receiver.answer = answer
+    await admin.create_destination(Destination(name, POLICY, HttpTarget(url_per_tenant=True, allow_private_addresses=True)))
+    await admin.update_tenants(name, [tenant("good", receiver.url), tenant("broken", f"http://127.0.0.1:{free_ports(1)[0]}/")])
+    await send(client, [Record(name, f"{key} {n}".encode(), "broken", key) for key in keys for n in range(3)])
+    failed = (await eventually(lambda: admin.attempts(name, "broken")))[0]
+    assert (failed.status, failed.outcome) == (None, "throttled") and "ConnectionRefused" in failed.answer
+    assert {gate.tenant async for gate in admin.list_gates(name)} == {"broken"}
+
+    await send(client, [Record(name, b"{}", "good", id="evt-1")])
+    passed, = await eventually(lambda: admin.attempts(name, "good"))
+    assert (passed.status, passed.outcome, passed.answer, passed.message_id) == (200, "ack", "thanks", "evt-1")
+
+    async def all_kept():
+        return await admin.replay(name, "broken", dry_run=True) == 36
+
+    await admin.update_tenants(name, [tenant("broken", receiver.url)])
+    await eventually(all_kept)
+    assert "thanks" in await asyncio.to_thread(spillway, *["attempts", name, "good"])
+    assert "1 message would be" in await asyncio.to_thread(spillway, *["replay", name, "--id evt-1 --since 1h --dry-run"])
+    killed = nodes.leader(passed.shard)
+    killed.kill()
+    assert await admin.replay(name, "broken") == 36
+    await receiver.until(lambda: len(receiver.bodies("broken")) == 72)
+    assert all([body[-1] for body in receiver.bodies("broken") if body[:-2] == key] == list("012012") for key in keys)
+    assert all(headers["X-Who"] == headers["Spillway-Tenant"] for _, headers in receiver.requests)
+    assert receiver.requests[-1][1]["Spillway-Replay"] == "true"
+    killed.start()
+
+
+@pytest.mark.parametrize("page", ["tenants", "batches", "logins"])
+def test_the_files_of_the_manual_are_accepted(spillway, tmp_path, page):
+    blocks = [block.text for block in blocks_of(ROOT / "docs" / f"{page}.md") if block.language == "toml"]
+    (tmp_path / "page.toml").write_text("\n".join(blocks))
+    spillway("destination apply hooks --url-per-tenant")
+    line = f"{'tenant apply hooks' if page == 'tenants' else 'destination apply'} -f {tmp_path / 'page.toml'}"
+    assert "created" in spillway(line)
+    assert "unchanged" in spillway(line)
+
+
+def test_the_lane_of_a_line_wins_over_the_option(spillway, tmp_path):
+    (tmp_path / "events").write_text('{"payload": "old"}\n{"payload": "new", "lane": "live"}\n')
+    spillway(f"produce lanes --json --lane bulk -f {tmp_path / 'events'}")
+    got = [json.loads(line) for line in spillway("consume lanes --count 2 -o jsonl").splitlines() if line.startswith("{")]
+    assert {one["payload"]: one.get("lane") for one in got} == {"old": "bulk", "new": None}

@@ -1,0 +1,138 @@
+"""Tests the bodies of batches, how answers are read, and that random answers lose, double and reorder nothing."""
+from __future__ import annotations
+
+import json
+import random
+from collections import defaultdict
+
+import pytest
+from spillway.client import Batch
+from spillway.client.dispatcher.answer import Answer, Failure
+from spillway.client.dispatcher.attempts import AttemptLog
+from spillway.client.dispatcher.batch import NOT_JSON, Batches
+from spillway.client.dispatcher.batch_answer import Unreadable, refusals_in
+from spillway.client.dispatcher.batching import Batching
+from spillway.client.dispatcher.callers import Callers, Shared
+from spillway.client.dispatcher.courier import Courier
+from spillway.client.dispatcher.sender import Sender
+
+from tests.unit.dispatcher.broker_model import FakeBroker
+from tests.unit.dispatcher.sending import connecting, local
+
+
+def bundle_of(*queues, tenant="t"):
+    broker = FakeBroker()
+    for key, payloads in enumerate(queues):
+        broker.put("d", *payloads, tenant=tenant, key=f"k{key}")
+    return [broker._lease(queue, 1000, 30.0) for queue in list(broker.queues.values())]
+
+
+def bodies(batches, one_of_each=False):
+    sent = []
+    while items := batches.take(one_of_each):
+        sent.append(batches.request(items, "")[0])
+        batches.answered(items, {})
+    return sent
+
+
+@pytest.mark.parametrize(("settings", "expected"), [
+    (Batch(), [b'[1,{\r\n"a":2},3]']), (Batch(lines=True), [b'1\n{"a":2}\n3\n']), (Batch(messages_max=2), [b'[1,{\r\n"a":2}]', b"[3]"]),
+    (Batch(bytes_max=13), [b'[1,{\r\n"a":2}]', b"[3]"]), (Batch(bytes_max=12), [b"[1]", b'[{\r\n"a":2}]', b"[3]"]),
+    (Batch(partial=True), [b"[1,3]", b'[{\r\n"a":2}]']),
+    (Batch(wrapper='{"of":${tenant},"all":${events}}'), [b'{"of":"\\"${events}","all":[1,{\r\n"a":2},3]}'])])
+async def test_bodies(settings, expected):
+    runs = bundle_of([b"1", b'{\r\n"a":2}'], [b"\xef\xbb\xbf3"], tenant='"${events}')
+    assert bodies(Batches(runs, settings), settings.partial) == expected
+
+
+async def test_an_envelope_says_what_the_headers_of_a_single_request_say():
+    body, = bodies(Batches(bundle_of([b"[1.10]"]), Batch(envelope=True)))
+    assert body == b'[{"id":"1-1","key":"k0","lane":"live","sequence":"1","attempt":1,"headers":{},"data":[1.10]}]'
+
+
+@pytest.mark.parametrize("payload", [b"", b"text", b"1,2", b'1],"more":[2', b'"\xff"', b"NaN", b"[" * 100_000], ids=range(7))
+async def test_a_payload_that_is_not_json_never_gets_into_a_batch(payload):
+    batches = Batches(bundle_of([b"1", payload, b"2"], [b"3"]), Batch())
+    assert bodies(batches) == [b"[1,3]"]
+    assert (batches.progress[0].delivered, batches.progress[0].outcome) == (1, NOT_JSON)
+
+
+def read(status, body, expression="", complete=True):
+    failed, _, item = expression.partition(" -> ")
+    settings = Batch(failed=failed, failed_item=item)
+    found = refusals_in(Answer(status, body=body.encode(), complete=complete), settings, 3, lambda: ["a", "b", "c"])
+    return {position: tuple(one) for position, one in found.items()}
+
+
+@pytest.mark.parametrize(("status", "body", "expression", "expected"), [
+    (200, "anything", "", {}), (204, "", "body.errors", {}), (200, '{"errors": []}', "body.errors", {}),
+    (207, "[200, 503, 201]", "", {1: (503, "")}),
+    (207, '{"results": [{"status": 200}, {"status": 200}, {"status": 422, "error": "why"}]}', "", {2: (422, "why")}),
+    (200, '{"errors": [0, 2]}', "body.errors", {0: (0, ""), 2: (0, "")}),
+    (200, '{"errors": [{"ref": "b"}]}', "body.errors -> string(item.ref)", {1: (0, "")}),
+    (200, '[{"ok": true}, {"ok": false}, {"ok": true}]', "body -> !item.ok", {1: (0, "")}),
+    (200, '{"bad": [{"at": 2, "why": "no"}]}', 'body.bad -> {"index": item.at, "status": 400, "error": item.why}', {2: (400, "no")}),
+    (200, "{}", "has(body.errors) ? body.errors : []", {})])
+def test_answers_that_name_the_failed_messages(status, body, expression, expected):
+    assert read(status, body, expression) == expected
+
+
+@pytest.mark.parametrize("answer", [
+    (207, ""), (207, "<xml/>"), (207, "[200, 200]"), (207, '[200, 200, {"status": "bad"}]'), (200, "{}", "body.errors"),
+    (200, "[3]", "body"), (200, "[-1]", "body"), (200, '["z"]', "body"), (200, "[true]", "body"), (200, "7", "body"),
+    (200, "", "body.errors", False), (207, '[200, 200, {"index": 0, "status": 200}]'), (200, str([0] * 49), "body")])
+def test_an_answer_that_is_not_understood_is_no_success(answer):
+    with pytest.raises(Unreadable):
+        read(*answer)
+
+
+class RandomReceiver:
+    """Applies events `[key, number]`, and refuses whole batches or single events at random. Some it never takes."""
+
+    def __init__(self, chance, settings):
+        self.chance, self.settings = chance, settings
+        self.applied = defaultdict(list)
+        self.poison = set()
+
+    async def post(self, body, headers):
+        chance, settings = self.chance, self.settings
+        events = [json.loads(line) for line in body.splitlines()] if settings.lines else json.loads(body)
+        assert len(events) <= settings.messages_max and (len(body) <= settings.bytes_max or len(events) == 1)
+        if chance.random() < 0.15:
+            return chance.choice((Answer(429), Answer(500), Answer(503), Answer(401), Answer(0, failure=Failure.CONNECT)))
+        each = settings.partial or settings.failed
+        statuses = [422 if number in self.poison else chance.choice((200, 200, 200, 201, 500, 429, 503)) if each else 200
+                    for _, number in events]
+        if 422 in statuses and (not each or chance.random() < 0.3):
+            return Answer(422)
+        for (key, number), status in zip(events, statuses, strict=True):
+            if status < 300:
+                self.applied[key].append(number)
+        if settings.failed:
+            errors = [{"index": i, "status": status} for i, status in enumerate(statuses) if status >= 300]
+            return Answer(200, body=json.dumps({"errors": chance.sample(errors, len(errors))}).encode())
+        return Answer(207, body=json.dumps(statuses).encode()) if each else Answer(204)
+
+
+@pytest.mark.parametrize("form", [{}, {"partial": True}, {"failed": "body.errors"}], ids=["all or nothing", "207", "expression"])
+async def test_random_answers_lose_double_and_reorder_nothing(form, monkeypatch):
+    """Each event is applied exactly once and in its key's order, or is a dead letter if the receiver never takes it."""
+    for seed in range(150):
+        chance, broker, expected = random.Random(seed), FakeBroker(), defaultdict(list)
+        settings = Batch(chance.choice((1, 3, 10, 100)), chance.choice((30, 200, 10_000)), lines=chance.random() < 0.5, **form)
+        receiver, keys = RandomReceiver(chance, settings), chance.randint(1, 12)
+        monkeypatch.setattr(Sender, "post", receiver.post)
+        for number in range(1, chance.randint(2, 80)):
+            key, fate = chance.randrange(keys), chance.random()
+            broker.put("d", b"not JSON" if fate < 0.02 else b"[%d,%d]" % (key, number), key=str(key))
+            (receiver.poison.add if fate < 0.1 else expected[key].append)(number)
+
+        with connecting() as connections:
+            callers = Callers(local("http://127.0.0.1/", batch=settings), Shared(connections))
+            batching = Batching(Courier(callers, AttemptLog(broker)), settings)
+            for _ in range(2000):
+                if ready := [queue for queue in broker.queues.values() if queue.messages]:
+                    chosen = chance.sample(ready, chance.randint(1, len(ready)))
+                    await batching.deliver([broker._lease(queue, chance.randint(1, 20), 30.0) for queue in chosen])
+                    assert not broker.out("d"), seed
+        assert (receiver.applied, sorted(broker.dead)) == (expected, sorted(receiver.poison)), seed

@@ -1,0 +1,210 @@
+"""Tests how requests log in, with real servers: OAuth 2, client certificates, secrets by reference, signatures, and the proxy."""
+from __future__ import annotations
+
+import asyncio
+import ssl
+from base64 import b64decode, b64encode
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+import trustme
+from aiohttp import web
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from spillway.client import Certificates, OAuth2
+from spillway.client.dispatcher.answer import Failure
+from spillway.client.dispatcher.callers import SECRETS_SECONDS, Callers, Shared
+from spillway.client.dispatcher.oauth import AGAIN_SECONDS, Tokens
+from spillway.client.dispatcher.proxy import Proxy
+from spillway.v1.http_pb2 import Endpoint
+
+from tests.unit.dispatcher.sending import MESSAGE, connecting, local, public
+
+
+class Api:
+    """Issues tokens at /token, and takes other requests unless their token is revoked. Also makes callers, whose time is `now`."""
+
+    def __init__(self, connections, folder):
+        self.now = 0.0
+        self.shared = Shared(connections, None, folder, lambda: self.now, Tokens(lambda: self.now))
+        self.logins, self.requests, self.revoked, self.made = [], [], set(), []
+        self.refusal = None
+        self.runner = web.ServerRunner(web.Server(self._handle))
+
+    async def listen(self, context=None):
+        await web.TCPSite(self.runner, "127.0.0.1", 0, ssl_context=context).start()
+        return f"http{'s' if context else ''}://127.0.0.1:{self.runner.addresses[-1][1]}"
+
+    async def _handle(self, request):
+        if request.path == "/token":
+            self.logins.append((request.headers.get("Authorization"), dict(await request.post())))
+            return web.Response(**self.refusal) if self.refusal else web.json_response({
+                "access_token": f"token-{len(self.logins)}", "expires_in": "100"})
+        await request.read()
+        self.requests.append(request)
+        return web.Response(status=401 if request.headers.get("Authorization") in self.revoked else 204)
+
+    def caller(self, target=None, own=None, **fields):
+        self.made.append(Callers(target or local(self.url, **fields), self.shared))
+        return self.made[-1].of("t", Endpoint(**own or {}).SerializeToString())
+
+    def with_login(self, **fields):
+        return self.caller(oauth2=OAuth2(f"{self.url}/token", "my id", "very:secret", **fields))
+
+    def seen(self, header="Authorization"):
+        return [request.headers.get(header) for request in self.requests]
+
+
+@pytest.fixture
+async def api(tmp_path):
+    with connecting() as connections:
+        made = Api(connections, tmp_path)
+        await made.runner.setup()
+        made.url = await made.listen()
+        yield made
+        for callers in made.made:
+            callers.close()
+        await made.runner.cleanup()
+
+
+def post(caller):
+    return caller.post(b"{}", MESSAGE)
+
+
+async def test_one_token_serves_all_requests_and_is_renewed_before_it_ends(api):
+    caller = api.with_login(parameters={"scope": "a b"})
+    await asyncio.gather(*(post(caller) for _ in range(4)))
+    for api.now in (79, 81):
+        await post(caller)
+    assert api.seen() == ["Bearer token-1"] * 5 + ["Bearer token-2"]
+    assert api.logins[0] == (f"Basic {b64encode(b'my+id:very%3Asecret').decode()}", {"grant_type": "client_credentials", "scope": "a b"})
+
+
+async def test_credentials_can_be_in_the_body(api):
+    await post(api.with_login(credentials_in_body=True))
+    assert api.logins == [(None, {"grant_type": "client_credentials", "client_id": "my id", "client_secret": "very:secret"})]
+
+
+async def test_a_401_gets_one_new_token(api):
+    caller = api.with_login()
+    await post(caller)
+    api.revoked.add("Bearer token-1")
+    assert [one.status for one in await asyncio.gather(*(post(caller) for _ in range(4)))] == [204] * 4 and len(api.logins) == 2
+    api.revoked.update(("Bearer token-2", "Bearer token-3"))
+    assert (await post(caller)).status == 401 and len(api.logins) == 3
+
+
+@pytest.mark.parametrize("refusal", [{"status": 400, "text": "very:secret is wrong"}, {"text": "<html>"},
+                                     {"text": '{"access_token": "a\\r\\nX-Smuggled: 1"}'}])
+async def test_a_token_is_used_to_its_end_while_its_server_fails(api, refusal):
+    caller = api.with_login()
+    await post(caller)
+    api.now, api.refusal = 90, refusal
+    assert (await post(caller)).status == 204
+    api.now = 100
+    for answer in await asyncio.gather(*(post(caller) for _ in range(4))):
+        assert answer.failure is Failure.LOGIN and answer.detail.startswith("token URL") and "very:secret" not in answer.detail
+    assert (len(api.logins), len(api.requests)) == (3, 2)
+    api.now, api.refusal = 100 + AGAIN_SECONDS, None
+    assert (await post(caller)).status == 204
+
+
+async def test_the_token_url_must_be_public_too(api):
+    answer = await post(api.caller(public(api.url, oauth2=OAuth2(f"{api.url}/token", "id", "secret"))))
+    assert "token URL: address not allowed" in answer.detail and not api.logins
+
+
+@pytest.mark.parametrize("method", ["PUT", "PATCH"])
+async def test_a_tenant_overrides_some_fields_and_inherits_the_rest(api, method):
+    own = {"url": f"{api.url}/mine", "headers": {"x-a": "own", "Authorization": "Key own"}}
+    await post(api.caller(own=own, method=method, headers=(("X-A", "all"), ("X-B", "all")), oauth2=OAuth2(f"{api.url}/token", "id")))
+    request, = api.requests
+    assert (request.method, request.path, request.headers.getall("X-A"), request.headers["X-B"]) == (method, "/mine", ["own"], "all")
+    assert (api.seen(), api.logins) == (["Key own"], [])
+
+
+async def test_secrets_are_read_again_and_their_faults_are_named(api, tmp_path, monkeypatch):
+    monkeypatch.setenv("SPILLWAY_SECRET_USER", "me")
+    caller = api.caller(headers=(("X-Key", "${user}:${key}"),), secrets={"key": "file:key", "user": "env:SPILLWAY_SECRET_USER"})
+    assert (await post(caller)).detail == "file:key is missing or empty at the dispatcher"
+    for content in (b"one\n", "two\r\n".encode("utf-16"), b"three\nX-Smuggled: 1"):
+        (tmp_path / "key").write_bytes(content)
+        api.now += SECRETS_SECONDS
+        answer = await post(caller)
+    assert api.seen("X-Key") == ["me:one", "me:two"] and answer.failure is Failure.LOGIN and "three" not in answer.detail
+
+
+async def test_a_tenant_cannot_use_the_secrets_of_its_destination(api, tmp_path):
+    (tmp_path / "key").write_text("hush")
+    await post(api.caller(own={"headers": {"X-Key": "${key}"}}, secrets={"key": "file:key"}))
+    assert api.seen("X-Key") == ["${key}"]
+
+
+async def test_an_asymmetric_signature_is_checked_with_the_public_key(api):
+    key = Ed25519PrivateKey.generate()
+    await post(api.caller(own={"signing_secrets": ["whsk_" + b64encode(key.private_bytes_raw()).decode()]}))
+    headers = api.requests[0].headers
+    version, signature = headers["webhook-signature"].split(",")
+    assert version == "v1a"
+    key.public_key().verify(b64decode(signature), f"{headers['webhook-id']}.{headers['webhook-timestamp']}.{{}}".encode())
+
+
+async def with_certificates(api):
+    """Returns a URL that wants a client certificate, and what a client needs for it."""
+    authority, context = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    authority.issue_cert("127.0.0.1").configure_cert(context)
+    authority.configure_trust(context)
+    context.verify_mode = ssl.CERT_REQUIRED
+    own = authority.issue_cert("client.example")
+    pems = own.cert_chain_pems[0], own.private_key_pem, authority.cert_pem
+    return await api.listen(context), Certificates(*(one.bytes().decode() for one in pems))
+
+
+async def test_a_client_certificate_is_not_lent_to_other_tenants(api):
+    url, tls = await with_certificates(api)
+    own = {"tls": {"certificate": tls.certificate, "key": tls.key, "ca": tls.ca}}
+    caller = api.caller(local(url, tls=Certificates(ca=tls.ca)), own)
+    assert (await post(caller)).status == 204
+    assert (await post(caller.callers.of("other", b""))).failure is not None and len(api.requests) == 1
+
+
+@asynccontextmanager
+async def proxy_to(api, url, refusal=b""):
+    """Makes callers use a proxy that passes everything to the port of `url`. Yields the first request of each connection."""
+    heads = []
+
+    async def pipe(reader, writer):
+        with suppress(OSError):
+            while data := await reader.read(65536):
+                writer.write(data)
+        writer.close()
+
+    async def serve(reader, writer):
+        heads.append(head := await reader.readuntil(b"\r\n\r\n"))
+        back, onward = await asyncio.open_connection("127.0.0.1", int(url.rpartition(":")[2]))
+        if head.startswith(b"CONNECT"):
+            writer.write(refusal or b"HTTP/1.1 200 OK\r\n\r\n")
+        else:
+            onward.write(head)
+        await asyncio.gather(pipe(reader, onward), pipe(back, writer))
+
+    server = await asyncio.start_server(serve, "127.0.0.1", 0)
+    api.shared.connections.proxy = Proxy(f"http://u:p@127.0.0.1:{server.sockets[0].getsockname()[1]}")
+    yield heads
+    server.close()
+
+
+async def test_https_goes_through_a_tunnel_and_the_receiver_sees_no_proxy_login(api):
+    url, tls = await with_certificates(api)
+    async with proxy_to(api, url) as heads:
+        assert (await post(api.caller(local(url, tls=tls)))).status == 204
+    assert heads[0].startswith(f"CONNECT {url.removeprefix('https://')} ".encode()) and b"Proxy-Authorization: Basic dTpw" in heads[0]
+    assert api.seen("Proxy-Authorization") == [None]
+    async with proxy_to(api, url, b"HTTP/1.1 407 No\r\n\r\n"):
+        assert (await post(api.caller(local(url, tls=tls)))).detail == "the proxy answers 407"
+
+
+async def test_http_goes_through_the_proxy_and_private_addresses_stay_forbidden(api):
+    async with proxy_to(api, api.url) as heads:
+        assert (await post(api.caller(public(api.url)))).failure is Failure.FORBIDDEN and not heads
+        assert (await post(api.caller())).status == 204
+    assert heads[0].startswith(f"POST {api.url}/ ".encode())
