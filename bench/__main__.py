@@ -19,6 +19,7 @@ from bench import (
     dispatch,
     failover,
     filters,
+    integrations,
     isolation,
     large,
     limits,
@@ -123,10 +124,25 @@ def large_clusters(directory: Path, quick: bool) -> list[dict[str, Any]]:
             for nodes, each in (((5, 8),) if quick else ((5, 8), (40, 1), (3, 34)))]
 
 
+def own_urls(directory: Path, quick: bool) -> list[dict[str, Any]]:
+    """Runs workload p: tenants with their own URLs, beside one URL for all."""
+    tenants = 10_000 if quick else 100_000
+    return [integrations.measure(directory / f"p-{own}", tenants, tenants, tenants, own_urls=own) for own in (False, True)]
+
+
+def batches(directory: Path, quick: bool) -> list[dict[str, Any]]:
+    """Runs workload q: batches beside single events."""
+    few = 10_000 if quick else 50_000
+    cases = ((1_000, few, 0, False), (1_000, 8 * few, 100, False), (1_000, 8 * few, 100, True),
+             (few, few, 0, False), (few, few, 100, False))
+    return [integrations.measure(directory / f"q-{i}", 10, queues, events, batch=batch, partial=partial)
+            for i, (queues, events, batch, partial) in enumerate(cases)]
+
+
 WORKLOADS: dict[str, Callable[[Path, bool], Any]] = {
     "a": throughputs, "b": round_trips, "c": noisy_neighbour, "d": memories, "e": fail_over,
     "f": picks, "g": isolations, "h": all_changes, "i": transfers, "j": tracings,
-    "k": slow_neighbour, "l": dispatches, "m": filtered, "n": several_processes, "o": large_clusters}
+    "k": slow_neighbour, "l": dispatches, "m": filtered, "n": several_processes, "o": large_clusters, "p": own_urls, "q": batches}
 REPEATED = ("a", "b", "c", "n", "peers")  # the workloads that --rounds applies to
 
 
@@ -135,8 +151,8 @@ def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench", description="Run benchmarks on this machine. bench/README.md describes them.")
     parser.add_argument("workloads", nargs="*", metavar="WORKLOAD",
                         help="a throughput, b round trip, c noisy neighbour, d memory, e failover, f pick, g isolation, "
-                             "h changes, i transfer, j tracing, k slow receiver, l dispatcher, m filters, n processes, o large clusters; "
-                             "default: all of these. peers compares Spillway with other systems")
+                             "h changes, i transfer, j tracing, k slow receiver, l dispatcher, m filters, n processes, o large clusters, "
+                             "p own URLs, q batches; default: all of these. peers compares Spillway with other systems")
     parser.add_argument("--peers", metavar="NAMES", help=f"the systems for the workload peers; default: {','.join(comparison.PEERS)}")
     parser.add_argument("--quick", action="store_true", help="run shorter and smaller workloads, for a quick look and not for figures")
     parser.add_argument("--rounds", type=int, default=1, metavar="N", help=f"run {', '.join(REPEATED)} N times, and report the medians")

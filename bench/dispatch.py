@@ -37,33 +37,44 @@ def measure(directory: Path, destinations: int, messages: int, seconds_max: floa
                          queues=queues, messages=messages, idle=idle)
         children.start(backlog)
         made = backlog.result(300)
-        program = dispatcher(directory, nodes.addresses)
-        children.start(program)
-        watched = {"dispatcher": [program.pid], "node": list(nodes.pids.values()), "receiver": [receiver.pid]}
-        start = time.monotonic()
-        samples = [_sample(watched, counters)]
-        while counters[DELIVERED] < messages and time.monotonic() < start + seconds_max:
-            time.sleep(LOOK_SECONDS)
-            if not program.running:
-                raise RuntimeError(f"the dispatcher ended:\n{program.tail()}")
-            samples.append(_sample(watched, counters))
-        time.sleep(LAST_SECONDS)
-        memory = rss_bytes(program.pid)
-        counters[FINISH] = 1
+        samples, memory = deliver(directory, children, nodes, receiver, counters, messages, seconds_max)
         got = receiver.result(60)
     verdict = judge(((number, number % queues) for number in range(messages)), (Delivery(*one) for one in got["arrived"]))
     first, last = window(samples, messages)
     requests, elapsed = last[1] - first[1], last[0] - first[0]
     return {
         "destinations": destinations, "idle": idle, "messages": messages, "create_seconds": round(made["create_seconds"], 1),
-        "first_after_seconds": next((round(at - start, 2) for at, count, _ in samples if count), None),
+        "first_after_seconds": first_after(samples),
         "requests_per_second": round(requests / elapsed) if elapsed else 0,
-        "cpu_us_per_request": {name: round((last[2][name] - first[2][name]) / requests * 1e6) if requests else None for name in watched},
+        "cpu_us_per_request": {name: round((last[2][name] - first[2][name]) / requests * 1e6) if requests else None for name in last[2]},
         "dispatcher_rss_bytes": memory, "doubled": verdict.redelivered + verdict.stored_twice, "reordered": verdict.reordered,
         "missing": verdict.lost, "receiver_requests_per_second_max": limit}
 
 
 Sample = tuple[float, int, dict[str, float]]
+
+
+def deliver(directory: Path, children: Children, nodes: Nodes, receiver: Worker, counters: Counters, messages: int,
+            seconds_max: float) -> tuple[list[Sample], int]:
+    """Runs a dispatcher until all messages have arrived, and then ends the receiver. Returns samples, and the dispatcher's memory."""
+    program = dispatcher(directory, nodes.addresses)
+    children.start(program)
+    watched = {"dispatcher": [program.pid], "node": list(nodes.pids.values()), "receiver": [receiver.pid]}
+    samples = [_sample(watched, counters)]
+    while counters[DELIVERED] < messages and time.monotonic() < samples[0][0] + seconds_max:
+        time.sleep(LOOK_SECONDS)
+        if not program.running:
+            raise RuntimeError(f"the dispatcher ended:\n{program.tail()}")
+        samples.append(_sample(watched, counters))
+    time.sleep(LAST_SECONDS)
+    memory = rss_bytes(program.pid)
+    counters[FINISH] = 1
+    return samples, memory
+
+
+def first_after(samples: list[Sample]) -> float | None:
+    """Returns the seconds until the first message arrived."""
+    return next((round(at - samples[0][0], 2) for at, count, _ in samples if count), None)
 
 
 def _sample(processes: dict[str, list[int]], counters: Counters) -> Sample:

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import sys
+import time
 import urllib.request
 from collections.abc import Sequence
 from pathlib import Path
@@ -52,6 +53,14 @@ class Nodes:
         seeds = ",".join(self._peers[n] for n, child in self.children.items() if child.running)
         self.listen[node], self._peers[node] = listen, peer
         self._start(node, ["--join", seeds])
+
+    def restart(self, node: str) -> float:
+        """Kills a node and starts it again. Returns the seconds until every shard has a leader."""
+        self.children[node].kill()
+        start = time.monotonic()
+        self._started.start(self.children[node])
+        poll(self._ready, READY_SECONDS, "a leader for every shard", step=0.02)
+        return time.monotonic() - start
 
     def cluster(self) -> pb.GetClusterStatusResponse | None:
         """Returns the cluster's status from the first node that answers, or None if none does."""

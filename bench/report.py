@@ -14,7 +14,7 @@ def render(results: dict[str, Any]) -> str:
     for letter, section in (("a", _throughput), ("b", _round_trip), ("c", _neighbour), ("d", _memory), ("e", _failover),
                             ("f", _pick), ("g", _isolation), ("h", _changes), ("i", _transfer), ("j", _tracing),
                             ("k", _slow_receiver), ("l", _dispatch), ("m", _filters), ("n", _processes), ("o", _large),
-                            ("peers", render_peers)):
+                            ("p", _own_urls), ("q", _batches), ("peers", render_peers)):
         if letter in results:
             rounds = results.get("rounds", {}).get(letter)
             parts.append(section(results) + (f"\nThe figures of {letter} are medians of {len(rounds)} rounds." if rounds else ""))
@@ -225,3 +225,25 @@ def _dispatch(results: dict[str, Any]) -> str:
     return f"l  One dispatcher delivers a backlog of {results['l'][0]['messages']:,} to a receiver that answers at once\n" + table(
         ("", "requests/s", "of receiver's limit", "dispatcher us each", "node's", "receiver's", "first after s", "dispatcher MB", "doubled",
          "reordered", "missing"), rows)
+
+
+def _own_urls(results: dict[str, Any]) -> str:
+    rows = [("a URL for each" if r["own_urls"] else "one URL for all", r["configure_seconds"], r["node_start_seconds"],
+             r["first_after_seconds"], *(size / 1e6 for size in r["rss_bytes"].values()), r["events_per_second"],
+             r["cpu_us_per_event"]["dispatcher"], r["cpu_us_per_event"]["node"], r["wrong"]) for r in results["p"]]
+    return f"p  {results['p'][0]['tenants']:,} tenants of one destination have an event each\n" + table(
+        ("", "configured in s", "node starts in s", "first after s", "node MB at rest", "at work", "dispatcher MB", "events/s",
+         "dispatcher us each", "node's", "wrong"), rows)
+
+
+def _batches(results: dict[str, Any]) -> str:
+    singly = {r["queues"]: r for r in results["q"] if not r["batch"]}
+    rows = []
+    for r in results["q"]:
+        cpu, single = r["cpu_us_per_event"], singly[r["queues"]]
+        kind = "an answer for each" if r["partial"] else "batches" if r["batch"] else "single events"
+        rows.append((f"{r['queues']:,} keys, {kind}", r["events_per_request"], r["events_per_second"],
+                     r["events_per_second"] / single["events_per_second"], cpu["dispatcher"],
+                     single["cpu_us_per_event"]["dispatcher"] / cpu["dispatcher"], cpu["node"], r["wrong"]))
+    return "q  One dispatcher delivers a backlog of ten tenants\n" + table(
+        ("", "events/request", "events/s", "times single", "dispatcher us each", "times cheaper", "node's us", "wrong"), rows)

@@ -22,7 +22,7 @@ _PLACE = struct.Struct("=II")  # the message's number and its queue's
 _ANSWER = response(204)
 
 
-async def _serve(counters: Counters, port: int, handle: Handler, found: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+async def serve(counters: Counters, port: int, handle: Handler, found: Callable[[], dict[str, Any]]) -> dict[str, Any]:
     server = Server(port, handle)
     await server.open()
     counters[READY_CONSUMER] = 1
@@ -49,7 +49,7 @@ async def slow_receiver(counters: Counters, port: int, seconds: float) -> dict[s
         await asyncio.sleep(seconds)
         return _ANSWER
 
-    return await _serve(counters, port, handle, lambda: {"arrived": arrived, "burst_arrived": others})
+    return await serve(counters, port, handle, lambda: {"arrived": arrived, "burst_arrived": others})
 
 
 async def quick_receiver(counters: Counters, port: int) -> dict[str, Any]:
@@ -68,7 +68,7 @@ async def quick_receiver(counters: Counters, port: int) -> dict[str, Any]:
             counters[DELIVERED] = len(arrived)
         return _ANSWER
 
-    return await _serve(counters, port, handle, lambda: {"arrived": arrived})
+    return await serve(counters, port, handle, lambda: {"arrived": arrived})
 
 
 async def flood(counters: Counters, port: int) -> dict[str, Any]:

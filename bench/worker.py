@@ -23,6 +23,7 @@ ROLES = {
     "endpoint": "bench.isolation_load", "events": "bench.isolation_load",
     "fill": "bench.transfer_load", "filtered": "bench.filters_load",
     **dict.fromkeys(("slow_receiver", "quick_receiver", "flood", "backlog", "destination"), "bench.webhook_load"),
+    **dict.fromkeys(("configure", "store", "count_events"), "bench.integrations_load"),
     "traced": "bench.tracing_load", "collector": "bench.tracing_load",
     **dict.fromkeys(("peer_produce", "peer_consume", "peer_rounds"), "bench.peers.load"),
 }
