@@ -32,7 +32,7 @@ from spillway.broker.services.process import ProcessService
 from spillway.broker.services.quotas import Quotas
 from spillway.broker.services.settings import SettingsService
 from spillway.broker.services.share import ShareService
-from spillway.broker.serving import admin_service, cluster_service, explain_of, intake_of, member_service, queue_service
+from spillway.broker.serving import admin_service, cluster_service, explain_of, intake_of, member_service, queue_service, simple_service
 from spillway.broker.telemetry.collect import Collector
 from spillway.broker.telemetry.telemetry import Telemetry
 from spillway.cluster.errors import StorageFailed, StoreRefused
@@ -53,9 +53,10 @@ from spillway.peer.v1.peer_service_pb2 import Hello
 from spillway.peer.v1.process_service_pb2_grpc import add_ProcessServiceServicer_to_server
 from spillway.peer.v1.settings_service_pb2_grpc import add_SettingsServiceServicer_to_server
 from spillway.peer.v1.share_service_pb2_grpc import add_ShareServiceServicer_to_server
-from spillway.v1 import admin_service_pb2, cluster_service_pb2, queue_service_pb2
+from spillway.v1 import admin_service_pb2, cluster_service_pb2, queue_service_pb2, simple_service_pb2
 from spillway.v1.admin_service_pb2 import ExplainRequest
 from spillway.v1.cluster_service_pb2_grpc import add_ClusterServiceServicer_to_server
+from spillway.v1.simple_service_pb2_grpc import add_SimpleServiceServicer_to_server
 
 log = logging.getLogger(__name__)
 
@@ -142,6 +143,7 @@ class App:
 
         audit = self._audit = Audit()
         self.queue = queue_service(node, audit=audit)
+        self._simple = simple_service(node, self.queue, audit)
         explain = explain_of(node)
         self.events = Events(node.context, node.meta, node.shards, node.gates, node.members, node.links, intake_of(node).ingest,
                              lambda destination, tenant: explain.explained(ExplainRequest(destination=destination, tenant=tenant)))
@@ -242,12 +244,13 @@ class App:
     async def start(self, clients: bool = True) -> None:
         """Binds the ports, then starts the groups. Raises ConfigError if a port is taken. `clients`: serve them, too."""
         self.server.add_generic_rpc_handlers((self.queue.handler(),))
+        add_SimpleServiceServicer_to_server(self._simple, self.server)
         admin_service(self.node).add_to(self.server)
         add_ClusterServiceServicer_to_server(cluster_service(self.node), self.server)
         health_pb2_grpc.add_HealthServicer_to_server(self.health, self.server)
         names = [d.services_by_name[n].full_name for d, n in (
             (queue_service_pb2.DESCRIPTOR, "QueueService"), (admin_service_pb2.DESCRIPTOR, "AdminService"),
-            (cluster_service_pb2.DESCRIPTOR, "ClusterService"))]
+            (cluster_service_pb2.DESCRIPTOR, "ClusterService"), (simple_service_pb2.DESCRIPTOR, "SimpleService"))]
         reflection.enable_server_reflection((*names, health.SERVICE_NAME, reflection.SERVICE_NAME), self.server)
 
         self.transport.add_to_server(self.peer_server)

@@ -49,6 +49,10 @@ class AlreadyExists(RequestError):
     """What the field names exists already."""
 
 
+class LeaseEnded(RequestError):
+    """The lease that the field names is over."""
+
+
 class EtagMismatch(RequestError):
     """Someone else changed it meanwhile."""
 

@@ -3,6 +3,7 @@ one."""
 from __future__ import annotations
 
 from spillway.broker.runtime.node import Node
+from spillway.broker.services.acks import Acks
 from spillway.broker.services.admin import AdminService
 from spillway.broker.services.attempts import Attempts
 from spillway.broker.services.audit import Audit
@@ -20,9 +21,12 @@ from spillway.broker.services.overview import Overview
 from spillway.broker.services.produce import Intake
 from spillway.broker.services.queue import QueueService
 from spillway.broker.services.queues import Queues
+from spillway.broker.services.receivers import Receivers
 from spillway.broker.services.replay import Replay
 from spillway.broker.services.routes import Routes
+from spillway.broker.services.sending import Sending
 from spillway.broker.services.shard_leaders import ShardLeaders
+from spillway.broker.services.simple import SimpleService
 from spillway.broker.services.stats import Stats
 from spillway.broker.services.stuck import StuckQueues
 from spillway.broker.services.tenants import Tenants
@@ -43,6 +47,12 @@ def queue_service(node: Node, peer: bool = False, audit: Audit | None = None) ->
     if peer:
         node.reroute.take_in = intake.ingest
     return QueueService(intake, node.context, node.shards, node.granting, node.on_demand, node.network, node.load, audit or Audit())
+
+
+def simple_service(node: Node, queue: QueueService, audit: Audit | None = None) -> SimpleService:
+    """Returns SimpleService, which is for clients only."""
+    return SimpleService(node.context, Sending(intake_of(node), node.context.config.shards), Receivers(queue.lease, node.reroute.give_back),
+                         Acks(node.context, node.shards, node.reroute, False), node.load, audit or Audit())
 
 
 def explain_of(node: Node, peer: bool = False) -> Explain:

@@ -31,3 +31,4 @@ BATCH_BYTES, BATCH_BYTES_MAX = 500_000, 4 << 20
 BATCH_WAIT_MS_MAX = 600_000
 BUNDLE_BATCHES_MAX = 16
 ATTEMPTS_KEPT = 20  # a tenant's last successes, and as many of its last failures
+RECEIVE_WAIT_MS, RECEIVE_WAIT_MS_MAX = 20_000, 60_000

@@ -1842,28 +1842,60 @@ class PurgeDeadLettersRequest(_message.Message):
     DESTINATION_FIELD_NUMBER: _builtins.int
     TENANT_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    ONLY_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
     """Deletes only this tenant's, if set."""
     validate_only: _builtins.bool
     """Only counts, and changes nothing."""
+    @_builtins.property
+    def only(self) -> Global___DeadLetterId:
+        """Deletes only this one, if set. A node before 0.4.0 ignores it, and deletes all."""
+
     def __init__(
         self,
         *,
         destination: _builtins.str = ...,
         tenant: _builtins.str | None = ...,
         validate_only: _builtins.bool = ...,
+        only: Global___DeadLetterId | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_tenant", b"_tenant", "tenant", b"tenant"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_tenant", b"_tenant", "only", b"only", "tenant", b"tenant"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tenant", b"_tenant", "destination", b"destination", "tenant", b"tenant", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tenant", b"_tenant", "destination", b"destination", "only", b"only", "tenant", b"tenant", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__tenant: _TypeAlias = _typing.Literal["tenant"]  # noqa: Y015
     _WhichOneofArgType__tenant: _TypeAlias = _typing.Literal["_tenant", b"_tenant"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__tenant) -> _WhichOneofReturnType__tenant | None: ...
 
 Global___PurgeDeadLettersRequest: _TypeAlias = PurgeDeadLettersRequest  # noqa: Y015
+
+@_typing.final
+class DeadLetterId(_message.Message):
+    """Names one dead letter."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
+    """The message's shard."""
+    sequence: _builtins.int
+    """The message's sequence in its shard."""
+    def __init__(
+        self,
+        *,
+        shard: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["sequence", b"sequence", "shard", b"shard"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeadLetterId: _TypeAlias = DeadLetterId  # noqa: Y015
 
 @_typing.final
 class PurgeDeadLettersResponse(_message.Message):
@@ -1898,6 +1930,7 @@ class RedriveDeadLettersRequest(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     MESSAGES_PER_SECOND_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    ONLY_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
@@ -1908,6 +1941,10 @@ class RedriveDeadLettersRequest(_message.Message):
     """Most dead letters to put back per second; 0.1 to 100,000, default 100."""
     validate_only: _builtins.bool
     """Only counts, and changes nothing."""
+    @_builtins.property
+    def only(self) -> Global___DeadLetterId:
+        """Puts back only this one, if set. A node before 0.4.0 ignores it, and puts back all."""
+
     def __init__(
         self,
         *,
@@ -1916,10 +1953,11 @@ class RedriveDeadLettersRequest(_message.Message):
         key: _builtins.str | None = ...,
         messages_per_second: _builtins.float = ...,
         validate_only: _builtins.bool = ...,
+        only: Global___DeadLetterId | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "key", b"key", "tenant", b"tenant"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "key", b"key", "only", b"only", "tenant", b"tenant"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "destination", b"destination", "key", b"key", "messages_per_second", b"messages_per_second", "tenant", b"tenant", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "destination", b"destination", "key", b"key", "messages_per_second", b"messages_per_second", "only", b"only", "tenant", b"tenant", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
     _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015

@@ -239,6 +239,11 @@ class AdminServiceStub:
                 request_serializer=spillway_dot_v1_dot_token__pb2.RevokeTokenRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_token__pb2.RevokeTokenResponse.FromString,
                 _registered_method=True)
+        self.GetCaller = channel.unary_unary(
+                '/spillway.v1.AdminService/GetCaller',
+                request_serializer=spillway_dot_v1_dot_token__pb2.GetCallerRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_token__pb2.GetCallerResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServiceServicer:
@@ -557,6 +562,13 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetCaller(self, request, context):
+        """Says who the caller is, and what its token allows. Any valid token may ask. Since 0.4.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -759,6 +771,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.RevokeToken,
                     request_deserializer=spillway_dot_v1_dot_token__pb2.RevokeTokenRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_token__pb2.RevokeTokenResponse.SerializeToString,
+            ),
+            'GetCaller': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetCaller,
+                    request_deserializer=spillway_dot_v1_dot_token__pb2.GetCallerRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_token__pb2.GetCallerResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1844,6 +1861,33 @@ class AdminService:
             '/spillway.v1.AdminService/RevokeToken',
             spillway_dot_v1_dot_token__pb2.RevokeTokenRequest.SerializeToString,
             spillway_dot_v1_dot_token__pb2.RevokeTokenResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetCaller(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/GetCaller',
+            spillway_dot_v1_dot_token__pb2.GetCallerRequest.SerializeToString,
+            spillway_dot_v1_dot_token__pb2.GetCallerResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -171,6 +171,8 @@ class AdminServiceStub:
     """Revokes a token for good. Within about a second, every node refuses it and ends the streams
     that were opened with it. NOT_FOUND if it does not exist.
     """
+    GetCaller: _grpc.UnaryUnaryMultiCallable[_token_pb2.GetCallerRequest, _token_pb2.GetCallerResponse]
+    """Says who the caller is, and what its token allows. Any valid token may ask. Since 0.4.0."""
 
 @_typing.type_check_only
 class AdminServiceAsyncStub(AdminServiceStub):
@@ -313,6 +315,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Revokes a token for good. Within about a second, every node refuses it and ends the streams
     that were opened with it. NOT_FOUND if it does not exist.
     """
+    GetCaller: _aio.UnaryUnaryMultiCallable[_token_pb2.GetCallerRequest, _token_pb2.GetCallerResponse]  # type: ignore[assignment]
+    """Says who the caller is, and what its token allows. Any valid token may ask. Since 0.4.0."""
 
 class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     """Manages destinations, routes, tokens and stored messages. Any node serves any call. The node that
@@ -692,5 +696,13 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Revokes a token for good. Within about a second, every node refuses it and ends the streams
         that were opened with it. NOT_FOUND if it does not exist.
         """
+
+    @_abc_1.abstractmethod
+    def GetCaller(
+        self,
+        request: _token_pb2.GetCallerRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_token_pb2.GetCallerResponse, _abc.Awaitable[_token_pb2.GetCallerResponse]]:
+        """Says who the caller is, and what its token allows. Any valid token may ask. Since 0.4.0."""
 
 def add_AdminServiceServicer_to_server(servicer: AdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

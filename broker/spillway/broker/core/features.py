@@ -39,6 +39,7 @@ LARGE = 4  # clusters of more than 14 nodes, and pooled reports
 TARGETS = 4  # statuses, content types, batches and logins of HTTP targets
 NOTES = 4  # settings and attempts of tenants
 LANES = 4
+SINGLE_LETTERS = 4  # older leaders would purge or redrive all dead letters instead of one
 
 
 class Range(NamedTuple):

@@ -19,7 +19,8 @@ Error = tuple[int, int, str, str]
 class Call:
     """Tracks one ProduceRequest or AckRequest. Its pieces are done one by one, and then it is answered as a whole."""
 
-    __slots__ = ("asked", "done", "duplicates", "errors", "grants", "on_done", "peer", "results", "size", "traced", "traced_ns", "waiting")
+    __slots__ = ("asked", "done", "duplicates", "errors", "grants", "on_done", "peer", "repeated", "results", "size", "traced", "traced_ns",
+                 "waiting")
 
     def __init__(self, count: int, size: int, loop: AbstractEventLoop, on_done: Callable[[Call], None],
                  peer: bool = False, grants: Grants | None = None) -> None:
@@ -27,6 +28,7 @@ class Call:
         self.results: list[int] = [0] * count
         self.errors: list[Error] = []
         self.duplicates: list[int] = []  # indexes of records whose dedup id was known
+        self.repeated = False  # a piece went to a leader again, so even a refused record may be stored
         self.size = size  # bytes that it keeps from the node's ingress budget
         self.waiting = 1  # pieces not yet done; one is the handler's own, see `release`
         self.done: Future[None] = loop.create_future()

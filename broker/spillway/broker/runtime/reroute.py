@@ -67,6 +67,7 @@ class Reroute:
         Another node's batch goes back to that node, which asks the new leader. Streams answer in order, so two nodes that passed each
         other's batches back and forth could wait for ever.
         """
+        batch.call.repeated = True
         if not batch.call.peer:
             self.produce(shard, batch)
             return
@@ -226,6 +227,7 @@ class _Records:
 
     def unsent(self) -> None:
         """Sends the batch again soon, to the leader that the shard has then."""
+        self.batch.call.repeated = True
         asyncio.get_running_loop().call_later(POLL_SECONDS, self.reroute.produce, self.shard, self.batch)
 
     def failed(self, why: str) -> None:

@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import grpc
-from spillway.broker.core.access import ADMIN, ANY, LEASE, PRODUCE
+from spillway.broker.core.access import ADMIN, ANY, LEASE, PRODUCE, Grants
 from spillway.broker.errors import PermissionDenied, TooMuch, Unauthenticated
 from spillway.broker.services.around import around
 from spillway.broker.services.audit import Audit, asked, gather, target_of
@@ -25,12 +25,13 @@ from spillway.broker.services.status import abort
 from spillway.broker.services.telling import ClientContext
 
 HEALTH = "/grpc.health.v1.Health/"  # needs no token
-_ADMIN, _CLUSTER, _QUEUE = (f"/spillway.v1.{name}Service/" for name in ("Admin", "Cluster", "Queue"))
-_TOKEN_ONLY = {_CLUSTER + "GetTopology", _CLUSTER + "WatchTopology"}  # every client needs these, so any token will do
+_ADMIN, _CLUSTER, _QUEUE, _SIMPLE = (f"/spillway.v1.{name}Service/" for name in ("Admin", "Cluster", "Queue", "Simple"))
+_TOKEN_ONLY = {_CLUSTER + "GetTopology", _CLUSTER + "WatchTopology", _ADMIN + "GetCaller"}  # any token will do
 _SOME_ADMIN = {  # any admin scope will do; lists show only what the caller may see (`visible`)
     _ADMIN + "ListDestinations", _ADMIN + "ListDestinationStats", _ADMIN + "ListRoutes", _CLUSTER + "GetNodeStatus",
     _CLUSTER + "GetClusterStatus"}
-_STREAMS = {_QUEUE + "Produce": PRODUCE, _QUEUE + "Lease": LEASE, _QUEUE + "Ack": LEASE}
+_STREAMS = {_QUEUE + "Produce": PRODUCE, _QUEUE + "Lease": LEASE, _QUEUE + "Ack": LEASE,
+            _SIMPLE + "Send": PRODUCE, _SIMPLE + "Receive": LEASE, _SIMPLE + "Settle": LEASE}  # these count as streams while they last
 _READS = {*_TOKEN_ONLY, *_SOME_ADMIN, *(_ADMIN + name for name in (
     "GetDestination", "GetDestinationStats", "ListGates", "Explain", "ListTopTenants", "ListQueues", "ListStuckQueues", "GetRoute",
     "ListTokens", "FindMessage", "GetTenant", "ListTenants", "ListAttempts", "RecordAttempts"))}
@@ -74,6 +75,12 @@ def visible(destination: str) -> bool:
     """Returns whether the caller may see a destination, or a route's source, in a list."""
     grants = current().grants
     return grants is None or grants.allows(ADMIN, destination)
+
+
+def restricted(action: int) -> Grants | None:
+    """Returns the grants to check the caller's requests with; None if it may do this everywhere."""
+    grants = current().grants
+    return None if grants is None or grants.everything[action] else grants
 
 
 class _Session:
@@ -141,7 +148,7 @@ class Authenticate(grpc.aio.ServerInterceptor):
         method = handler_call_details.method
         if handler is None or method.startswith(HEALTH):
             return handler
-        streams = handler.request_streaming or handler.response_streaming
+        streams = handler.request_streaming or handler.response_streaming or method in _STREAMS
 
         @asynccontextmanager
         async def guard(request: Any, context: Any) -> AsyncIterator[Any]:
@@ -188,7 +195,7 @@ class Authorize(grpc.aio.ServerInterceptor):
         """See grpc.aio.ServerInterceptor."""
         handler = await continuation(handler_call_details)
         method = handler_call_details.method
-        if handler is None or not method.startswith((_ADMIN, _CLUSTER, _QUEUE)):
+        if handler is None or not method.startswith((_ADMIN, _CLUSTER, _QUEUE, _SIMPLE)):
             return handler
         audited = method not in _READS and method not in _STREAMS
         if method in _BY_TENANT:

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc
+from spillway.broker.core import features
 from spillway.broker.core.rows import DeadRow, sequence_of
 from spillway.broker.errors import NotFound, RequestError, Unavailable
 from spillway.broker.runtime.shard import ShardRuntime
@@ -111,7 +112,7 @@ class DeadLetters:
             async for part in self._shards.others_of(plan, "PurgeDeadLetters", request):
                 total.dead_letters += part.dead_letters
 
-        await self._leader.check_scope(*scope_of_request(request))
+        await self._check(request)
         await self._shards.insist(once)
         note(dead_letters=total.dead_letters)
         return total
@@ -119,7 +120,7 @@ class DeadLetters:
     async def RedriveDeadLetters(self, request: pb.RedriveDeadLettersRequest,
                                  context: Any) -> AsyncIterator[pb.RedriveDeadLettersResponse]:
         """See admin_service.proto."""
-        await self._leader.check_scope(*scope_of_request(request))
+        await self._check(request)
         rate = request.messages_per_second or REDRIVE_PER_SECOND
         if not REDRIVE_PER_SECOND_MIN <= rate <= REDRIVE_PER_SECOND_MAX:
             raise RequestError("messages_per_second", f"is {rate:g}; it must be {REDRIVE_PER_SECOND_MIN:g} to {REDRIVE_PER_SECOND_MAX:g}")
@@ -141,6 +142,11 @@ class DeadLetters:
                 note(redriven=min(count, total))
                 yield pb.RedriveDeadLettersResponse(redriven=min(count, total))
         yield pb.RedriveDeadLettersResponse(redriven=total, done=True)
+
+    async def _check(self, request: pb.PurgeDeadLettersRequest | pb.RedriveDeadLettersRequest) -> None:
+        await self._leader.check_scope(*scope_of_request(request))
+        if request.HasField("only") and not self._shards.peer:
+            self._leader.meta.require(features.SINGLE_LETTERS)
 
     async def _find(self, request: pb.RedriveDeadLettersRequest) -> dict[str, tuple[list[int], int]]:
         """Returns which shards have dead letters that a request means, and how many, by the node that leads these shards."""
@@ -231,12 +237,14 @@ class DeadLetters:
         """Yields the dead letters of a shard that fit a request, in pages."""
         destination, tenant, key = scope_of_request(request)
         wanted = None if key is None else queue_key(destination, tenant or "", key)
+        only = request.only if request.HasField("only") else None
         after = b""
-        while True:
+        while only is None or only.shard == runtime.number:
             if not runtime.leading:
                 raise Unavailable(f"shard {runtime.number}: the leader changed; ask again")
             page = runtime.state.dead_letters(destination.encode(), None if tenant is None else tenant.encode(), after, PAGE)
-            if found := [(k, row) for k, row in page if wanted is None or row.queue.partition(PART)[0] == wanted]:
+            if found := [(k, row) for k, row in page if (wanted is None or row.queue.partition(PART)[0] == wanted)
+                         and (only is None or sequence_of(k) == only.sequence)]:
                 yield found
             if len(page) < PAGE:
                 return

@@ -29,7 +29,7 @@ from spillway.broker.runtime.lease_proxy import LeaseProxy, Network
 from spillway.broker.runtime.load import Load
 from spillway.broker.runtime.on_demand import DemandStream, OnDemand
 from spillway.broker.runtime.shards import Shards
-from spillway.broker.services.access import denied
+from spillway.broker.services.access import denied, restricted
 from spillway.broker.services.acks import Acks
 from spillway.broker.services.audit import Audit
 from spillway.broker.services.names import check_name, duration_ms
@@ -127,7 +127,7 @@ class QueueService:
         await self._admit(context)
         stream = next(self._streams)
         config = self._context.config
-        grants = _restricted(PRODUCE)
+        grants = restricted(PRODUCE)
         origins = None if self.peer else Origins(current(), config.shards)
 
         def respond(call: Call) -> bytes:
@@ -141,7 +141,7 @@ class QueueService:
     async def ack(self, requests: AsyncIterator[bytes], context: Any) -> None:
         """Serves an Ack stream. Reads requests ahead of their answers, and answers in order."""
         await self._admit(context)
-        grants = _restricted(LEASE)
+        grants = restricted(LEASE)
 
         def respond(call: Call) -> bytes:
             self._note_denied(call, context, "Ack")
@@ -236,11 +236,11 @@ class QueueService:
 
             subscribe = request.subscribe
             patterns = _check_subscribe(subscribe)
-            if (grants := _restricted(LEASE)) is not None:
+            if (grants := restricted(LEASE)) is not None:
                 for pattern in patterns:
                     if not grants.allows(LEASE, pattern) and not subscribe.on_demand:  # on demand it is told only of what it may lease
                         raise denied(current(), "lease", pattern)
-            admin = _restricted(ADMIN) if subscribe.endpoints else None
+            admin = restricted(ADMIN) if subscribe.endpoints else None
             if admin is not None and not subscribe.on_demand:
                 for pattern in patterns:
                     if not admin.allows(ADMIN, pattern):
@@ -360,12 +360,6 @@ class QueueService:
 def _hint(sink: Sink, dry: bool) -> None:
     data = LeaseResponse(dry=dry).SerializeToString()
     sink.push([data], len(data))
-
-
-def _restricted(action: int) -> Grants | None:
-    """Returns the grants to check the caller's requests with; None if it may do this everywhere."""
-    grants = current().grants
-    return None if grants is None or grants.everything[action] else grants
 
 
 class _Pump:

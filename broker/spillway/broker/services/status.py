@@ -14,18 +14,30 @@ from google.protobuf import any_pb2
 from google.rpc import error_details_pb2, status_pb2
 from grpc_status import rpc_status
 from spillway.broker import errors as e
+from spillway.contract.items import STATUS_OF_ITEM
+from spillway.v1.message_pb2 import ItemError
 
 DOMAIN = "spillway"
-_CODES: list[tuple[type[Exception], grpc.StatusCode, str]] = [  # the first kind that fits counts
+_CODES: list[tuple[type[e.BrokerError], grpc.StatusCode, str]] = [  # the first kind that fits counts
     (e.NotFound, grpc.StatusCode.NOT_FOUND, "NOT_FOUND"),
     (e.AlreadyExists, grpc.StatusCode.ALREADY_EXISTS, "ALREADY_EXISTS"),
     (e.EtagMismatch, grpc.StatusCode.ABORTED, "ETAG_MISMATCH"),
+    (e.LeaseEnded, grpc.StatusCode.FAILED_PRECONDITION, "STALE_TOKEN"),
     (e.RequestError, grpc.StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT"),
     (e.Unauthenticated, grpc.StatusCode.UNAUTHENTICATED, "UNAUTHENTICATED"),
     (e.PermissionDenied, grpc.StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED"),
     (e.TooMuch, grpc.StatusCode.RESOURCE_EXHAUSTED, "OVER_LIMIT"),
     (e.Unavailable, grpc.StatusCode.UNAVAILABLE, "UNAVAILABLE"),
 ]
+
+
+def error_of_item(item: ItemError) -> e.BrokerError:
+    """Returns the error with which a whole call fails because of one item."""
+    status = STATUS_OF_ITEM.get(item.code)
+    kind = next((kind for kind, code, _ in _CODES if code.name == status), e.BrokerError)
+    if issubclass(kind, e.RequestError):
+        return kind(item.field, item.description)
+    return kind(f"{item.field}: {item.description}")
 
 
 def status_of(error: Exception) -> status_pb2.Status:

@@ -12,7 +12,7 @@ from spillway.broker.services.audit import note
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.names import check_name, duration_ms
 from spillway.broker.services.pages import page_size, take_page, token, token_name
-from spillway.broker.services.principal import make_token
+from spillway.broker.services.principal import current, make_token
 from spillway.broker.services.shard_leaders import CALL_SECONDS
 from spillway.v1 import token_pb2 as pb
 
@@ -59,6 +59,11 @@ class Tokens:
         self._leader.made(context)
         return pb.RevokeTokenResponse()
 
+    async def GetCaller(self, request: pb.GetCallerRequest, context: Any) -> pb.GetCallerResponse:
+        """See admin_service.proto."""
+        caller = current()
+        return pb.GetCallerResponse(name=caller.name, scopes=map(_scope_proto, caller.grants.scopes if caller.grants else ()))
+
 
 def parse_token(request: pb.CreateTokenRequest, token_id: str, digest: bytes, now: int) -> Token:
     """Returns the token that a request asks for. Raises RequestError."""
@@ -91,10 +96,13 @@ def token_proto(stored: Token) -> pb.Token:
     """Returns a token as clients see it."""
     out = pb.Token(token_id=stored.token_id, name=stored.name, limits=pb.TokenLimits(
         streams_max=stored.streams_max, messages_per_second=stored.messages_per_second, bytes_in_flight_max=stored.bytes_in_flight_max))
-    for scope in stored.scopes:
-        out.scopes.add(action=scope.action + pb.TOKEN_ACTION_PRODUCE,
-                       destinations=scope.destinations, tenants=scope.tenants)
+    out.scopes.extend(map(_scope_proto, stored.scopes))
     out.create_time.FromMilliseconds(stored.created_ms)
     if stored.expires_ms:
         out.expire_time.FromMilliseconds(stored.expires_ms)
     return out
+
+
+def _scope_proto(scope: Scope) -> pb.TokenScope:
+    action = pb.TokenAction.ValueType(scope.action + pb.TOKEN_ACTION_PRODUCE)
+    return pb.TokenScope(action=action, destinations=scope.destinations, tenants=scope.tenants)

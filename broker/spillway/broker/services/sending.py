@@ -1,0 +1,89 @@
+"""Stores the records of a Send call as a producer would: numbered, so that a change of leader neither doubles nor reorders them."""
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+
+from spillway.broker.core.access import Grants
+from spillway.broker.runtime.calls import Call
+from spillway.broker.services.produce import Intake
+from spillway.contract.hashing import shards_of
+from spillway.contract.ids import unique_id
+from spillway.contract.items import moved
+from spillway.v1.message_pb2 import ERROR_CODE_OUT_OF_SEQUENCE, ERROR_CODE_UNAVAILABLE
+from spillway.v1.queue_service_pb2 import ProduceRecord, ProduceRequest
+from spillway.v1.simple_service_pb2 import SendResponse
+
+ROUNDS_MAX = 8
+FIRST_STREAM = 1 << 48  # each call takes turns with the Produce streams as one more, above their numbers
+REPETITION = 1  # in the place of a sequence
+
+
+class _Producer:
+    """Has an id that one call at a time uses, and the last number that each shard has stored under it."""
+
+    def __init__(self) -> None:
+        self.id = unique_id()
+        self.last: dict[int, int] = {}
+
+
+class Sending:
+    """Lends producers to calls. They are reused, because shards remember each."""
+
+    def __init__(self, intake: Intake, shard_count: int) -> None:
+        self._intake = intake
+        self._shard_count = shard_count
+        self._idle: list[_Producer] = []
+        self._streams = itertools.count(FIRST_STREAM)
+
+    async def send(self, records: Sequence[ProduceRecord], grants: Grants | None) -> SendResponse:
+        """Returns receipts and errors. A shard stores nothing behind a refused record, so those go again with new numbers."""
+        shards = shards_of([f"{one.destination}\0{one.tenant}\0{one.key}".encode() for one in records], self._shard_count)
+        response = SendResponse()
+        sequences, duplicates = [0] * len(records), set[int]()
+        left = list(range(len(records)))
+        for rounds_left in reversed(range(ROUNDS_MAX)):
+            call = await self._round([records[i] for i in left], [shards[i] for i in left], grants)
+            for i, sequence in zip(left, call.results, strict=True):
+                sequences[i] = sequence
+            duplicates.update(left[position] for position in call.duplicates)
+            unsure = {shards[left[position]] for position, code, _, _ in call.errors if code == ERROR_CODE_UNAVAILABLE}
+            again = []
+            for position, code, field, description in sorted(call.errors):
+                i = left[position]
+                if code == ERROR_CODE_OUT_OF_SEQUENCE and rounds_left and shards[i] not in unsure:
+                    again.append(i)
+                    continue
+                if code == ERROR_CODE_OUT_OF_SEQUENCE:  # it must not overtake a record that the caller will send again
+                    code, field, description = ERROR_CODE_UNAVAILABLE, "", "an earlier record of its shard failed; send it again"
+                response.errors.add(index=i, code=code, field=moved(field, "records", i), description=description)
+            if not (left := again):
+                break
+
+        response.errors.sort(key=lambda error: error.index)
+        for i, sequence in enumerate(sequences):
+            response.receipts.add(shard=sequence and shards[i], sequence=0 if sequence == REPETITION else sequence,
+                                  duplicate=i in duplicates)
+        return response
+
+    async def _round(self, records: list[ProduceRecord], shards: list[int], grants: Grants | None) -> Call:
+        producer = self._idle.pop() if self._idle else _Producer()
+        last = producer.last
+        for record, shard in zip(records, shards, strict=True):
+            record.producer_sequence = last[shard] = last.get(shard, 0) + 1
+        data = ProduceRequest(producer_id=producer.id, records=records).SerializeToString()
+        taken = self._intake.ingest(next(self._streams), data, grants)
+        call: Call = taken if isinstance(taken, Call) else await taken
+        await call.done
+        if _numbers_are_known(call):
+            for position in {error[0] for error in call.errors}:
+                last[shards[position]] -= 1
+            self._idle.append(producer)
+        return call
+
+
+def _numbers_are_known(call: Call) -> bool:
+    """Returns whether exactly the refused records left their numbers unused. If in doubt, the producer must not be used again: a shard
+    would take its next record for a repetition. A gap without a refusal means that a shard has forgotten the producer."""
+    codes = {code for _, code, _, _ in call.errors}
+    return not codes or not (call.repeated or ERROR_CODE_UNAVAILABLE in codes or codes == {ERROR_CODE_OUT_OF_SEQUENCE})
