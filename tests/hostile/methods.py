@@ -8,9 +8,10 @@ from typing import Any
 from google.protobuf import message_factory
 from google.protobuf.descriptor import FieldDescriptor, FileDescriptor
 from spillway.peer.v1 import incident_service_pb2, peer_service_pb2, settings_service_pb2, share_service_pb2
-from spillway.v1 import admin_service_pb2, cluster_service_pb2, queue_service_pb2
+from spillway.v1 import admin_service_pb2, cluster_service_pb2, queue_service_pb2, simple_service_pb2
 
-CLIENTS: list[FileDescriptor] = [queue_service_pb2.DESCRIPTOR, admin_service_pb2.DESCRIPTOR, cluster_service_pb2.DESCRIPTOR]
+CLIENTS: list[FileDescriptor] = [queue_service_pb2.DESCRIPTOR, admin_service_pb2.DESCRIPTOR, cluster_service_pb2.DESCRIPTOR,
+                                 simple_service_pb2.DESCRIPTOR]
 PEERS: list[FileDescriptor] = [*CLIENTS, peer_service_pb2.DESCRIPTOR, share_service_pb2.DESCRIPTOR, incident_service_pb2.DESCRIPTOR,
                                settings_service_pb2.DESCRIPTOR]
 

@@ -23,7 +23,7 @@ from google.protobuf.message import Message
 from plain_client import Open, record
 from spillway.client import Client
 from spillway.v1 import admin_service_pb2 as admin
-from spillway.v1 import cluster_service_pb2, queue_service_pb2, token_pb2
+from spillway.v1 import cluster_service_pb2, queue_service_pb2, simple_service_pb2, token_pb2
 from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 from spillway.v1.message_pb2 import ERROR_CODE_OVER_BUDGET, ERROR_CODE_PERMISSION_DENIED
 from spillway.v1.queue_service_pb2_grpc import QueueServiceStub
@@ -33,7 +33,8 @@ from demo.ports import free_ports
 pytestmark = pytest.mark.xdist_group("scopes")  # one process runs all tests that share the node
 
 SERVICES = [module.DESCRIPTOR.services_by_name[name] for module, name in (
-    (admin, "AdminService"), (cluster_service_pb2, "ClusterService"), (queue_service_pb2, "QueueService"))]
+    (admin, "AdminService"), (cluster_service_pb2, "ClusterService"), (queue_service_pb2, "QueueService"),
+    (simple_service_pb2, "SimpleService"))]
 METHODS = {method.name: f"/{service.full_name}/{method.name}" for service in SERVICES for method in service.methods}
 TYPES = {method.name: method for service in SERVICES for method in service.methods}
 SCOPES = {  # by the headings of the table's columns
@@ -133,11 +134,15 @@ def request_of(name: str) -> Any:
     if name.startswith("List") and hasattr(request, "tenant"):
         request.ClearField("tenant")  # lists everything that the token covers
     match name:
-        case "Produce":
+        case "Produce" | "Send":
             request.records.append(record("crm", "acme"))
         case "Lease":
             request.subscribe.destinations.append("crm")
             request.subscribe.local_only = request.subscribe.on_demand = True  # such a stream is answered at once
+        case "Receive":
+            request.wait.SetInParent()
+        case "Settle":
+            request.handles.append("1-1-1")
         case "Ack":
             request.settlements.add(shard=1, fencing_token=1, sequence=1, outcome=queue_service_pb2.OUTCOME_ACK)
         case "CreateDestination" | "UpdateDestination":

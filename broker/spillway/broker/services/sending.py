@@ -41,9 +41,12 @@ class Sending:
         shards = shards_of([f"{one.destination}\0{one.tenant}\0{one.key}".encode() for one in records], self._shard_count)
         response = SendResponse()
         sequences, duplicates = [0] * len(records), set[int]()
+        producer = self._idle.pop() if self._idle else _Producer()
         left = list(range(len(records)))
         for rounds_left in reversed(range(ROUNDS_MAX)):
-            call = await self._round([records[i] for i in left], [shards[i] for i in left], grants)
+            call = await self._round(producer, [records[i] for i in left], [shards[i] for i in left], grants)
+            if not _numbers_are_known(call):
+                producer = _Producer()
             for i, sequence in zip(left, call.results, strict=True):
                 sequences[i] = sequence
             duplicates.update(left[position] for position in call.duplicates)
@@ -60,14 +63,14 @@ class Sending:
             if not (left := again):
                 break
 
+        self._idle.append(producer)  # not after a cancellation, which leaves its numbers unknown
         response.errors.sort(key=lambda error: error.index)
         for i, sequence in enumerate(sequences):
             response.receipts.add(shard=sequence and shards[i], sequence=0 if sequence == REPETITION else sequence,
                                   duplicate=i in duplicates)
         return response
 
-    async def _round(self, records: list[ProduceRecord], shards: list[int], grants: Grants | None) -> Call:
-        producer = self._idle.pop() if self._idle else _Producer()
+    async def _round(self, producer: _Producer, records: list[ProduceRecord], shards: list[int], grants: Grants | None) -> Call:
         last = producer.last
         for record, shard in zip(records, shards, strict=True):
             record.producer_sequence = last[shard] = last.get(shard, 0) + 1
@@ -75,10 +78,8 @@ class Sending:
         taken = self._intake.ingest(next(self._streams), data, grants)
         call: Call = taken if isinstance(taken, Call) else await taken
         await call.done
-        if _numbers_are_known(call):
-            for position in {error[0] for error in call.errors}:
-                last[shards[position]] -= 1
-            self._idle.append(producer)
+        for position in {error[0] for error in call.errors}:
+            last[shards[position]] -= 1
         return call
 
 
