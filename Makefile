@@ -5,7 +5,7 @@ ARGS ?=
 # If this were set, each process of a test would compile all modules again, which takes a node more than a second.
 unexport PYTHONDONTWRITEBYTECODE
 # Tests of real nodes come first, and those that only compute last; see tests/two_ends.py.
-LONG := $(addprefix tests/,pods upgrade torture delivery hostile integration simulation properties)
+LONG := $(addprefix tests/,pods upgrade torture delivery hostile web integration simulation properties)
 TESTS := $(LONG) $(filter-out $(LONG) tests/__pycache__,$(patsubst %/,%,$(wildcard tests/*/)))
 # What `make test-native` runs: the compiled modules against their models and in simulations, and the real nodes that move most messages.
 COMPILED := $(addprefix tests/,torture/test_torture.py delivery $(patsubst %,integration/test_%.py,snapshots policies metrics tracing wrong_input) \
@@ -22,9 +22,9 @@ venv:
 dev:
 	@scripts/bootstrap.sh dev
 
-run: venv  ## run one node on loopback with its data in ./spillway-data (ARGS="--listen ..." for settings)
+run: venv  ## run one node and the console on loopback, with data in ./spillway-data (ARGS="--listen ..." for settings)
 	@mkdir -p build; nice -n 19 $(PY) scripts/native.py --if-possible >build/native.log 2>&1 &
-	@.venv/bin/spillway serve $(ARGS)
+	@$(PY) scripts/run.py $(ARGS)
 
 native: venv  ## compile the modules that every message passes through; `make run` does that in the background for its next start
 	@$(PY) scripts/native.py
@@ -71,13 +71,15 @@ lint: dev  ## check style, types, imports and generated code, and that what the 
 	@.venv/bin/mypy protos/spillway/contract client broker cluster
 	@PYTHONPATH=protos:client:broker:cluster .venv/bin/lint-imports
 	@$(PY) scripts/protos.py --check
+	@$(PY) scripts/openapi.py --check
 	@$(PY) scripts/released.py
 
 released: dev  ## make this version the release that `make lint` checks against; run it when you release
 	@$(PY) scripts/released.py --write
 
-protos: dev  ## generate the Python code of protos/
+protos: dev  ## generate the Python code of protos/, and the OpenAPI file
 	@$(PY) scripts/protos.py
+	@$(PY) scripts/openapi.py
 
 cli-page: dev  ## write docs/cli.md from the commands and their help
 	@$(PY) scripts/cli_page.py

@@ -142,10 +142,11 @@ def commands() -> dict[str, str]:
     from spillway.broker.config import parser as node
     from spillway.client.commands import program
     from spillway.client.dispatcher.program import parser as dispatch
+    from spillway.client.web.program import parser as web
 
     found = dict(typed("spillway", typer.main.get_command(program())))
-    for name in ("serve", "dev", "config", "restore", "dispatch"):  # these parse their own arguments
-        flags = dispatch() if name == "dispatch" else node(f"spillway {name}")
+    for name in ("serve", "dev", "config", "restore", "dispatch", "web"):  # these parse their own arguments
+        flags = dispatch() if name == "dispatch" else web() if name == "web" else node(f"spillway {name}")
         found[f"spillway {name}"] = " ".join(
             f"{option}{'' if action.nargs == 0 else '='}" for action in flags._actions for option in action.option_strings)
     return found

@@ -30,8 +30,9 @@ SECONDS_MAX = 90.0
 # These commands have examples that need messages.
 FILLED = {"consume", "dead-letter", "explain", "find", "gates", "park", "pause", "peek", "purge", "queues", "resume", "retry", "stuck",
           "tenant", "top", "unpark", "attempts", "replay"}
-GOES_ON = re.compile(r"spillway (serve|dev|dispatch)\b|--watch")  # these run until they are ended
-SAYS = {"serve": "serves ", "dev": "serves ", "dispatch": "destinations=", "cluster": "cluster 'spillway'"}  # printed once it works
+GOES_ON = re.compile(r"spillway (serve|dev|dispatch|web)\b|--watch")  # these run until they are ended
+SAYS = {"web": "the console",
+        "serve": "serves ", "dev": "serves ", "dispatch": "destinations=", "cluster": "cluster 'spillway'"}  # printed once it works
 
 
 LEAVES = list(load("cli_page").leaves())
@@ -53,12 +54,13 @@ class World:
         for name, text in {"policy.toml": re.findall(r"^```toml\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)[0],
                            "events.jsonl": '{"payload": "from a file", "tenant": "acme", "key": "user-1"}\n', "invoice.pdf": "%PDF",
                            "tenants.jsonl": '{"name": "beta", "http": {"url": "https://beta.example/events"}}\n',
+                           "hooks.toml": '[[hook]]\nname = "shop"\ndestination = "billing"\n',
                            "orders.csv": "customer,total\nZoë,3\n",
                            "node.toml": 'data_dir = "node-data"\nshards = 2\n'}.items():
             (self.directory / name).write_text(text)
         self.env = {name: value for name, value in os.environ.items() if not name.startswith(("SPILLWAY_", "XDG_"))} | {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "HOME": str(self.directory), "SPILLWAY_ADDRESS": self.address,
-            "SHELL": "/bin/bash", "PYTHONUNBUFFERED": "1"}
+            "SHELL": "/bin/bash", "PYTHONUNBUFFERED": "1", "SPILLWAY_WEB_LISTEN": "127.0.0.1:0"}
 
     def fill(self, dead_letter: bool = False) -> None:
         """Creates what examples need: destinations, messages of two tenants, and, if asked, a dead letter of acme."""

@@ -1,6 +1,7 @@
 """Runs the commands of the documentation's pages against real nodes, and compares what they print with the page."""
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -8,7 +9,7 @@ from pathlib import Path
 import pytest
 from doc_page import ROOT, Block, Page, PageError, blocks, checkout, commands, matches
 
-RUN = {"client.md", "migrating.md", "production.md", "protocol.md", "quickstart.md"}
+RUN = {"client.md", "http.md", "migrating.md", "production.md", "protocol.md", "quickstart.md"}
 ENVIRONMENT = {"PATH": f"{Path(sys.executable).parent}:/usr/local/bin:/usr/bin:/bin"}
 
 
@@ -30,9 +31,12 @@ def test_the_quickstart(tmp_path: Path) -> None:
     ("protocol.md", 2, ["raw.py"]),
     ("migrating.md", 7, ["bridge.py"]),
     ("production.md", 2, []),
+    ("http.md", 10, []),
 ])
 def test_a_page_says_what_happens(tmp_path: Path, page: str, commands: int, programs: list[str]) -> None:
     """The page's commands print what it says, and its programs pass mypy."""
+    if page == "http.md" and not shutil.which("curl"):
+        pytest.skip("curl is not installed")
     assert Page(ROOT / "docs" / page, tmp_path, ENVIRONMENT).run() == commands
     if programs:
         checked = subprocess.run([sys.executable, "-m", "mypy", "--strict", *(str(tmp_path / program) for program in programs)], cwd=ROOT,

@@ -179,8 +179,9 @@ def plugged_parser(name: str) -> Any:
     """Returns the parser of a command that parses its own arguments."""
     from spillway.broker.config import parser as settings
     from spillway.client.dispatcher.program import parser as dispatch
+    from spillway.client.web.program import parser as web
 
-    found = dispatch() if name == "dispatch" else settings(f"spillway {name}")
+    found = dispatch() if name == "dispatch" else web() if name == "web" else settings(f"spillway {name}")
     if name == "restore":
         found.add_argument("backup", nargs="?")
     return found

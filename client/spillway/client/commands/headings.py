@@ -7,7 +7,7 @@ from typing import Any
 from typer.core import TyperGroup
 
 HEADINGS = {
-    "Run Spillway": ("dev", "serve", "dispatch", "config", "restore"),
+    "Run Spillway": ("dev", "serve", "dispatch", "web", "config", "restore"),
     "Send and receive": ("produce", "consume"),
     "Watch and diagnose": ("status", "top", "check", "explain", "find", "gates", "stuck", "queues", "peek", "attempts"),
     "Control deliveries": ("pause", "resume", "park", "unpark", "retry", "replay", "purge", "dead-letter"),

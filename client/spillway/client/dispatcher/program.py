@@ -21,6 +21,7 @@ from spillway.client.dispatcher.probes import LIVE, READY, ProbeServer
 from spillway.client.dispatcher.proxy import Proxy
 from spillway.client.dispatcher.status import HOST, status_server
 from spillway.client.errors import InvalidArgument, SpillwayError
+from spillway.client.servers import event_loop, host_and_port
 from spillway.client.tracing import tracing
 from spillway.contract.telemetry import logs
 from spillway.contract.telemetry.endpoint import is_http
@@ -122,7 +123,7 @@ async def dispatch(connection: Connection, patterns: Sequence[str], name: str, g
 
 async def _serve(stack: AsyncExitStack, what: str, address: str, server: PageServer, path: str) -> None:
     """Serves pages until the stack is left. Raises OSError if it cannot listen at the address."""
-    host, port = _host_and_port(address)
+    host, port = host_and_port(address)
     port = await server.start(host, port)
     stack.push_async_callback(server.stop)
     log.info("%s on http://%s:%d%s", what, f"[{host}]" if ":" in host else host, port, path)
@@ -134,24 +135,6 @@ async def _send_rest(provider: TracerProvider, push: MetricsPush, pushing: async
 
     pushing.cancel()
     await asyncio.gather(push.stop(), otlp.within(otlp.SHUTDOWN_SECONDS, provider.shutdown))
-
-
-def _host_and_port(text: str) -> tuple[str, int]:
-    """Takes host:port apart. Raises OSError, as for an address that cannot be listened at, if the text is something else."""
-    host, colon, port = text.rpartition(":")
-    if not colon or not host or not (port.isascii() and port.isdigit()) or int(port) > 65535:
-        raise OSError(f"{text!r} is not host:port")
-    return host.strip("[]"), int(port)
-
-
-def _event_loop() -> asyncio.AbstractEventLoop:
-    """Makes an event loop: uvloop's if that is installed, because it halves the cost of leases over gRPC."""
-    try:
-        import uvloop
-    except ImportError:
-        return asyncio.new_event_loop()
-    loop: asyncio.AbstractEventLoop = uvloop.new_event_loop()
-    return loop
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -168,7 +151,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         log.error("%s", error)
         return EXIT_USAGE
     try:
-        with asyncio.Runner(loop_factory=_event_loop) as runner:
+        with asyncio.Runner(loop_factory=event_loop) as runner:
             runner.run(dispatch(connection, options.destination, options.name, options.grace_seconds, options.status_port,
                                 options.metrics_listen, options.otlp_endpoint, options.probe_listen, options.egress_proxy,
                                 options.secrets_dir))

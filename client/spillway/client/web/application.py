@@ -1,0 +1,61 @@
+"""Puts the paths of the server together."""
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+
+from aiohttp import web
+from spillway.client.web import files
+from spillway.client.web.administration import Administration
+from spillway.client.web.hook_file import Hook
+from spillway.client.web.hooks import Hooks
+from spillway.client.web.joining import Joining
+from spillway.client.web.messages import Messages
+from spillway.client.web.nodes import Nodes
+from spillway.client.web.refusals import Refusal, invalid, json_response
+from spillway.client.web.requests import Bodies, check_origin
+from spillway.client.web.segment import Segment
+
+Handler = Callable[[web.Request, bytes], Awaitable[web.StreamResponse]]
+
+
+def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[], str], hosts: Sequence[str] | None) -> web.Application:
+    """Makes the server. `hosts` are the names by which it may be called; None allows all, because callers need tokens."""
+    joining, bodies = Joining(nodes), Bodies()
+    messages, segment = Messages(nodes, joining), Segment(joining)
+
+    def check(request: web.Request) -> None:
+        if hosts is not None:
+            check_origin(request, hosts)
+
+    def post(path: str, handler: Handler, takes_query: bool = False, checks_origin: bool = False) -> web.RouteDef:
+        async def serve(request: web.Request) -> web.StreamResponse:
+            body = b""
+            try:
+                if request.method != "POST":
+                    raise Refusal("METHOD_NOT_ALLOWED", "use POST")
+                if not takes_query and request.query:  # a "?tenant=acme" that was ignored could purge all tenants
+                    raise invalid(next(iter(request.query)), "belongs in the JSON body, not in the URL")
+                if not checks_origin:
+                    check(request)
+                body = await bodies.read(request)
+                return await handler(request, body)
+            except Refusal as refusal:
+                return refusal.response()
+            finally:
+                bodies.release(body)
+        return web.route("*", path, serve)
+
+    async def probe(request: web.Request) -> web.Response:
+        return Refusal("UNAVAILABLE", nodes.trouble).response() if nodes.trouble and request.path == "/readyz" else json_response({})
+
+    async def unknown(request: web.Request) -> web.Response:
+        return Refusal("NOT_FOUND", "there is no such path; /openapi.json lists all").response()
+
+    made = web.Application()
+    made.add_routes([
+        post("/v1/send", messages.send), post("/v1/send/{destination:.+}", messages.send_one, takes_query=True),
+        post("/v1/receive", messages.receive), post("/v1/settle", messages.settle), post("/v1/admin/{method}", Administration(nodes).call),
+        post("/hooks/{name}", Hooks(hooks, joining, own_token, check).take, takes_query=True, checks_origin=True),
+        post("/segment/{destination:[^/]+}/{tenant:[^/]+}/v1/{call:batch/?|import/?}", segment.take),
+        web.get("/livez", probe), web.get("/readyz", probe), *files.routes(), web.route("*", "/{rest:.*}", unknown)])
+    return made

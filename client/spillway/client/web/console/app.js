@@ -1,0 +1,69 @@
+// Finds out who is looking, and shows the page that the address names.
+import { accessOf } from "./access.js";
+import { news, token, useCall } from "./api.js";
+import { Cluster } from "./cluster.js";
+import { Confirmations } from "./confirmation.js";
+import { DeadLetters } from "./dead_letters.js";
+import { Destinations } from "./destinations.js";
+import { Ask, Heading, loaded } from "./parts.js";
+import { Routes } from "./routes.js";
+import { Scope } from "./scope.js";
+import { html, render } from "./ui.js";
+import { sentence, visible } from "./words.js";
+
+const TABS = new Map([["", "Destinations"], ["routes", "Routes"], ["cluster", "Cluster"]]);
+const PAGES = new Map([["routes", Routes], ["cluster", Cluster], ["show", Scope], ["dead-letters", DeadLetters]]);
+
+let visit = 0; // changes with the token, so that nothing that the last one saw stays on the page
+
+function signIn(text) {
+  token.set(text);
+  visit += 1;
+  draw();
+}
+
+const SignIn = ({ why }) => html`
+  <${Heading} title="Sign in" />
+  ${why && html`<p class="notice bad" role="alert">${sentence(why)}</p>`}
+  <p>This cluster asks for a token. It is kept only in this tab.</p>
+  <${Ask} label="Token" type="password" button="Sign in" then=${signIn} />`;
+
+function page(name, query, access) {
+  if (!access.anything) return html`<${SignIn} why="This token has no admin scope, so there is nothing to show." />`;
+  const destination = query.get("destination") ?? "";
+  const scope = { destination, tenant: query.get("tenant") ?? access.onlyTenant(destination), key: query.get("key") ?? undefined };
+  return html`<${PAGES.get(name) ?? Destinations} key=${`${name}?${query}`} scope=${scope} access=${access} />`;
+}
+
+function App({ name, query }) {
+  const caller = useCall("GetCaller", {}, { live: false });
+  const refused = caller.error?.code === "UNAUTHENTICATED";
+  const access = !refused && caller.data && accessOf(caller.data);
+  const tab = ([path, title]) => html`<a href="#/${path}" aria-current=${path === (TABS.has(name) ? name : "") && "page"}>${title}</a>`;
+  return html`
+    <header>
+      <a class="brand" href="#/"><img src="console/icon.svg" alt="" width="24" height="24" /> Spillway</a>
+      <nav aria-label="Main">${access?.someDestination && [...TABS].map(tab)}</nav>
+      ${access && !access.open && html`
+        <span class="muted">${visible(access.name)}</span>
+        <button onClick=${() => signIn("")}>Sign out</button>`}
+    </header>
+    <main>
+      ${refused ? html`<${SignIn} why=${token.get() && caller.error.message} />` : loaded(caller, () => page(name, query, access))}
+    </main>
+    <${Confirmations} />`;
+}
+
+function draw() {
+  const [, name, rest] = location.hash.match(/^#?\/?([^?]*)\??(.*)$/);
+  const query = new URLSearchParams(rest);
+  const given = query.get("token");
+  if (given === null) return render(html`<${App} key=${visit} name=${name} query=${query} />`, document.getElementById("app"));
+  query.delete("token");
+  history.replaceState(null, "", `#/${name}?${query}`);
+  signIn(given);
+}
+
+addEventListener("hashchange", draw);
+news.addEventListener("refused", () => signIn(token.get()));
+draw();

@@ -1,0 +1,76 @@
+// Describes each change that the console can make. `counts` names the field that a dry run fills; `final` means it cannot be undone.
+import { name, plural, scopeName } from "./words.js";
+
+const REDRIVE_PER_SECOND = 1000;
+
+export const pause = (scope) => ({
+  label: "Pause", method: "PauseDelivery", request: scope, reason: true,
+  says: () => `Deliveries of ${scopeName(scope)} stop until you resume them. New messages are still stored, and wait.`,
+  did: () => "Deliveries are paused.",
+});
+
+export const resume = (scope) => ({
+  label: "Resume", method: "ResumeDelivery", request: scope,
+  says: () => `The pause of ${scopeName(scope)} ends. Its messages are delivered, unless something else stops them.`,
+  did: () => "The pause has ended.",
+});
+
+export const unpark = (scope) => ({
+  label: "Unpark", method: "UnparkDelivery", request: scope,
+  says: () => `The parking of ${scopeName(scope)} ends now. If its receiver still fails, it is parked again.`,
+  did: () => "The parking has ended.",
+});
+
+export const retry = (scope) => ({
+  label: "Retry now", method: "RetryStuckQueues", request: scope,
+  says: () => `The failed messages of ${scopeName(scope)} are tried again at once. What an operator has paused stays paused.`,
+  did: (answer) => `Ended the wait of ${plural(answer.queues, "queue")}, and ${plural(answer.gates, "parking")}.`,
+});
+
+export const giveUp = (scope) => ({
+  label: "Skip failing messages", method: "DeadLetterStuckQueues", request: scope, reason: true, counts: "dead_letters",
+  nothing: "No message is failing.",
+  says: (count) => `This moves ${plural(count, "failing message")} of ${scopeName(scope)} to the dead letters. Later messages go ahead.`,
+  did: (answer) => `Moved ${plural(answer.dead_letters, "message")} to the dead letters.`,
+});
+
+export const purge = (scope) => ({
+  label: "Delete messages", method: "PurgeMessages", request: scope, counts: "messages", final: true,
+  nothing: "No message is waiting.",
+  says: (count) => `This deletes ${plural(count, "message")} of ${scopeName(scope)}, and any that arrive meanwhile. It cannot be undone.`,
+  did: (answer) => `Deleted ${plural(answer.messages, "message")}.`,
+});
+
+export const putBack = (scope, only) => ({
+  label: only ? "Put back" : "Put back all", method: "RedriveDeadLetters", counts: "redriven",
+  request: { ...scope, only, messages_per_second: REDRIVE_PER_SECOND },
+  nothing: "There is no such dead letter.",
+  says: (count) => `This queues ${plural(count, "dead letter")} of ${scopeName(scope)} again, ahead of the messages that came later.`,
+  did: (answer) => `Put back ${plural(answer.redriven, "dead letter")}.`,
+});
+
+export const remove = (scope, only) => ({
+  label: only ? "Remove" : "Remove all", method: "PurgeDeadLetters", request: { ...scope, only }, counts: "dead_letters", final: true,
+  nothing: "There is no such dead letter.",
+  says: (count) => `This deletes ${plural(count, "dead letter")} of ${scopeName(scope)}. It cannot be undone.`,
+  did: (answer) => `Removed ${plural(answer.dead_letters, "dead letter")}.`,
+});
+
+export const replay = (scope, id) => ({
+  label: "Send again", method: "ReplayMessages", request: { ...scope, message_id: id }, counts: "messages",
+  nothing: "This message is no longer kept.",
+  says: (count) => `This adds ${plural(count, "message")} with the id “${name(id)}” to the end of ${scopeName(scope)}.`,
+  did: (answer) => `Queued ${plural(answer.messages, "message")} again.`,
+});
+
+export const drain = ({ node, replicas }) => ({
+  label: "Drain", method: "DrainNode", request: { node_id: node.id },
+  says: () => `This moves ${plural(replicas, "replica")} from ${node.id} to other machines. Deliveries go on, and it stays in the cluster.`,
+  did: () => "The replicas are moving.",
+});
+
+export const undrain = ({ node }) => ({
+  label: "Undrain", method: "UndrainNode", request: { node_id: node.id },
+  says: () => `${node.id} gets its share of the replicas again. Deliveries go on.`,
+  did: () => "The replicas are moving back.",
+});

@@ -1,0 +1,56 @@
+// Shows the machines of the cluster, its shards, and which of them move.
+import { useCall } from "./api.js";
+import { drain, undrain } from "./changes.js";
+import { changeButton } from "./confirmation.js";
+import { Heading, Section, badge, loaded, table } from "./parts.js";
+import { html } from "./ui.js";
+import { bytes, lastWord, number, sentence } from "./words.js";
+
+const without = (some, others) => some.filter((one) => !others.includes(one)).join(", ");
+
+function machines(nodes, access) {
+  const active = (one) => one.node.state === "NODE_STATE_ACTIVE";
+  const up = (show) => (one) => (one.reachable ? show(one) : "–");
+  return table(nodes, (one) => one.node.id, "", {
+    Machine: (one) => html`<strong>${one.node.id}</strong>`,
+    State: (one) => (one.reachable ? badge(active(one) ? "good" : "warn", lastWord(one.node.state)) : badge("bad", "no answer")),
+    Address: ({ node }) => node.address + (node.zone && ` (${node.zone})`),
+    Version: (one) => one.version,
+    "Processes#": up(({ processes }) => `${processes.filter((one) => one.reachable).length} of ${processes.length}`),
+    "Replicas#": (one) => number(one.replicas),
+    "Leads#": (one) => number(one.leads),
+    "Free disk#": up((one) => bytes(one.disk_free_bytes)),
+    ...(access.everything && nodes.length > 1 && { Action: (one) => changeButton(active(one) ? drain(one) : undrain(one)) }),
+  });
+}
+
+const moves = (groups) =>
+  table(groups.filter((one) => one.moving), (one) => one.group, "Every shard is where it belongs.", {
+    Shard: (one) => one.group || "meta",
+    From: (one) => without(one.voters, one.wanted),
+    To: (one) => without(one.wanted, one.voters),
+    Step: (one) => (one.learners.length ? `${one.learners.join(", ")} is catching up` : "waiting"),
+    "Entries behind#": (one) => number(Math.max(0, ...one.replicas.map((replica) => replica.lag))),
+  });
+
+function shard({ group, leader, voters, replicas, moving }) {
+  const away = without(voters, replicas.map((one) => one.node));
+  const [tone, trouble] = !leader ? ["bad", "no leader"] : away ? ["warn", `${away} is away`] : moving ? ["warn", "moving"] : ["good", ""];
+  return html`
+    <li class="notice ${tone}">
+      <span class="muted">${group ? `Shard ${group}` : "Meta group"}</span>
+      <div><strong>${leader}</strong> ${without(voters, [leader])}</div>
+      ${trouble}
+    </li>`;
+}
+
+const problem = (one) => html`
+  <p class="notice ${one.urgent ? "bad" : "warn"}"><strong>${sentence(one.what)}.</strong> ${sentence(one.remedy)}</p>`;
+
+export const Cluster = ({ access }) => html`
+  <${Heading} title="Cluster" />
+  ${loaded(useCall("GetClusterStatus"), ({ problems, nodes, groups }) => html`
+    ${problems.length ? problems.map(problem) : html`<p class="notice good"><strong>The cluster is healthy.</strong></p>`}
+    <${Section} title="Machines">${machines(nodes, access)}<//>
+    <${Section} title="What moves">${moves(groups)}<//>
+    <${Section} title="Shards and their replicas, the leader first"><ul class="shards">${groups.map(shard)}</ul><//>`)}`;

@@ -1,0 +1,100 @@
+// Holds the lists on the page of a destination, tenant or queue.
+import { news, useCall } from "./api.js";
+import * as changes from "./changes.js";
+import { changeButton } from "./confirmation.js";
+import { Ask, Message, Paged, Section, badge, facts, href, link, loaded, table } from "./parts.js";
+import { html } from "./ui.js";
+import { age, bytes, lastWord, name, number, time, visible } from "./words.js";
+
+const TENANTS = 20;
+
+const open = (scope) => (location.hash = href("show", scope));
+const reason = (one) => visible(one.reason || one.last_failure?.reason || "");
+
+export function Tenants({ scope, access }) {
+  // The node ranks all tenants before it leaves out those of others.
+  const answer = useCall("ListTopTenants", { ...scope, limit: access.whole(scope.destination) ? TENANTS : 1000 });
+  return html`
+    <${Section} title="Tenants with the most messages">
+      ${loaded(answer, ({ tenants }) => table(tenants.slice(0, TENANTS), (one) => one.tenant, "No tenant has messages.", {
+        Tenant: ({ tenant }) => link({ ...scope, tenant }),
+        "Waiting#": (one) => number(one.messages),
+        "Size#": (one) => bytes(one.message_bytes),
+      }))}
+      <${Ask} label="Any tenant" button="Open" then=${(tenant) => open({ ...scope, tenant })} />
+    <//>`;
+}
+
+export function Gates({ scope }) {
+  const paused = (gate) => gate.cause === "GATE_CAUSE_PAUSED";
+  const show = ({ gates }) => table(gates, (gate) => JSON.stringify([gate.tenant, gate.cause]), "Nothing is paused or parked.", {
+    Tenant: ({ tenant }) => (tenant === undefined ? html`<em>all tenants</em>` : link({ ...scope, tenant })),
+    State: (gate) => badge(gate.cause === "GATE_CAUSE_FAILURES" ? "bad" : "warn", paused(gate) ? "paused" : "parked"),
+    Reason: reason,
+    Until: (gate) => time(gate.until_time),
+    Action: (gate) => changeButton((paused(gate) ? changes.resume : changes.unpark)({ ...scope, tenant: gate.tenant })),
+  });
+  return html`<${Section} title="Paused and parked"><${Paged} method="ListGates" request=${scope} show=${show} /><//>`;
+}
+
+export function Failing({ scope }) {
+  const show = ({ queues, at }) => table(queues, (one) => `${one.tenant}\n${one.key}\n${one.sequence}`, "No queue is failing.", {
+    Queue: ({ tenant, key }) => link({ ...scope, tenant, key }),
+    ...(scope.tenant === undefined && { Tenant: ({ tenant }) => link({ ...scope, tenant }) }),
+    Reason: reason,
+    "Attempts#": (one) => number(one.attempts),
+    "Failing for#": (one) => age(one.since_time, at),
+    "Waiting#": (one) => number(one.messages),
+  });
+  return html`<${Section} title="Failing queues"><${Paged} method="ListStuckQueues" request=${scope} show=${show} /><//>`;
+}
+
+export function Queues({ scope }) {
+  const show = ({ queues, at }) => table(queues, (one) => one.key, "No message is waiting.", {
+    Queue: ({ key }) => link({ ...scope, key }),
+    "Waiting#": (one) => number(one.messages),
+    "Size#": (one) => bytes(one.message_bytes),
+    "Oldest#": (one) => age(one.enqueue_time, at),
+  });
+  return html`
+    <${Section} title="Queues">
+      <${Paged} method="ListQueues" request=${scope} show=${show} />
+      <${Ask} label="Any key" button="Open" then=${(key) => open({ ...scope, key })} />
+    <//>`;
+}
+
+export function Attempts({ scope }) {
+  const outcome = (one) => (one.failed ? lastWord(one.outcome) : "delivered");
+  const id = (one) => one.message_id || `${one.shard}-${one.sequence}`;
+  const show = ({ attempts }) => table(attempts, (one) => `${one.start_unix_ms} ${id(one)}`, "There was no HTTP request lately.", {
+    Time: (one) => time(Number(one.start_unix_ms)),
+    Status: (one) => badge(one.failed ? "bad" : "good", `${one.status || "no answer"}, ${outcome(one)}`),
+    Message: (one) => (one.messages > 1 ? `a batch of ${one.messages}` : name(id(one))),
+    Answer: (one) => visible(one.answer),
+    "Took#": (one) => `${number(one.duration_ms)} ms`,
+    Action: (one) => !one.failed && one.messages === 1 && changeButton(changes.replay({ ...scope, key: one.key }, id(one))),
+  });
+  return html`<${Section} title="Last requests">${loaded(useCall("ListAttempts", scope), show)}<//>`;
+}
+
+/** Is not live, because the audit log has a line for each look at payloads. */
+export function Head({ scope }) {
+  const card = (one) => html`
+    <article key=${one.sequence}>
+      ${facts({
+        Sent: time(one.enqueue_time),
+        State: one.leased && "being delivered",
+        "Not before": time(one.deliver_time),
+        Expires: time(one.expire_time),
+        "Failed attempts": one.attempts,
+        "Last failure": reason(one),
+      })}
+      <${Message} message=${one.message} />
+    </article>`;
+  const show = ({ messages }) => (messages.length ? messages.map(card) : html`<p class="muted">This queue is empty.</p>`);
+  return html`
+    <${Section} title="First messages">
+      ${loaded(useCall("PeekMessages", scope, { live: false }), show)}
+      <button onClick=${() => news.dispatchEvent(new Event("change"))}>Refresh</button>
+    <//>`;
+}

@@ -1,0 +1,98 @@
+// Holds the pieces that several pages are made of. A scope is `{destination, tenant, key}`, of which the last two may be undefined.
+import { useCall } from "./api.js";
+import { html, useLayoutEffect, useRef, useState } from "./ui.js";
+import { bytes, name, sentence, visible } from "./words.js";
+
+const OLD_SECONDS = 8; // from this age on, figures say how old they are
+const PAYLOAD_CHARACTERS = 4000; // that are shown before the viewer asks for all
+
+export const href = (page, scope) => `#/${page}?${new URLSearchParams(Object.entries(scope).filter(([, one]) => one !== undefined))}`;
+export const link = (scope) => html`<a href=${href("show", scope)}>${name(scope.key ?? scope.tenant ?? scope.destination)}</a>`;
+export const badge = (tone, text) => html`<span class="badge ${tone}">${text}</span>`;
+
+/** Begins a page. It takes the focus, so that keyboards and screen readers go on from here. */
+export function Heading({ kind, title, above = [] }) {
+  const heading = useRef();
+  useLayoutEffect(() => {
+    document.title = `${title} – Spillway`;
+    heading.current.focus({ preventScroll: true });
+    scrollTo(0, 0);
+  }, [title]);
+  return html`
+    ${above.length > 0 && html`<nav class="trail" aria-label="Above this page">${above.map((one) => html`${link(one)} / `)}</nav>`}
+    <h1 tabindex="-1" ref=${heading}>${kind && html`<span class="muted">${kind} </span>`}${title}</h1>`;
+}
+
+export const Section = ({ title, children }) => html`<section><h2>${title}</h2>${children}</section>`;
+
+/** Shows its content, and so makes its calls, only while it is open. */
+export function Folded({ title, children }) {
+  const [open, setOpen] = useState(false);
+  return html`<details onToggle=${(event) => setOpen(event.currentTarget.open)}><summary>${title}</summary>${open && children}</details>`;
+}
+
+/** Shows the result of `useCall`, and says if it is old or incomplete. */
+export function loaded({ data, error }, show) {
+  const missing = data?.shards_missing?.join(", ");
+  return html`
+    ${error && html`<p class="notice bad" role="alert">${sentence(visible(error.message))} ${data && "This is the last known state."}</p>`}
+    ${missing && html`<p class="notice warn">These shards did not answer, and are not counted: ${missing}.</p>`}
+    ${data ? show(data) : !error && html`<p class="muted loading">Loading …</p>`}
+    ${data?.seconds > OLD_SECONDS && html`<p class="muted">Counted ${data.seconds} s ago.</p>`}`;
+}
+
+/** Shows a list page by page. */
+export function Paged({ method, request, live, fetcher, show, size = 20 }) {
+  const [tokens, setTokens] = useState([]);
+  const answer = useCall(method, { ...request, page_size: size, page_token: tokens.at(-1) }, { live, fetcher });
+  const next = answer.data?.next_page_token;
+  return html`
+    ${loaded(answer, show)}
+    ${(next || tokens.length > 0) && html`
+      <div class="row">
+        <button disabled=${!tokens.length} onClick=${() => setTokens(tokens.slice(0, -1))}>Previous</button>
+        <button aria-disabled=${!next} onClick=${() => next && setTokens([...tokens, next])}>Next</button>
+      </div>`}`;
+}
+
+/** `columns` maps headings to functions of a row; a heading that ends in "#" is for numbers. `id` keeps the focus on a row that moves. */
+export function table(rows, id, empty, columns) {
+  if (!rows.length) return html`<p class="muted">${empty}</p>`;
+  const all = Object.entries(columns).map(([head, cell]) => ({ head: head.replace("#", ""), kind: head.endsWith("#") && "number", cell }));
+  const cells = (row) => all.map(({ head, kind, cell }) => html`<td class=${kind} data-head=${head}>${cell(row)}</td>`);
+  return html`
+    <table>
+      <thead><tr>${all.map(({ head, kind }) => html`<th scope="col" class=${kind}>${head}</th>`)}</tr></thead>
+      <tbody>${rows.map((row, i) => html`<tr key=${id(row, i)}>${cells(row)}</tr>`)}</tbody>
+    </table>`;
+}
+
+/** Shows named values, except empty ones. */
+export function facts(values, kind = "facts") {
+  const given = (Array.isArray(values) ? values : Object.entries(values)).filter(([, value]) => value);
+  return html`<dl class=${kind}>${given.map(([head, value]) => html`<div><dt>${head}</dt><dd>${value}</dd></div>`)}</dl>`;
+}
+
+export function Message({ message }) {
+  const [whole, setWhole] = useState(false);
+  const text = message.text ?? message.payload;
+  const cut = !whole && text.length > PAYLOAD_CHARACTERS;
+  const headers = Object.entries(message.headers).sort().map((pair) => html`<code>${visible(pair.join(": "))}</code><br />`);
+  return html`
+    ${facts({ Id: visible(message.id), Headers: headers.length && headers, Payload: message.payload && "binary, shown as base64" })}
+    <pre>${visible(cut ? text.slice(0, PAYLOAD_CHARACTERS) : text) || "(empty)"}</pre>
+    ${cut && html`<p><button onClick=${() => setWhole(true)}>Show all ${bytes(text.length)}</button></p>`}`;
+}
+
+/** Asks for one text, and passes it on when Enter is pressed. */
+export function Ask({ label, button, then, type = "search", value = "" }) {
+  function submit(event) {
+    event.preventDefault();
+    then(event.currentTarget.elements.text.value);
+  }
+  return html`
+    <form class="row" onSubmit=${submit}>
+      <label>${label} <input name="text" type=${type} defaultValue=${value} autocomplete="off" autocapitalize="off" /></label>
+      <button>${button}</button>
+    </form>`;
+}

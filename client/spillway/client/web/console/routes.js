@@ -1,0 +1,35 @@
+// Draws routes as trees, from their sources to the destinations. They are nested lists, so screen readers can follow them, too.
+import { Heading, Paged, link } from "./parts.js";
+import { html } from "./ui.js";
+import { name, visible } from "./words.js";
+
+const ROUTES = 200; // on a page
+
+/** `drawn` has the sources whose targets are in this tree already. */
+function tree(route, routes, drawn) {
+  drawn.add(route.source);
+  function branch(target) {
+    const next = routes.get(target.destination);
+    const note = target.over_budget === "OVER_BUDGET_SKIP" && html`<span class="muted">skipped while over budget</span>`;
+    return html`
+      <li>
+        <div class="edge">${target.filter && html`<code>${visible(target.filter)}</code>`} ${note}</div>
+        ${!next ? html`<div class="box">${link({ destination: target.destination })}</div>`
+          : drawn.has(next.source) ? html`<div class="box source">${name(next.source)} (as above)</div>`
+          : tree(next, routes, drawn)}
+      </li>`;
+  }
+  return html`<div class="tree"><div class="box source">${name(route.source)}</div><ul>${route.targets.map(branch)}</ul></div>`;
+}
+
+function show({ routes }) {
+  if (!routes.length) return html`<p class="muted">There are no routes. Make one with <code>spillway route apply</code>.</p>`;
+  const bySource = new Map(routes.map((one) => [one.source, one]));
+  const inner = new Set(routes.flatMap((one) => one.targets.map((target) => target.destination)));
+  return routes.filter((one) => !inner.has(one.source)).map((one) => html`<section>${tree(one, bySource, new Set())}</section>`);
+}
+
+export const Routes = () => html`
+  <${Heading} title="Routes" />
+  <p class="muted">Each message to a source is copied along the lines, if it passes their filters.</p>
+  <${Paged} method="ListRoutes" live=${false} size=${ROUTES} show=${show} />`;

@@ -1,0 +1,7 @@
+// Gathers what pages use of the libraries. A value in an html`` template always stays text.
+import htm from "./vendor/htm.js";
+import { h } from "./vendor/preact.js";
+
+export { render } from "./vendor/preact.js";
+export { useEffect, useLayoutEffect, useRef, useState } from "./vendor/hooks.js";
+export const html = htm.bind(h);

@@ -1,0 +1,33 @@
+// Writes numbers, times and names for people.
+
+export const number = (value) => Number(value).toLocaleString("en-US", { maximumFractionDigits: value < 10 ? 1 : 0 });
+export const plural = (count, what) => `${number(count)} ${what}${Number(count) === 1 ? "" : "s"}`;
+export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+export const time = (stamp) => (stamp ? new Date(stamp).toLocaleString("sv-SE") : ""); // as 2030-01-31 08:00:00, in the local zone
+
+/** Returns "retry" for "OUTCOME_RETRY". */
+export const lastWord = (value) => value.split("_").at(-1).toLowerCase();
+
+export function bytes(count) {
+  const power = Math.min(4, Math.floor(Math.log2(Math.max(1, count)) / 10));
+  return `${number(count / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+}
+
+export function age(stamp, now) {
+  if (!stamp) return "–";
+  const seconds = Math.max(0, (now - new Date(stamp)) / 1000);
+  const [length, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([length]) => seconds >= 2 * length) ?? [1, "s"];
+  return `${Math.floor(seconds / length)} ${unit}`;
+}
+
+/** Shows the characters that could make a text look like another, by hiding or reversing parts of it. */
+export const visible = (text) =>
+  text.replace(/[\0-\x08\x0b\x0c\x0e-\x1f\x7f\u200b\u202a-\u202e\u2066-\u2069]/g, (c) => `\\u{${c.codePointAt(0).toString(16)}}`);
+
+export const name = (text) => (text === "" ? "(no name)" : visible(text));
+
+/** Names a destination, a tenant or a queue within a sentence. */
+export function scopeName({ destination, tenant, key }) {
+  const part = (kind, text, after) => (text === undefined ? "" : `${kind} “${name(text)}”${after}`);
+  return part("queue", key, " of ") + part("tenant", tenant, " in ") + part("destination", destination, "");
+}

@@ -1,0 +1,64 @@
+"""Reads the file that says which webhooks of other services are taken in, and where they go."""
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+from spillway.client.errors import InvalidArgument
+from spillway.contract.secrets import SYMMETRIC, signing_key
+from spillway.contract.text_files import parse_toml, text_of
+
+
+class Hook(msgspec.Struct, forbid_unknown_fields=True):
+    """Is one table `[[hook]]`; docs/incoming.md explains the keys."""
+
+    name: str
+    destination: str
+    sender: Literal["github", "stripe", "standard"] | None = None
+    secrets: list[str] = []
+    tenant: str = ""
+    key_field: str = ""
+
+
+class _File(msgspec.Struct, forbid_unknown_fields=True):
+    hook: list[Hook]
+
+
+def load_hooks(path: Path) -> dict[str, Hook]:
+    """Returns the hooks by name, with the values of their secrets. Raises InvalidArgument, which shows no secret."""
+    try:
+        tables = msgspec.convert(parse_toml(text_of(path.read_bytes())), _File).hook
+    except (OSError, ValueError) as error:
+        raise InvalidArgument(str(path), _why(error).replace("`$.", "`")) from None
+    hooks: dict[str, Hook] = {}
+    for i, hook in enumerate(tables):
+        where = f"{path}: hook[{i}]"
+        if not re.fullmatch(r"[\w-]+", hook.name, re.ASCII) or hook.name in hooks:
+            raise InvalidArgument(f"{where}.name", "must be unique, and have only letters, digits, '_' and '-'")
+        if hook.secrets and hook.sender is None:
+            raise InvalidArgument(f"{where}.sender", 'is needed to check signatures: "github", "stripe" or "standard"')
+        hook.secrets = [_secret(f"{where}.secrets[{n}]", one, path.parent) for n, one in enumerate(hook.secrets)]
+        if hook.sender == "standard" and not all(one.startswith(SYMMETRIC) and signing_key(one) for one in hook.secrets):
+            raise InvalidArgument(f"{where}.secrets", f"must each be {SYMMETRIC!r} and base64 of 24 to 64 bytes")
+        hooks[hook.name] = hook
+    return hooks
+
+
+def _secret(field: str, reference: str, folder: Path) -> str:
+    kind, _, name = reference.partition(":")
+    if kind not in ("env", "file"):
+        raise InvalidArgument(field, 'must be "env:VARIABLE" or "file:PATH"')
+    try:
+        value = os.environ.get(name, "") if kind == "env" else text_of((folder / name).read_bytes())
+    except (OSError, ValueError) as error:
+        raise InvalidArgument(field, f"{reference}: {_why(error)}") from None
+    if not value.strip():
+        raise InvalidArgument(field, f"{reference} is missing or empty")
+    return value.strip()
+
+
+def _why(error: Exception) -> str:
+    return getattr(error, "strerror", None) or str(error)

@@ -1,0 +1,152 @@
+"""Translates between JSON and the messages of the protocol. Pure.
+
+It follows protobuf's JSON mapping with the field names of the .proto files, but names the field in every error, and is kinder to people:
+enums may be short ("retry"), durations may be "5m" or a number of seconds, and a payload in UTF-8 is `text` instead of base64.
+"""
+from __future__ import annotations
+
+import re
+from base64 import b64encode
+from typing import Any, TypeVar
+
+import msgspec
+from google.protobuf import json_format
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import Message
+from spillway.client.policy_file import parse_duration
+from spillway.client.web.refusals import invalid
+
+DURATION, TIMESTAMP, EVENT = "google.protobuf.Duration", "google.protobuf.Timestamp", "spillway.v1.Message"
+ITEMS_MAX = 10_000  # of a list or a map; nodes take no more
+_WANTED = {FieldDescriptor.CPPTYPE_STRING: "a string", FieldDescriptor.CPPTYPE_BOOL: "true or false",
+           FieldDescriptor.CPPTYPE_DOUBLE: "a number", FieldDescriptor.CPPTYPE_MESSAGE: 'a time such as "2030-01-31T08:00:00Z"'}
+_LONG = (FieldDescriptor.CPPTYPE_INT64, FieldDescriptor.CPPTYPE_UINT64)
+_ANY = msgspec.json.Decoder()
+_PLACE = re.compile(r"(.*?)(?: - at (?:`key` in )?`\$\.?(.*)`)?", re.DOTALL)
+
+T = TypeVar("T")
+
+
+def decoded(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
+    """Returns what a body says. An empty one counts as {}. Raises Refusal."""
+    try:
+        if not body.isascii():
+            body = body.removeprefix(b"\xef\xbb\xbf")
+            body.decode()
+        return decoder.decode(body or b"{}")
+    except msgspec.ValidationError as error:
+        found = _PLACE.fullmatch(str(error))
+        assert found is not None
+        raise invalid(found[2] or "body", found[1]) from None
+    except (ValueError, RecursionError) as error:
+        raise invalid("body", f"is not JSON in UTF-8 ({error})") from None
+
+
+def parse(body: bytes, message: Message) -> None:
+    """Fills a message from a body. Raises Refusal."""
+    _fill(message, decoded(body, _ANY), "")
+
+
+def _fill(message: Message, value: Any, path: str) -> None:
+    if not isinstance(value, dict):
+        raise invalid(path or "body", "must be a JSON object")
+    message.SetInParent()
+    for name, given in value.items():
+        set_field(message, name, given, f"{path}.{name}" if path else name)
+
+
+def set_field(message: Any, name: str, value: Any, path: str) -> None:
+    """Sets one field of a message from JSON. Raises Refusal naming `path`."""
+    fields = message.DESCRIPTOR.fields_by_name
+    field = fields.get(name) or message.DESCRIPTOR.fields_by_camelcase_name.get(name)
+    if field is None:
+        raise invalid(path, f"is not a field; there are: {', '.join(fields) or 'no fields'}")
+    if value is None:
+        return
+    if field.is_repeated:
+        _set_many(message, field, value, path)
+    elif field.message_type is not None and field.message_type.full_name not in (DURATION, TIMESTAMP):
+        _fill(getattr(message, field.name), value, path)
+    else:
+        _set_plain(message, field, _usual(field, value, path), path, _wanted(field))
+
+
+def _set_many(message: Any, field: Any, value: Any, path: str) -> None:
+    target, of_map = getattr(message, field.name), is_map(field)
+    if not isinstance(value, dict if of_map else list) or len(value) > ITEMS_MAX:
+        raise invalid(path, f"must be a JSON {'object' if of_map else 'array'} with at most {ITEMS_MAX} entries")
+    item = field.message_type.fields_by_name["value"] if of_map else field
+    if item.message_type is not None:
+        for key, one in value.items() if isinstance(value, dict) else enumerate(value):
+            _fill(target[key] if of_map else target.add(), one, f"{path}[{key!r}]")
+    else:
+        usual = {key: _usual(item, one, f"{path}[{key!r}]") for key, one in value.items()} if isinstance(value, dict) else value
+        _set_plain(message, field, usual, path, f"{_wanted(item)} in each entry")
+
+
+def _set_plain(message: Any, field: Any, value: Any, path: str, wanted: str) -> None:
+    try:
+        json_format.ParseDict({field.name: value}, message)
+    except json_format.ParseError:
+        raise invalid(path, f"must be {wanted}") from None
+
+
+def _wanted(field: Any) -> str:
+    if field.message_type is not None and field.message_type.full_name == DURATION:
+        return "a shorter duration"
+    return _WANTED.get(field.cpp_type, "a whole number that is neither negative nor too large")
+
+
+def _usual(field: Any, value: Any, path: str) -> Any:
+    """Returns a short form as protobuf writes it."""
+    if (enum := field.enum_type) is not None:
+        prefix = enum.values[0].name.removesuffix("UNSPECIFIED")
+        if (name := prefix + str(value).upper().removeprefix(prefix)) in enum.values_by_name:
+            return name
+        raise invalid(path, f"must be one of: {', '.join(one.name.removeprefix(prefix).lower() for one in enum.values if one.number)}")
+    if field.message_type is not None and field.message_type.full_name == DURATION:
+        try:
+            return f"{parse_duration(value):.6f}s"
+        except ValueError as error:
+            raise invalid(path, str(error)) from None
+    return value
+
+
+def is_map(field: Any) -> bool:
+    """Returns whether a field is a map."""
+    return field.is_repeated and field.message_type is not None and bool(field.message_type.GetOptions().map_entry)
+
+
+def plain(message: Any) -> Any:
+    """Returns a message as JSON values. Zeros and empty lists are there; only unset optional fields are left out."""
+    kind = message.DESCRIPTOR.full_name
+    if kind in (DURATION, TIMESTAMP):
+        return message.ToJsonString()
+    if kind == EVENT:
+        return {"id": message.id, "headers": dict(message.headers), **_payload(message.payload)}
+    out: dict[str, Any] = {}
+    for field in message.DESCRIPTOR.fields:
+        name = field.name
+        if is_map(field):
+            out[name] = {key: _value(field.message_type.fields_by_name["value"], one) for key, one in getattr(message, name).items()}
+        elif field.is_repeated:
+            out[name] = [_value(field, one) for one in getattr(message, name)]
+        elif not field.has_presence or message.HasField(name):
+            out[name] = _value(field, getattr(message, name))
+    return out
+
+
+def _value(field: Any, value: Any) -> Any:
+    kind = field.cpp_type
+    if kind == FieldDescriptor.CPPTYPE_MESSAGE:
+        return plain(value)
+    if kind == FieldDescriptor.CPPTYPE_ENUM and (known := field.enum_type.values_by_number.get(value)) is not None:
+        return known.name
+    return str(value) if kind in _LONG else value  # JavaScript would round a long number
+
+
+def _payload(payload: bytes) -> dict[str, str]:
+    try:
+        return {"text": payload.decode()}
+    except UnicodeDecodeError:
+        return {"payload": b64encode(payload).decode()}

@@ -1,0 +1,68 @@
+"""Serves the calls of SimpleService: send, receive and settle."""
+from __future__ import annotations
+
+from typing import Any
+
+from aiohttp import web
+from spillway.client.web import records
+from spillway.client.web.joining import Joining, Result
+from spillway.client.web.json_form import parse, plain
+from spillway.client.web.nodes import CALL_SECONDS, Nodes
+from spillway.client.web.refusals import invalid, json_response, of_item
+from spillway.client.web.requests import token_of
+from spillway.contract.items import deciding
+from spillway.contract.limits import RECEIVE_WAIT_MS_MAX
+from spillway.v1 import simple_service_pb2 as pb
+
+
+class Messages:
+    """Handles the requests. Each method raises Refusal."""
+
+    def __init__(self, nodes: Nodes, joining: Joining) -> None:
+        self._nodes = nodes
+        self._joining = joining
+
+    async def send_one(self, request: web.Request, body: bytes) -> web.Response:
+        """Stores the body as one message."""
+        wanted = records.of_raw(request.match_info["destination"], request.query, request.headers, body)
+        return answer_for_one(await self._joining.send(wanted, token_of(request)))
+
+    async def send(self, request: web.Request, body: bytes) -> web.Response:
+        """Stores many messages."""
+        wanted = records.of_json(body, request.headers)
+        result = await self._joining.send(wanted, token_of(request))
+        errors = _listed(result, len(wanted.records), wanted.list_errors)
+        return json_response({"receipts": [_receipt(one) for one in result.receipts], "errors": errors})
+
+    async def receive(self, request: web.Request, body: bytes) -> web.Response:
+        """Leases messages."""
+        parse(body, wanted := pb.ReceiveRequest())
+        data = await self._nodes.call("SimpleService/Receive", wanted.SerializeToString(), token_of(request),
+                                      RECEIVE_WAIT_MS_MAX / 1000 + CALL_SECONDS)
+        return json_response(plain(pb.ReceiveResponse.FromString(data)))
+
+    async def settle(self, request: web.Request, body: bytes) -> web.Response:
+        """Settles messages."""
+        parse(body, wanted := pb.SettleRequest())
+        if not wanted.handles:
+            raise invalid("handles", "is empty; list the handle of each message")
+        result = await self._joining.settle(wanted, token_of(request))
+        return json_response({"errors": _listed(result, len(wanted.handles), wanted.list_errors)})
+
+
+def answer_for_one(result: Result) -> web.Response:
+    """Returns the receipt of a single message. Raises Refusal with the name that the field has in such a request."""
+    for error in result.errors:
+        error.field = error.field.partition(".")[2].removeprefix("message.").replace("payload", "body")
+        raise of_item(error)
+    return json_response(_receipt(result.receipts[0]))
+
+
+def _listed(result: Result, items: int, list_errors: bool) -> list[Any]:
+    if result.errors and not list_errors:
+        raise of_item(deciding(result.errors, items))
+    return [plain(error) for error in result.errors]
+
+
+def _receipt(one: pb.Receipt) -> dict[str, Any]:
+    return {"shard": one.shard, "sequence": str(one.sequence), "duplicate": one.duplicate}

@@ -1,0 +1,115 @@
+"""Runs the server as a program: `spillway web`."""
+from __future__ import annotations
+
+import argparse
+import asyncio
+import gc
+import os
+import resource
+import signal
+import ssl
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from aiohttp import web
+from spillway.client.addresses import is_loopback
+from spillway.client.connecting import add_arguments, from_arguments
+from spillway.client.connection import Channels
+from spillway.client.contexts import ContextError
+from spillway.client.errors import InvalidArgument
+from spillway.client.exit_codes import EXIT_USAGE
+from spillway.client.security import Security
+from spillway.client.servers import event_loop, host_and_port
+from spillway.client.web.application import application
+from spillway.client.web.hook_file import load_hooks
+from spillway.client.web.nodes import Nodes
+from spillway.contract.telemetry import logs
+
+LISTEN = "127.0.0.1:8070"
+GRACE_SECONDS = 2.5  # for requests under way at the end; aiohttp waits up to twice as long
+KEEPALIVE_SECONDS = 620.0  # longer than load balancers keep a connection
+
+
+def parser() -> argparse.ArgumentParser:
+    """Returns the parser of `spillway web`."""
+    out = argparse.ArgumentParser(prog="spillway web", description=(
+        "Serve the console, and the calls of a cluster over HTTP and JSON. Callers bring their own tokens; the one given here is used "
+        "only for signed webhooks."))
+    add_arguments(out)
+    out.add_argument("--listen", metavar="HOST:PORT", default=os.environ.get("SPILLWAY_WEB_LISTEN") or LISTEN,
+                     help="where to serve (default: %(default)s; variable SPILLWAY_WEB_LISTEN)")
+    out.add_argument("--hooks", type=Path, metavar="FILE", help="take in the webhooks of other services that this TOML file lists")
+    out.add_argument("--https-cert", metavar="FILE", help="serve https with this certificate (PEM)")
+    out.add_argument("--https-key", metavar="FILE", help="the key of that certificate (PEM)")
+    out.add_argument("--behind-proxy", action="store_true", help="a proxy in front of it serves https; callers still need tokens")
+    out.add_argument("--allow-insecure", action="store_true", help="listen beyond loopback even without https, or without tokens")
+    out.add_argument("--host", metavar="NAME", action="append", default=[], type=str.lower,
+                     help="a DNS name by which it is called, on loopback or with --allow-insecure; may be repeated")
+    out.add_argument("--log-format", choices=logs.FORMATS, default=os.environ.get("SPILLWAY_LOG_FORMAT", "text"),
+                     help="json writes one object a line (default: %(default)s; variable SPILLWAY_LOG_FORMAT)")
+    out.add_argument("--log-level", choices=("debug", "info", "warning", "error"), default="info", help="(default: %(default)s)")
+    return out
+
+
+async def serve(options: argparse.Namespace) -> None:
+    """Serves until SIGTERM or SIGINT. Raises InvalidArgument, ContextError, and OSError if it cannot listen."""
+    host, port = host_and_port(options.listen)
+    tls, connection = _tls(options), from_arguments(options)
+    public = (options.behind_proxy or not is_loopback(options.listen)) and not options.allow_insecure
+    if public and tls is None and not options.behind_proxy:
+        raise InvalidArgument("--listen", "other machines reach it, and tokens would travel unencrypted; give --https-cert and "
+                                          "--https-key, --behind-proxy, or --allow-insecure")
+    channels = Channels(Security(tls_ca=connection.tls_ca or "", tls_cert=connection.tls_cert or "", tls_key=connection.tls_key or "",
+                                 tls_server_name=connection.tls_server_name or ""))
+    own = Security(token=connection.token or "", token_file=connection.token_file or "")
+    nodes = Nodes(connection.address, channels, needs_tokens=public)
+    made = application(nodes, load_hooks(options.hooks) if options.hooks else {}, own.token, None if public else options.host)
+    runner = web.AppRunner(made, access_log=None, handler_cancellation=True, shutdown_timeout=GRACE_SECONDS,
+                           keepalive_timeout=KEEPALIVE_SECONDS)
+    stopped = asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, stopped.set)
+    await runner.setup()
+    watching = asyncio.create_task(nodes.watch())
+    try:
+        await web.TCPSite(runner, host, port, ssl_context=tls, backlog=4096).start()
+        where = f"http{'s' if tls else ''}://{options.listen.rpartition(':')[0]}:{runner.addresses[0][1]}"
+        print(f"spillway: the console and the HTTP calls are at {where}", file=sys.stderr, flush=True)
+        await stopped.wait()
+    finally:
+        await runner.cleanup()
+        watching.cancel()
+        await channels.close()
+
+
+def _tls(options: argparse.Namespace) -> ssl.SSLContext | None:
+    if not options.https_cert and not options.https_key:
+        return None
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    try:
+        context.load_cert_chain(options.https_cert or "", options.https_key, password="")
+    except OSError as error:
+        raise InvalidArgument("--https-cert", f"it and --https-key must be PEM files that belong together: {error.strerror}") from None
+    return context
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Runs the server, and returns the exit code. Waits for a cluster that cannot be reached."""
+    options = parser().parse_args(argv)
+    logs.configure(options.log_level, options.log_format, text="%(asctime)s %(levelname)s %(name)s %(message)s")
+    with suppress(ValueError, OSError):  # each connection is a file
+        most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    gc.set_threshold(20_000)  # requests leave few cycles
+    try:
+        with asyncio.Runner(loop_factory=event_loop) as runner:
+            runner.run(serve(options))
+    except (InvalidArgument, ContextError) as error:
+        print(f"spillway web: {error}", file=sys.stderr)
+        return EXIT_USAGE
+    except OSError as error:
+        print(f"spillway web: cannot listen: {error.strerror or error}; set --listen or SPILLWAY_WEB_LISTEN", file=sys.stderr)
+        return EXIT_USAGE
+    return 0

@@ -1,0 +1,73 @@
+"""Shares the answers to counting calls between all consoles with the same token, so that open pages cost the nodes almost nothing.
+
+An answer is used for several hundred times as long as it took. While the next one is fetched, callers still get the last.
+"""
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Coroutine
+from typing import NamedTuple
+
+REST_FACTOR = 300
+FRESH_SECONDS_MIN, FRESH_SECONDS_MAX = 1.5, 30.0
+FIRST_SECONDS = 0.01  # the most that a first call counts for: it also fills the caches of nodes
+STALE_SECONDS = 5.0  # for which an answer is still used after that
+ANSWERS_MAX, ANSWER_BYTES_MAX = 1024, 256 << 10
+
+
+class Answer(NamedTuple):
+    """Holds a body, and when the node made it."""
+
+    body: bytes
+    unix_ms: int
+
+
+class _Entry:
+    def __init__(self) -> None:
+        self.answer: Answer | None = None
+        self.fresh_until = 0.0
+        self.took = FIRST_SECONDS
+        self.fetching: asyncio.Task[Answer] | None = None
+
+
+class Recent:
+    """Keeps answers by token and question. Errors are never kept."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._entries: OrderedDict[tuple[str, bytes], _Entry] = OrderedDict()
+
+    async def get(self, token: str, question: bytes, fetch: Callable[[], Coroutine[None, None, bytes]],
+                  seconds_max: float = FRESH_SECONDS_MAX) -> Answer:
+        """Returns a recent answer. Raises what `fetch` raises."""
+        key, now = (token, question), self._clock()
+        entry = self._entries.setdefault(key, _Entry())
+        self._entries.move_to_end(key)
+        if len(self._entries) > ANSWERS_MAX:
+            self._entries.popitem(last=False)
+        if entry.fetching is None and (entry.answer is None or now >= entry.fresh_until):
+            entry.fetching = asyncio.create_task(self._fetch(entry, fetch, seconds_max))
+            entry.fetching.add_done_callback(lambda task: task.cancelled() or task.exception())  # there may be no caller to see it
+        if entry.answer is not None and now < entry.fresh_until + STALE_SECONDS:
+            return entry.answer
+        assert entry.fetching is not None
+        return await asyncio.shield(entry.fetching)
+
+    async def _fetch(self, entry: _Entry, fetch: Callable[[], Coroutine[None, None, bytes]], seconds_max: float) -> Answer:
+        start = self._clock()
+        try:
+            answer = Answer(await fetch(), round(time.time() * 1000))
+        finally:
+            entry.answer = entry.fetching = None
+        took = self._clock() - start
+        rest, entry.took = REST_FACTOR * min(took, entry.took), took  # one slow call is no reason to slow down
+        entry.fresh_until = start + took + min(seconds_max, max(FRESH_SECONDS_MIN, rest))
+        entry.answer = answer if len(answer.body) <= ANSWER_BYTES_MAX else None
+        return answer
+
+    def forget(self, token: str) -> None:
+        """Drops a token's answers, as it has changed something."""
+        for key in [key for key in self._entries if key[0] == token]:
+            del self._entries[key]

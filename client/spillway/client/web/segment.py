@@ -1,0 +1,70 @@
+"""Takes in the batch call of Segment's HTTP API, so that its libraries can send here. The write key is a token."""
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+from aiohttp import web
+from spillway.client.web.hooks import as_name
+from spillway.client.web.joining import Joining
+from spillway.client.web.json_form import decoded
+from spillway.client.web.refusals import Refusal, invalid, json_response, of_item
+from spillway.client.web.requests import checked_token, token_of
+from spillway.contract.items import deciding
+from spillway.contract.limits import FRAME_BYTES_MAX, RECORDS_PER_REQUEST_MAX
+from spillway.v1.simple_service_pb2 import SendRequest
+
+_Object = dict[str, msgspec.Raw]  # its values stay exactly as they were written
+
+
+class _Batch(msgspec.Struct, rename="camel"):
+    batch: Annotated[list[_Object], msgspec.Meta(max_length=RECORDS_PER_REQUEST_MAX)]
+    context: _Object | None = None
+    integrations: _Object | None = None
+    sent_at: msgspec.Raw = msgspec.Raw()
+    write_key: str | None = None
+
+
+_BATCH = msgspec.json.Decoder(_Batch)
+_object = msgspec.json.Decoder(_Object | None).decode
+
+
+class Segment:
+    """Handles the requests."""
+
+    def __init__(self, joining: Joining) -> None:
+        self._joining = joining
+
+    async def take(self, request: web.Request, body: bytes) -> web.Response:
+        """Stores each event as a message, in the queue of its user. Raises Refusal."""
+        given = decoded(body, _BATCH)
+        token = token_of(request, basic=True) or checked_token(given.write_key or "")
+        wanted, size = SendRequest(), 0
+        for i, event in enumerate(given.batch):
+            try:
+                payload = _completed(event, given)
+                user, visitor, event_id, kind, name = (as_name(msgspec.json.decode(event.get(field, b"null"))) for field in (
+                    "userId", "anonymousId", "messageId", "type", "event"))
+            except (ValueError, RecursionError) as error:
+                raise invalid(f"batch[{i}]", f"has a context, integrations or an id that cannot be read ({error})") from None
+            if (size := size + len(payload)) > FRAME_BYTES_MAX:
+                raise Refusal("TOO_LARGE", f"has more than {FRAME_BYTES_MAX} bytes with the context in each event; split it", "batch")
+            wanted.records.add(destination=request.match_info["destination"], tenant=request.match_info["tenant"], key=user or visitor,
+                               dedup_id=event_id, message={"id": event_id, "headers": {"type": kind, "event": name}, "payload": payload})
+        if wanted.records and (errors := (await self._joining.send(wanted, token)).errors):
+            refused = deciding(errors, len(wanted.records))
+            refused.field = f"batch[{refused.index}]"
+            raise of_item(refused)
+        return json_response({"success": True})
+
+
+def _completed(event: _Object, batch: _Batch) -> bytes:
+    """Returns an event with what the batch says for all. Its own fields win."""
+    whole: dict[str, Any] = dict(event)
+    whole.pop("writeKey", None)  # consumers must not get the token
+    for name, shared in (("context", batch.context), ("integrations", batch.integrations)):
+        if shared:
+            whole[name] = shared | (_object(event.get(name, b"null")) or {})
+    if batch.sent_at:
+        whole.setdefault("sentAt", batch.sent_at)
+    return msgspec.json.encode(whole)

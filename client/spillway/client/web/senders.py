@@ -1,0 +1,66 @@
+"""Knows how other services sign their webhooks, and where they put an event's id and type. Pure."""
+from __future__ import annotations
+
+import hmac
+from base64 import b64encode
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from spillway.contract.secrets import signing_key
+
+TOLERANCE_SECONDS = 300  # for the time in a signature
+
+Headers = Mapping[str, str]
+
+
+class Signed(NamedTuple):
+    """Holds the signatures of a request, and the one that a secret gives."""
+
+    given: list[str]
+    expected: str
+    time: str | None = None
+
+
+class Sender(NamedTuple):
+    """Describes one kind of sender. `id` and `type` name a header, or after a full stop a field of the JSON body."""
+
+    header: str
+    signed: Callable[[str, str, Headers, bytes], Signed]  # takes the secret, and the value of `header`
+    id: str
+    type: str
+
+
+def _github(secret: str, value: str, headers: Headers, body: bytes) -> Signed:
+    return Signed([value], "sha256=" + hmac.digest(secret.encode(), body, "sha256").hex())
+
+
+def _stripe(secret: str, value: str, headers: Headers, body: bytes) -> Signed:
+    parts = [part.strip() for part in value.split(",")]
+    time = next((part[2:] for part in parts if part.startswith("t=")), "")
+    return Signed(parts, "v1=" + hmac.digest(secret.encode(), f"{time}.".encode() + body, "sha256").hex(), time)
+
+
+def _standard(secret: str, value: str, headers: Headers, body: bytes) -> Signed:
+    time, key = headers.get("webhook-timestamp", ""), signing_key(secret)
+    assert key is not None, "checked when the file was read"
+    digest = hmac.digest(key, f"{headers.get('webhook-id', '')}.{time}.".encode() + body, "sha256")
+    return Signed(value.split(), "v1," + b64encode(digest).decode(), time)
+
+
+SENDERS = {
+    "github": Sender("x-hub-signature-256", _github, "x-github-delivery", "x-github-event"),
+    "stripe": Sender("stripe-signature", _stripe, ".id", ".type"),
+    "standard": Sender("webhook-signature", _standard, "webhook-id", ".type")}
+
+
+def fault(sender: Sender, secrets: list[str], headers: Headers, body: bytes, now: float) -> str:
+    """Returns what is wrong with a request's signature, or "". The names of `headers` are in lower case."""
+    if sender.header not in headers:
+        return "is missing; give the sender the secret"
+    for secret in secrets:
+        given, expected, time = sender.signed(secret, headers[sender.header], headers, body)
+        if any(hmac.compare_digest(one.encode(), expected.encode()) for one in given):
+            if time is None or (time.isdecimal() and len(time) < 12 and abs(now - int(time)) <= TOLERANCE_SECONDS):
+                return ""
+            return f"was made more than {TOLERANCE_SECONDS} s from now; check the clocks"
+    return "does not match the body and the secret"

@@ -1,0 +1,40 @@
+"""Starts what `make run` starts, and types the README's curl commands."""
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+from doc_page import ROOT
+
+from demo.ports import free_ports
+from tests.web.server import Server, until
+
+
+@pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed")
+def test_curl_alone_sends_receives_and_settles_and_the_console_ends_with_the_node(tmp_path):
+    server, (port, peer_port) = Server(), free_ports(2)
+    commands = re.search(r"^```\n(curl .*?)^```", (ROOT / "README.md").read_text(), re.MULTILINE | re.DOTALL)[1]
+    with subprocess.Popen([sys.executable, ROOT / "scripts" / "run.py", "--listen", f"127.0.0.1:{port}", "--peer-listen",
+                           f"127.0.0.1:{peer_port}"], cwd=tmp_path, env=os.environ | {"SPILLWAY_WEB_LISTEN": server.address}) as node:
+        try:
+            until(lambda: server.answers("/readyz"))
+            said = subprocess.check_output(["bash", "-ec", commands.replace("127.0.0.1:8070", server.address)], cwd=tmp_path, timeout=60)
+            _, received, settled = map(json.loads, said.splitlines())
+            assert (received["messages"][0]["message"]["text"], settled) == ("first event", {"errors": []})
+            assert server.stats("hello")["acked_total"] == "1"
+        finally:
+            node.kill()
+    until(lambda: not server.answers("/livez"))
+
+
+@pytest.mark.parametrize(("flags", "said"), [
+    (("--listen", "0.0.0.0:0"), "--behind-proxy"), (("--listen", "8070"), "host:port"), (("--https-cert", "missing.pem"), "--https-key"),
+    (("--hooks", "missing.toml"), "missing.toml: No such file")])
+def test_the_server_refuses_to_start_and_says_why(flags, said):
+    done = subprocess.run([sys.executable, "-m", "spillway.client.cli", "web", *flags], capture_output=True, text=True, timeout=60)
+    assert done.returncode == 2 and said in done.stderr

@@ -1,0 +1,109 @@
+"""Runs `spillway web` as a real process, and calls it."""
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import time
+from contextlib import closing, contextmanager, suppress
+from http.client import HTTPConnection
+
+from demo.ports import free_ports
+from tests.integration.cluster_process import ClusterProcesses
+
+SECONDS_MAX = 60.0
+ADMIN_TOKEN = "an-admin-token-for-the-web-tests"
+
+
+def until(ask):
+    """Returns the first result that is true."""
+    deadline = time.monotonic() + SECONDS_MAX
+    while not (found := ask()):
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+    return found
+
+
+class Server:
+    def __init__(self):
+        self.address = f"127.0.0.1:{free_ports(1)[0]}"
+        self.token = ""  # for calls that name no other
+
+    def request(self, path, body=b"", headers=None, token=None, method="POST"):
+        """Returns the status, and the last line of the answer."""
+        token = self.token if token is None else token
+        with closing(HTTPConnection(self.address, timeout=SECONDS_MAX)) as connection:
+            connection.request(method, path, body if isinstance(body, bytes) else json.dumps(body),
+                               ({"Authorization": f"Bearer {token}"} if token else {}) | (headers or {}))
+            response = connection.getresponse()
+            return response.status, json.loads(response.read().splitlines()[-1])
+
+    def call(self, path, /, **body):
+        """Returns the answer of a call that must succeed: "send", or a name such as "Explain"."""
+        status, answer = self.request(f"/v1/{path}" if path.islower() else f"/v1/admin/{path}", body)
+        assert status == 200, answer
+        return answer
+
+    def send(self, destination, *texts, **fields):
+        return self.call("send", records=[{"destination": destination, "message": {"text": text}, **fields} for text in texts])
+
+    def take(self, destination, count, outcome="ack", **fields):
+        """Receives and settles `count` messages, and returns them."""
+        taken = []
+        while len(taken) < count:
+            some = self.call("receive", destination=destination, messages_max=min(1000, count - len(taken)))["messages"]
+            self.call("settle", handles=[one["handle"] for one in some], outcome=outcome, **fields)
+            taken += some
+        return taken
+
+    def stats(self, destination):
+        return self.call("GetDestinationStats", name=destination)["stats"]
+
+    def make_token(self, *actions, **scope):
+        return self.call("CreateToken", scopes=[{"action": action, **scope} for action in actions])["secret"]
+
+    def answers(self, path):
+        with suppress(ConnectionError):
+            return self.request(path, method="GET")[0] == 200
+        return False
+
+
+@contextmanager
+def serving(nodes, *flags):
+    """Runs the program. It must end well, and log no traceback."""
+    server = Server()
+    log = nodes.directory / f"web-{server.address}.log"
+    command = [sys.executable, "-m", "spillway.client.cli", "web", "--listen", server.address, "-a", ",".join(nodes.addresses), *flags]
+    with log.open("w") as out, subprocess.Popen(command, stderr=out) as process:
+        try:
+            until(lambda: process.poll() is not None or server.answers("/livez"))
+            assert process.poll() is None, log.read_text()
+            yield server
+        finally:
+            process.terminate()
+    assert process.returncode == 0 and "Traceback" not in log.read_text(), log.read_text()
+
+
+@contextmanager
+def running(directory, count, *flags, tokens=False):
+    """Runs nodes and a server. With `tokens`, the server's calls have one that allows everything."""
+    (directory / "admin.token").write_text(ADMIN_TOKEN)
+    auth = ["--auth", "tokens", "--admin-token-file", str(directory / "admin.token")] if tokens else []
+    nodes = ClusterProcesses(directory, count, [*flags, *auth])
+    try:
+        for node in nodes.nodes.values():
+            node.start()
+        with serving(nodes) as server:
+            server.nodes, server.token = nodes, ADMIN_TOKEN * tokens
+            until(lambda: is_settled(server))
+            if tokens:
+                server.token = server.make_token("produce", "lease", "admin")
+            yield server
+    finally:
+        nodes.end()
+
+
+def is_settled(server):
+    status, cluster = server.request("/v1/admin/GetClusterStatus")
+    return status == 200 and cluster["feature_level"] > 1 and not cluster["problems"] and all(
+        [group["leader"]] == group["wanted"][:1] for group in cluster["groups"][1:])

@@ -1,0 +1,118 @@
+"""Tests the calls over HTTP with a real node that asks for tokens."""
+from __future__ import annotations
+
+import gzip
+import json
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import jsonschema
+import pytest
+from spillway.client.web import records
+
+pytestmark = pytest.mark.xdist_group("web-calls")
+
+OPENAPI = json.loads(Path(records.__file__).with_name("openapi.json").read_text())
+
+
+def check_against_openapi(path, answer):
+    content, = OPENAPI["paths"][path]["post"]["responses"]["200"]["content"].values()
+    jsonschema.Draft202012Validator({**content["schema"], "components": OPENAPI["components"]}).validate(answer)
+
+
+def test_a_body_is_a_message_and_comes_back_as_it_was(server):
+    path = "/v1/send/a/%7Bb%7D?tenant=Zo%C3%AB&key=k&id=e1&lane=bulk&ttl=1h&header.kind=x"
+    status, receipt = server.request(path, b"\xff\x00", {"Content-Type": "image/png"})
+    got, = server.take("a/{b}", 1)
+    assert (status, got["tenant"], got["key"], got["lane"], got["sequence"]) == (200, "Zoë", "k", "LANE_BULK", receipt["sequence"])
+    assert got["message"] == {"id": "e1", "headers": {"kind": "x", "Content-Type": "image/png"}, "payload": "/wA="}
+    check_against_openapi("/v1/send/{destination}", receipt)
+    check_against_openapi("/v1/receive", {"messages": [got]})
+    assert server.stats("a/{b}")["messages"] == "0"
+
+
+def test_payloads_in_json_stay_exact_and_a_repeated_request_stores_nothing(server):
+    forms = b'"json": {"n": 12345678901234567890.10}', b'"text": "\\u00e9"', b'"payload": "aGk="', b'"json": null'
+    body = b'\xef\xbb\xbf{"records": [%b]}' % b",".join(b'{"destination": "forms", "message": {%b}}' % one for one in forms)
+    for duplicate in (False, True):
+        _, answer = server.request("/v1/send", gzip.compress(body), {"Idempotency-Key": "k", "Content-Encoding": "gzip"})
+        assert [one["duplicate"] for one in answer["receipts"]] == [duplicate] * 4
+    check_against_openapi("/v1/send", answer)
+    assert [one["message"]["text"] for one in server.take("forms", 4)] == ['{"n": 12345678901234567890.10}', "é", "hi", "null"]
+
+
+def test_the_quick_reader_has_the_fields_of_the_protocol():
+    for name, kind in (("SendRequest", records.JsonRequest), ("ProduceRecord", records.JsonRecord), ("Message", records.JsonMessage)):
+        assert set(kind.__struct_fields__) == set(OPENAPI["components"]["schemas"][name]["properties"])
+
+
+def one(**fields):
+    return {"records": [{"destination": "d", "message": {}, **fields}]}
+
+
+@pytest.mark.parametrize(("path", "body", "status", "field"), [
+    ("send", b"{", 400, "body"), ("send", b"[" * 100_000, 400, "body"), ("send", b'{"records": "\xff"}', 400, "body"),
+    ("send", {"records": []}, 400, "records"), ("send", one(key=7), 400, "records[0].key"), ("send", one(key="\ud800"), 400, "body"),
+    ("send", one(tenant="a\nb"), 400, "records[0].tenant"), ("send", one(delay="soon"), 400, "records[0].delay"),
+    ("send", one(delay="8d"), 400, "records[0].delay"), ("send", one(ttl=1e30), 400, "records[0].ttl"),
+    ("send", one(deliver_at=5), 400, "records[0].deliver_at"), ("send", one(lane="fast"), 400, "records[0].lane"),
+    ("send", one(message={"text": "a", "json": 1}), 400, "records[0].message"),
+    ("send/d?tennant=a", b"", 400, "tennant"), ("send/d?key=%00", b"", 400, "key"), ("send/d", bytes(2 << 20), 400, "body"),
+    ("send/d", bytes(5 << 20), 413, ""), ("send/d", bytes(9 << 20), 413, "body"),
+    ("receive", {}, 400, "destination"), ("receive", {"destination": "d", "wait": 61}, 400, "wait"),
+    ("receive", {"messages_max": -1}, 400, "messages_max"), ("receive", {"queue": "d"}, 400, "queue"),
+    ("settle", {}, 400, "handles"), ("settle", {"handles": "1-1-1"}, 400, "handles"), ("settle", {"handles": ["x"]}, 400, "handles[0]"),
+    ("settle", {"handles": ["1-1-1"]}, 409, "handles[0]"), ("settle", {"handles": ["1-1-1"], "outcome": "done"}, 400, "outcome"),
+    ("admin/Explane", {}, 404, ""), ("admin/Explain", {"destination": "nowhere"}, 404, "destination"), ("admin/Explain", [], 400, "body"),
+    ("admin/PurgeMessages?tenant=a", {"destination": "d"}, 400, "tenant"), ("elsewhere", {}, 404, ""),
+    ("admin/CreateDestination", {"destination": {"name": "d", "policy": {"weight": "heavy"}}}, 400, "destination.policy.weight"),
+    ("admin/CreateDestination", {"destination": {"name": "d", "http": {"url": "x"}}}, 400, "destination.http.url"),
+], ids=lambda value: str(value)[:20])
+def test_an_error_names_its_field(server, path, body, status, field):
+    got, answer = server.request(f"/v1/{path}", body)
+    assert (got, answer["error"]["field"]) == (status, field) and answer["error"]["message"].startswith(field), answer
+
+
+def test_a_body_that_unpacks_to_too_much_is_refused(server):
+    assert server.request("/v1/send/d", gzip.compress(bytes(50 << 20)), {"Content-Encoding": "gzip"})[0] == 413
+
+
+def test_requests_that_share_a_call_get_their_own_results(server):
+    token = server.make_token("produce", destinations="joined", tenants="mine")
+
+    def send(i):
+        return server.request(f"/v1/send/joined?tenant={'mine' if i % 3 else 'other'}&key={i % 20}", b"%d" % i, token=token)
+
+    with ThreadPoolExecutor(30) as threads:
+        answers = list(threads.map(send, range(150)))
+    assert [status for status, _ in answers] == [200 if i % 3 else 403 for i in range(150)]
+    assert {int(one["message"]["text"]): one["sequence"] for one in server.take("joined", 100)} == {
+        i: answer["sequence"] for i, (_, answer) in enumerate(answers) if i % 3}
+    assert server.stats("joined")["enqueued_total"] == "100"
+
+
+@pytest.mark.parametrize("path", ["send/d", "receive", "admin/ListDestinations", "admin/RedriveDeadLetters"])
+def test_every_call_needs_a_valid_token(server, path):
+    assert [server.request(f"/v1/{path}", token=token)[0] for token in ("", "wrong", "é")] == [401] * 3
+
+
+def test_a_recent_answer_is_not_shared_with_another_token(server):
+    server.send("private", "x")
+    tokens = server.token, server.make_token("admin", destinations="other"), ""
+    assert [server.request("/v1/admin/Explain", {"destination": "private"}, {"Cache-Control": "max-stale"}, token)[0]
+            for token in tokens] == [200, 403, 401]
+
+
+def test_administrative_answers_fit_the_openapi_file_and_can_be_sent_back(server):
+    made = server.call("CreateDestination", destination={
+        "name": "admin", "policy": {"ttl": "1h", "nack_policy": "skip", "tenants": {"a": {"limit": {}}}, "retention": {"bytesMax": 9999}},
+        "http": {"url": "https://x.example/", "statuses": {"404": "park"}, "headers": {"A": "b"}}})["destination"]
+    assert (made["policy"]["ttl"], made["http"]["statuses"]) == ("3600s", {"404": "STATUS_OUTCOME_PARK"})
+    assert server.call("UpdateDestination", destination=made)["destination"] | {"etag": ""} == made | {"etag": ""}
+    server.send("admin", "1", "2")
+    server.take("admin", 1, "reject")
+    for name in ("ListDeadLetters", "PeekMessages", "Explain", "ListQueues", "RedriveDeadLetters", "PurgeMessages"):
+        check_against_openapi(f"/v1/admin/{name}", server.call(name, destination="admin"))
+    for name in ("ListDestinations", "ListDestinationStats", "ListTokens", "GetClusterStatus", "GetCaller"):
+        check_against_openapi(f"/v1/admin/{name}", server.call(name))
+    assert server.stats("admin")["purged_total"] == "2"

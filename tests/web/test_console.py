@@ -1,0 +1,288 @@
+"""Uses each page and action of the console in Chromium. Screenshots go to build/screenshots."""
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from urllib.parse import urlencode
+
+import pytest
+from playwright.sync_api import expect, sync_playwright
+
+from demo.ports import free_ports
+from tests.web.server import SECONDS_MAX, is_settled, running, until
+
+CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+pytestmark = [pytest.mark.xdist_group("web-console"), pytest.mark.skipif(not CHROMIUM, reason="chromium is not installed")]
+
+ROOT = Path(__file__).resolve().parents[2]
+MARKUP = "<img src=x onerror=alert(1)>\"'&amp;#?/%"
+SCRIPT = "</pre><script>alert(1)</script>\u202egpj.exe"
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    """Provides three nodes, of which one can be drained, with destinations in several states."""
+    with running(tmp_path_factory.mktemp("console"), 3, "--replicas", "2", tokens=True) as made:
+        troubled(made, "billing")
+        made.send("billing", "{}", "{}", tenant="rival")
+        made.call("PauseDelivery", destination="billing", tenant="rival", reason="unpaid invoice")
+        made.send("crm", *["{}"] * 1200, tenant="acme")
+        made.take("crm", 1, "down", reason="no connection", delay="1h")
+        made.send("warehouse", "{}")
+        made.call("CreateRoute", route={"source": "orders", "targets": [{"destination": "billing"}, {"destination": "crm"}]})
+        made.call("CreateRoute", route={"source": "events", "targets": [
+            {"destination": "orders", "filter": 'headers.type == "order"'}, {"destination": "warehouse", "over_budget": "skip"}]})
+        yield made
+
+
+def troubled(server, destination, tenant="acme", key="user-1", text='{"order": %d}', reason="HTTP 500: database is locked"):
+    """Makes three dead letters, and a queue of three messages whose first one fails."""
+    server.call("send", records=[{"destination": destination, "tenant": tenant, "key": key,
+                                  "message": {"text": text % n, "id": f"{key}-{n}", "headers": {key: tenant}}} for n in range(6)])
+    server.take(destination, 3, "reject", reason=reason)
+    server.take(destination, 1, "retry", reason=reason, delay="1h")
+
+
+@pytest.fixture(scope="module")
+def browser():
+    expect.set_options(timeout=SECONDS_MAX * 1000)
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(executable_path=CHROMIUM, args=["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"])
+
+
+@pytest.fixture
+def page(browser, server):
+    """Provides a tab, in which no script may fail, no policy be violated, and nothing be fetched from elsewhere."""
+    made, wrong = browser.new_page(viewport={"width": 1280, "height": 800}), []
+    made.on("pageerror", lambda error: wrong.append(error))
+    made.on("console", lambda said: said.text.startswith("Failed to load resource") or said.type != "error" or wrong.append(said.text))
+    made.on("request", lambda request: request.url.startswith(f"http://{server.address}/") or wrong.append(request.url))
+
+    def visit(name="", token=server.token, **scope):
+        made.goto(f"http://{server.address}/#/{name}?{urlencode({**scope, 'token': token})}")
+        expect(made).not_to_have_url(re.compile("token"))
+        expect(made.locator("h1")).to_be_visible()
+        expect(made.locator(".loading")).to_have_count(0)
+
+    made.visit = visit
+    yield made
+    made.close()
+    assert not wrong
+
+
+def shows(page, text):
+    expect(page.locator("main")).to_contain_text(text)
+
+
+def button(within, name):
+    return within.get_by_role("button", name=name, exact=True)
+
+
+def change(page, label, says, did, within=None):
+    button(within or page.locator("main"), label).first.click()
+    dialog = page.get_by_role("dialog")
+    expect(dialog).to_contain_text(says)
+    button(dialog, label).click()
+    expect(dialog).to_contain_text(did)
+    button(dialog, "Close").click()
+
+
+def photograph(page, name):
+    page.screenshot(path=ROOT / "build" / "screenshots" / f"{name}.png", full_page=True)
+
+
+PAGES = {
+    "destinations": ("", {}, "no connection"), "destination": ("show", {"destination": "billing"}, "unpaid invoice"),
+    "tenant": ("show", {"destination": "billing", "tenant": "acme"}, "database is locked"),
+    "queue": ("show", {"destination": "billing", "tenant": "acme", "key": "user-1"}, '{"order": 3}'),
+    "dead-letters": ("dead-letters", {"destination": "billing"}, '{"order": 0}'), "routes": ("routes", {}, 'headers.type == "order"'),
+    "cluster": ("cluster", {}, "The cluster is healthy")}
+
+
+@pytest.mark.parametrize(("device", "width", "scheme", "background"), [
+    ("desk", 1280, "light", "rgb(244, 246, 248)"), ("phone", 360, "dark", "rgb(15, 20, 26)")])
+def test_every_page_fits_its_screen(page, device, width, scheme, background):
+    page.set_viewport_size({"width": width, "height": 800})
+    page.emulate_media(color_scheme=scheme)
+    for title, (name, scope, text) in PAGES.items():
+        page.visit(name, **scope)
+        shows(page, text)
+        expect(page.get_by_role("alert")).to_have_count(0)
+        expect(page.locator("body")).to_have_css("background-color", background)
+        assert page.locator("html, section").evaluate_all("all => all.every(one => one.scrollWidth <= one.clientWidth)"), title
+        photograph(page, f"{title}-{device}")
+
+
+def test_the_list_says_why_each_stands_still_and_follows_what_happens(page, server):
+    page.visit()
+    for name, state in (("billing", "1 queue failing"), ("crm", "parked"), ("warehouse", "no consumer")):
+        expect(page.get_by_role("row").filter(has_text=name)).to_contain_text(state)
+    page.get_by_label("Order").select_option("Name")
+    page.get_by_role("searchbox").fill("ware")
+    page.keyboard.press("Enter")
+    expect(page.locator("tbody tr")).to_have_count(1)
+    until(lambda: server.send("warehouse", "{}") and re.match("[1-9]", page.locator('td[data-head="Sent/s"]').inner_text()))
+    expect(page.get_by_role("img", name=f"waiting: {int(server.stats('warehouse')['messages']):,}")).to_be_visible()
+
+
+def test_a_long_list_has_pages(page, server):
+    server.call("send", records=[{"destination": "long", "key": f"k{n:02}", "message": {}} for n in range(25)])
+    page.visit("show", destination="long", tenant="")
+    for label, rows in (("Next", 5), ("Previous", 20)):
+        button(page, label).click()
+        expect(page.locator("tbody tr")).to_have_count(rows)
+    server.take("long", 25, "reject")
+    page.get_by_role("link", name="Dead letters").click()
+    expect(page.locator("article")).to_have_count(20)
+    button(page, "Next").click()
+    expect(page.locator("article")).to_have_count(5)
+
+
+def test_each_change_of_deliveries_says_what_it_will_do_and_does_it(page, server):
+    troubled(server, "changes")
+    server.send("changes", "stays", tenant="other")
+    server.call("ParkDelivery", destination="changes", tenant="other", duration="1h")
+    page.visit("show", destination="changes")
+    change(page, "Unpark", "tenant “other”", "has ended")
+    change(page, "Pause", "New messages are still stored", "paused")
+    assert server.stats("changes")["paused"]
+    change(page, "Resume", "destination “changes”", "has ended")
+    assert server.call("ListGates", destination="changes")["gates"] == []
+
+    page.get_by_role("link", name="acme").first.click()
+    expect(page.locator("h1")).to_have_text("Tenant acme")
+    change(page, "Retry now", "tried again at once", "1 queue")
+    change(page, "Skip failing messages", "moves 1 failing message of tenant “acme”", "Moved 1 message")
+    button(page, "Delete messages").click()
+    expect(page.get_by_role("dialog")).to_contain_text("cannot be undone")
+    photograph(page, "confirmation")
+    button(page, "Cancel").click()
+    change(page, "Delete messages", "deletes 2 messages of tenant “acme”", "Deleted 2 messages")
+    assert [server.stats("changes")[name] for name in ("messages", "dead_letters")] == ["1", "4"]
+
+
+def test_dead_letters_are_put_back_and_removed_singly_or_all(page, server):
+    troubled(server, "letters")
+    page.visit("dead-letters", destination="letters")
+    change(page, "Remove", "deletes 1 dead letter", "Removed 1", page.locator("article").filter(has_text='"order": 1'))
+    change(page, "Put back", "queues 1 dead letter", "Put back 1", page.locator("article").filter(has_text='"order": 2'))
+    expect(page.locator("pre")).to_have_text(['{"order": 0}'])
+    change(page, "Put back all", "queues 1 dead letter", "Put back 1")
+    server.call("RetryStuckQueues", destination="letters")
+    assert [one["message"]["id"][-1] for one in server.take("letters", 3, "reject")] == ["0", "2", "3"]
+    change(page, "Remove all", "deletes 3 dead letters", "Removed 3")
+    assert server.stats("letters")["dead_letters"] == "0"
+
+
+def test_a_delivered_message_is_sent_again_and_secrets_stay_hidden(page, server):
+    port, = free_ports(1)
+    server.call("CreateDestination", destination={"name": "hooks", "policy": {"keep_delivered": "1h"}, "http": {
+        "url": f"http://127.0.0.1:{port}/events?hush", "allow_private_addresses": True, "headers": {"X-Key": "hush"}}})
+    server.send("hooks", "{}", tenant="acme")
+    programs = [subprocess.Popen([sys.executable, *words]) for words in (
+        [ROOT / "examples" / "receiver.py", "--port", str(port)],
+        ["-m", "spillway.client.cli", "dispatch", "-a", server.nodes.addresses[0], "--token", server.token])]
+    try:
+        page.visit("show", destination="hooks", tenant="acme")
+        change(page, "Send again", "adds 1 message", "Queued 1 message")
+        until(lambda: server.stats("hooks")["acked_total"] == "2")
+        photograph(page, "attempts")
+    finally:
+        for one in programs:
+            one.kill()
+            one.wait()
+    page.visit("show", destination="hooks")
+    page.get_by_text("Settings").click()
+    shows(page, f"127.0.0.1:{port}/events")
+    assert "hush" not in page.content()
+
+
+def test_texts_of_users_stay_text(page, server):
+    troubled(server, MARKUP, MARKUP, MARKUP, SCRIPT + "%d", MARKUP)
+    server.call("CreateRoute", route={"source": f"<b>{MARKUP}", "targets": [{"destination": MARKUP, "filter": 'key == "<img>"'}]})
+    server.call("PauseDelivery", destination=MARKUP, tenant=MARKUP, reason=MARKUP)
+
+    def check(text):
+        shows(page, text)
+        expect(page.locator(".loading")).to_have_count(0)
+        expect(page.locator("main, dialog").locator("img, script, b")).to_have_count(0)
+
+    page.visit("routes")
+    check(f"<b>{MARKUP}")
+    page.visit()
+    for kind in ("Destination", "Tenant", "Queue"):
+        check(MARKUP)
+        page.locator(f'td[data-head="{kind}"]').get_by_text(MARKUP).first.click()
+        expect(page.locator("h1")).to_have_text(f"{kind} {MARKUP}")
+    check("</pre><script>alert(1)</script>\\u{202e}gpj.exe3")
+    page.get_by_role("link", name="Dead letters").click()
+    button(page, "Remove all").click()
+    expect(page.get_by_role("dialog")).to_contain_text(MARKUP)
+    check("<script>")
+    photograph(page, "markup")
+
+
+def test_a_customer_sees_only_its_own_until_its_token_is_revoked(page, server):
+    token, answers = server.make_token("admin", destinations="billing", tenants="acme"), []
+    page.on("requestfinished", lambda request: "/v1/" in request.url and answers.append(request.response()))
+    page.visit(token=token)
+    expect(page.get_by_role("link")).to_have_text(["Spillway", "billing"])
+    photograph(page, "customer")
+    for link, text in (("billing", "Tenant acme"), ("user-1", '"order": 3'), ("Dead letters", '"order": 0')):
+        page.get_by_role("link", name=link).first.click()
+        shows(page, text)
+    assert answers and all(one.ok and not re.search("rival|crm|unpaid", one.text()) for one in answers)
+    page.visit("show", token, destination="billing", tenant="rival")
+    shows(page, "has no admin scope")
+    server.call("RevokeToken", token_id=token.split("_")[1])
+    expect(page.locator("h1")).to_have_text("Sign in")
+
+
+def test_the_keyboard_is_enough(page, server):
+    def go_to(text):
+        for _ in range(60):
+            page.keyboard.press("Tab")
+            if page.evaluate("document.activeElement.textContent") == text:
+                return page.keyboard.press("Enter")
+        raise AssertionError(f"Tab does not reach {text}")
+
+    server.send("keys", "x")
+    page.visit(token="")
+    for token, text in (("wrong", "not valid"), (server.token, "keys")):
+        page.keyboard.press("Tab")
+        page.keyboard.type(token + "\n")
+        shows(page, text)
+    go_to("keys")
+    shows(page, "Retry now")
+    go_to("Pause")
+    expect(button(page, "Cancel")).to_be_focused()
+    page.keyboard.press("Escape")
+    expect(button(page, "Pause")).to_be_focused()
+    page.keyboard.press("Enter")
+    expect(button(page, "Cancel")).to_be_focused()
+    page.keyboard.press("Shift+Tab")
+    page.keyboard.type("maintenance\n")
+    shows(page, "maintenance")
+    page.keyboard.press("Escape")
+    go_to("Sign out")
+    expect(page.locator("h1")).to_have_text("Sign in")
+
+
+def test_the_cluster_shows_what_moves_and_which_machine_is_away(page, server):
+    """With one of its two replicas away, a shard cannot finish its move, so that stays visible."""
+    node = server.nodes.nodes["n3"]
+    page.visit("cluster")
+    row = page.get_by_role("row").filter(has_text=node.address)
+    node.kill()
+    expect(row).to_contain_text("no answer")
+    until(lambda: server.call("GetClusterStatus")["groups"][0]["leader"])
+    change(page, "Drain", "from n3", "moving", row)
+    expect(page.locator('td[data-head="From"]').first).to_have_text("n3")
+    photograph(page, "moving")
+    change(page, "Undrain", "n3 gets its share", "moving back", row)
+    node.start()
+    shows(page, "The cluster is healthy")
+    until(lambda: is_settled(server))

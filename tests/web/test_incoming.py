@@ -1,0 +1,97 @@
+"""Tests how webhooks of other services, and Segment's batches, are taken in."""
+from __future__ import annotations
+
+import hmac
+import json
+import time
+from base64 import b64encode
+from datetime import UTC, datetime
+
+import pytest
+from spillway.client import InvalidArgument
+from spillway.client.web.hook_file import load_hooks
+from standardwebhooks import Webhook
+
+from tests.web.server import serving
+
+pytestmark = pytest.mark.xdist_group("web-incoming")
+
+SECRET = "whsec_" + "c2VjcmV0" * 4
+BODY = b'{ "id": "evt_1",\r\n"type": "paid", "account": {"id": 7}}'
+
+
+@pytest.fixture(scope="module")
+def hooks(server):
+    """Provides a second server, which has hooks and a token of its own."""
+    folder = server.nodes.directory
+    (folder / "old").write_text("whsec_" + "A" * 32)
+    (folder / "new").write_text(SECRET + "\n")
+    (folder / "hooks.toml").write_text('[[hook]]\nname = "plain"\ndestination = "plain"\n' + "".join(
+        f'[[hook]]\nname = "{one}"\nsender = "{one}"\ndestination = "{one}"\nsecrets = ["file:old", "file:new"]\nkey_field = "account.id"\n'
+        for one in ("github", "stripe", "standard")))
+    with serving(server.nodes, "--hooks", str(folder / "hooks.toml"), "--token", server.token, "--behind-proxy") as made:
+        yield made
+
+
+def signed(sender, age=0):
+    at = int(time.time()) - age
+    if sender == "github":
+        return {"X-Hub-Signature-256": "sha256=" + hmac.new(SECRET.encode(), BODY, "sha256").hexdigest(), "X-GitHub-Delivery": "evt_1",
+                "X-GitHub-Event": "paid"}
+    if sender == "stripe":
+        return {"Stripe-Signature": f"t={at},v1=00,v1={hmac.new(SECRET.encode(), b'%d.%b' % (at, BODY), 'sha256').hexdigest()},v0=00"}
+    return {"webhook-id": "evt_1", "webhook-timestamp": str(at),
+            "webhook-signature": Webhook(SECRET).sign("evt_1", datetime.fromtimestamp(at, UTC), BODY.decode())}
+
+
+@pytest.mark.parametrize("sender", ["github", "stripe", "standard"])
+def test_only_a_signed_webhook_is_stored_and_only_once(server, hooks, sender):
+    path, headers = f"/hooks/{sender}", signed(sender)
+    for body, given in ((BODY + b" ", headers), (BODY, {}), (BODY, dict.fromkeys(headers, "é"))):
+        assert hooks.request(path, body, given)[0] == 401
+    assert [hooks.request(path, BODY, headers)[1]["duplicate"] for _ in range(2)] == [False, True]
+    got, = server.take(sender, 1)
+    assert got["key"] == "7" and got["message"] == {
+        "id": "evt_1", "text": BODY.decode(), "headers": {"event-type": "paid", **{name.lower(): one for name, one in headers.items()}}}
+
+
+@pytest.mark.parametrize("sender", ["stripe", "standard"])
+def test_an_old_signature_is_refused(hooks, sender):
+    assert "check the clocks" in hooks.request(f"/hooks/{sender}", BODY, signed(sender, 600))[1]["error"]["message"]
+
+
+def basic(text):
+    return {"Authorization": f"Basic {b64encode(text.encode()).decode()}"}
+
+
+def test_the_servers_own_token_is_for_signed_webhooks_only(server, hooks):
+    for path in ("/hooks/plain", "/v1/send/d", "/segment/d/t/v1/batch"):
+        assert hooks.request(path, {"batch": [{}]})[0] == 401
+    assert hooks.request("/v1/admin/ListTokens")[0] == 401
+    assert hooks.request("/hooks/plain", BODY, basic(f"user:{server.token}") | {"Cookie": "a=b", "X-Name": "Zoë"})[0] == 200
+    assert server.take("plain", 1)[0]["message"]["headers"] == {"x-name": "Zoë"}
+
+
+def test_a_batch_of_segment_becomes_messages_in_the_queues_of_its_users(server):
+    key = server.make_token("produce", destinations="track", tenants="acme")
+    first = {"type": "track", "event": "Paid", "userId": 17, "messageId": "m1", "context": {"ip": "own"}}
+    batch = {"batch": [first | {"writeKey": key}, {"type": "page", "userId": None, "anonymousId": "anon", "messageId": "m2"}],
+             "context": {"ip": "all", "locale": "de"}}
+    assert server.request("/segment/track/rival/v1/batch", batch, basic(f"{key}:"), token="")[0] == 403
+    assert server.request("/segment/track/acme/v1/batch", batch, basic(f"{key}:"), token="") == (200, {"success": True})
+    assert server.request("/segment/track/acme/v1/batch", batch | {"writeKey": key}, token="") == (200, {"success": True})
+    got = {one["key"]: one["message"] for one in server.take("track", 2)}
+    assert got.keys() == {"17", "anon"} and server.stats("track")["enqueued_total"] == "2"
+    assert json.loads(got["17"]["text"]) == first | {"context": {"ip": "own", "locale": "de"}}
+    assert got["17"]["headers"] == {"type": "track", "event": "Paid"}
+
+
+@pytest.mark.parametrize(("more", "said"), [
+    ('secret = "hush"', "unknown field `secret`"), ('secrets = ["env:PATH"]', r"hook\[0\].sender"), ('sender = "x"', r"hook\[0\].sender"),
+    ('sender = "github"\nsecrets = ["hush"]', "env:VARIABLE"), ('sender = "github"\nsecrets = ["env:NOT_SET"]', "missing or empty"),
+    ('sender = "standard"\nsecrets = ["env:PATH"]', "whsec_"), ('[[hook]]\nname = "a"\ndestination = "d"', "unique")])
+def test_a_wrong_file_of_hooks_is_refused(tmp_path, more, said):
+    (tmp_path / "hooks.toml").write_text(f'[[hook]]\nname = "a"\ndestination = "d"\n{more}')
+    with pytest.raises(InvalidArgument, match=said) as refused:
+        load_hooks(tmp_path / "hooks.toml")
+    assert "hush" not in refused.value.description

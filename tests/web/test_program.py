@@ -1,0 +1,83 @@
+"""Tests `spillway web` beside three nodes without tokens: whom it keeps out, and what happens when nodes die."""
+from __future__ import annotations
+
+import threading
+from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
+
+import grpc
+import pytest
+from spillway.v1 import simple_service_pb2 as pb
+from spillway.v1.simple_service_pb2_grpc import SimpleServiceStub
+
+from tests.web.server import running, serving, until
+
+pytestmark = pytest.mark.xdist_group("web-program")
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with running(tmp_path_factory.mktemp("three"), 3) as made:
+        yield made
+
+
+@pytest.mark.parametrize("headers", [{"Origin": "https://other.example"}, {"Origin": "null"}, {"Origin": "http://127.0.0.1:1"},
+                                     {"Host": "other.example:8070", "Origin": "http://other.example:8070"}])
+def test_pages_of_other_sites_cannot_make_calls(server, headers):
+    assert server.request("/v1/admin/ListDestinations", headers=headers)[0] == 403
+
+
+def test_it_does_not_open_a_cluster_without_tokens_to_the_network(server):
+    with serving(server.nodes, "--behind-proxy") as public:
+        until(lambda: "--auth tokens" in str(public.request("/readyz", method="GET")))
+        assert public.request("/v1/admin/ListDestinations")[0] == 503
+
+
+def test_a_worker_that_restarts_at_another_node_gets_its_message_again(server):
+    server.send("moved", "first", "second")
+    got = []
+    for address in server.nodes.addresses:
+        with grpc.insecure_channel(address) as channel:
+            got += SimpleServiceStub(channel).Receive(pb.ReceiveRequest(destination="moved", worker="w")).messages
+    assert [one.message.payload for one in got] == [b"first"] * 3
+    assert [server.request("/v1/settle", {"handles": [one.handle]})[0] for one in got] == [409, 409, 200]
+
+
+def test_callers_that_only_repeat_lose_and_reorder_nothing_while_each_node_is_killed(server):
+    done, sent, handled = threading.Event(), [0], defaultdict(list)
+
+    def produce():
+        while not done.is_set():
+            records = [{"destination": "killed", "key": str(key), "message": {"json": sent[0] + n}} for n in (0, 1) for key in range(12)]
+            sent[0] += 2 * (server.request("/v1/send", {"records": records}, {"Idempotency-Key": str(sent[0])})[0] == 200)
+            until(lambda: done.is_set() or progress() >= sent[0] - 6)
+
+    def consume(worker):
+        while not done.is_set():
+            asked = {"destination": "killed", "worker": worker, "messages_max": 5, "wait": 1}
+            for one in server.request("/v1/receive", asked)[1].get("messages", ()):
+                handled[one["key"]].append((int(one["message"]["text"]), one["sequence"]))
+                server.request("/v1/settle", {"handles": [one["handle"]]})
+
+    def progress():
+        return min(len(set(handled[str(key)])) for key in range(12))
+
+    def go_on():
+        before = progress()
+        until(lambda: progress() >= before + 8)
+
+    with ThreadPoolExecutor() as threads:
+        work = [threads.submit(produce), threads.submit(consume, "a"), threads.submit(consume, "b")]
+        try:
+            for node in server.nodes.nodes.values():
+                go_on()
+                node.kill()
+                go_on()
+                node.start()
+                server.nodes.wait_ready()
+        finally:
+            done.set()
+        for one in work:
+            one.result()
+    for got in handled.values():
+        assert got == sorted(got) and [number for number, _ in dict.fromkeys(got)] == list(range(len(set(got))))

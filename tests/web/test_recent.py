@@ -1,0 +1,46 @@
+"""Tests how often consoles make the nodes count."""
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from spillway.client.web.recent import Recent
+from spillway.client.web.refusals import Refusal
+
+
+class Node:
+    def __init__(self, seconds):
+        self.seconds, self.now, self.calls, self.refuses = seconds, 0.0, 0, False
+        self.recent = Recent(lambda: self.now)
+
+    async def count(self):
+        self.calls += 1
+        self.now += self.seconds
+        if self.refuses:
+            raise Refusal("UNAUTHENTICATED", "revoked")
+        return b"%d" % self.calls
+
+    async def look(self):
+        answer = await self.recent.get("token", b"question", self.count)
+        await asyncio.sleep(0)
+        return answer.body
+
+
+@pytest.mark.parametrize(("seconds", "calls"), [(0.001, 150), (0.1, 11)])
+async def test_twenty_pages_cost_as_much_as_one_and_slow_calls_are_made_rarely(seconds, calls):
+    node = Node(seconds)
+    for _ in range(150):
+        await asyncio.gather(*(node.look() for _ in range(20)))
+        node.now += 2.001
+    assert node.calls == calls
+
+
+async def test_a_change_and_a_refusal_drop_the_last_answer():
+    node = Node(0.001)
+    await node.look()
+    node.recent.forget("token")
+    assert await node.look() == b"2"
+    node.now, node.refuses = 2.0, True
+    assert await node.look() == b"2"
+    with pytest.raises(Refusal):
+        await node.look()
