@@ -33,6 +33,7 @@ from bench import (
     throughput,
     tracing,
     transfer,
+    web,
 )
 from bench.medians import medians
 from bench.peers import comparison
@@ -139,11 +140,22 @@ def batches(directory: Path, quick: bool) -> list[dict[str, Any]]:
             for i, (queues, events, batch, partial) in enumerate(cases)]
 
 
+def http_calls(directory: Path, quick: bool) -> list[dict[str, Any]]:
+    """Runs workload r: the HTTP calls."""
+    return web.calls(directory / "r", 4.0 if quick else 10.0)
+
+
+def console(directory: Path, quick: bool) -> dict[str, Any]:
+    """Runs workload s: the console."""
+    return web.console(directory / "s", 1_000, 100_000, 10.0 if quick else 60.0)
+
+
 WORKLOADS: dict[str, Callable[[Path, bool], Any]] = {
     "a": throughputs, "b": round_trips, "c": noisy_neighbour, "d": memories, "e": fail_over,
     "f": picks, "g": isolations, "h": all_changes, "i": transfers, "j": tracings,
-    "k": slow_neighbour, "l": dispatches, "m": filtered, "n": several_processes, "o": large_clusters, "p": own_urls, "q": batches}
-REPEATED = ("a", "b", "c", "n", "peers")  # the workloads that --rounds applies to
+    "k": slow_neighbour, "l": dispatches, "m": filtered, "n": several_processes, "o": large_clusters, "p": own_urls, "q": batches,
+    "r": http_calls, "s": console}
+REPEATED = ("a", "b", "c", "n", "r", "peers")  # the workloads that --rounds applies to
 
 
 def main(argv: list[str]) -> int:
@@ -152,7 +164,8 @@ def main(argv: list[str]) -> int:
     parser.add_argument("workloads", nargs="*", metavar="WORKLOAD",
                         help="a throughput, b round trip, c noisy neighbour, d memory, e failover, f pick, g isolation, "
                              "h changes, i transfer, j tracing, k slow receiver, l dispatcher, m filters, n processes, o large clusters, "
-                             "p own URLs, q batches; default: all of these. peers compares Spillway with other systems")
+                             "p own URLs, q batches, r HTTP calls, s console; default: all of these. "
+                             "peers compares Spillway with other systems")
     parser.add_argument("--peers", metavar="NAMES", help=f"the systems for the workload peers; default: {','.join(comparison.PEERS)}")
     parser.add_argument("--quick", action="store_true", help="run shorter and smaller workloads, for a quick look and not for figures")
     parser.add_argument("--rounds", type=int, default=1, metavar="N", help=f"run {', '.join(REPEATED)} N times, and report the medians")

@@ -14,7 +14,7 @@ def render(results: dict[str, Any]) -> str:
     for letter, section in (("a", _throughput), ("b", _round_trip), ("c", _neighbour), ("d", _memory), ("e", _failover),
                             ("f", _pick), ("g", _isolation), ("h", _changes), ("i", _transfer), ("j", _tracing),
                             ("k", _slow_receiver), ("l", _dispatch), ("m", _filters), ("n", _processes), ("o", _large),
-                            ("p", _own_urls), ("q", _batches), ("peers", render_peers)):
+                            ("p", _own_urls), ("q", _batches), ("r", _http_calls), ("s", _console), ("peers", render_peers)):
         if letter in results:
             rounds = results.get("rounds", {}).get(letter)
             parts.append(section(results) + (f"\nThe figures of {letter} are medians of {len(rounds)} rounds." if rounds else ""))
@@ -247,3 +247,19 @@ def _batches(results: dict[str, Any]) -> str:
                      single["cpu_us_per_event"]["dispatcher"] / cpu["dispatcher"], cpu["node"], r["wrong"]))
     return "q  One dispatcher delivers a backlog of ten tenants\n" + table(
         ("", "events/request", "events/s", "times single", "dispatcher us each", "times cheaper", "node's us", "wrong"), rows)
+
+
+def _http_calls(results: dict[str, Any]) -> str:
+    names = {"nothing": "raw limit: a request that does nothing", "send": "send {}", "receive": "receive {}, and settle"}
+    rows = [(names[r["kind"]].format(r["size"]), r["requests_per_second"], r["events_per_second"], *r["cpu_us_per_event"].values())
+            for r in results["r"]]
+    return "r  HTTP calls through one `spillway web` to one node\n" + table(("", "requests/s", "events/s", "web us each", "node's"), rows)
+
+
+def _console(results: dict[str, Any]) -> str:
+    r = results["s"]
+    rows = [(page, ms["first"], ms["later"]) for page, ms in r["pages_ms"].items()]
+    return (f"s  The console, with {r['destinations']:,} destinations and {r['tenants']:,} tenants\n"
+            + table(("page", "first answer ms", "later ones"), rows)
+            + f"\nThe node takes {r['node_percent']['alone']} % of a core, and {r['node_percent']['watched']} % "
+              f"with {r['viewers']} viewers.")
