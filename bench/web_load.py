@@ -15,7 +15,7 @@ KEYS = 10_000
 EVENT = b'{"text":"%b"}' % (b"x" * (PAYLOAD_BYTES - 11))
 _ONE, _TENANT = {"destination": "d7"}, {"destination": "d7", "tenant": "t7"}
 PAGES: dict[str, dict[str, dict[str, Any]]] = {  # the calls that each page of the console repeats
-    "destinations": {"ListDestinationStats": {"order": "messages", "page_size": 50}},
+    "destinations": {"ListDestinationStats": {"order": "messages", "page_size": 20}},
     "destination": {"GetDestinationStats": {"name": "d7"},
                     **dict.fromkeys(("Explain", "ListGates", "ListStuckQueues", "ListTopTenants"), _ONE)},
     "tenant": dict.fromkeys(("Explain", "ListStuckQueues", "ListQueues", "ListAttempts"), _TENANT),

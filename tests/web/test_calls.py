@@ -116,3 +116,10 @@ def test_administrative_answers_fit_the_openapi_file_and_can_be_sent_back(server
     for name in ("ListDestinations", "ListDestinationStats", "ListTokens", "GetClusterStatus", "GetCaller"):
         check_against_openapi(f"/v1/admin/{name}", server.call(name))
     assert server.stats("admin")["purged_total"] == "2"
+
+
+def test_receivers_that_share_a_call_get_each_message_once(server):
+    server.call("send", records=[{"destination": "shared", "key": str(key), "message": {}} for key in range(90)])
+    with ThreadPoolExecutor(30) as threads:
+        got = list(threads.map(lambda _: server.take("shared", 3), range(30)))
+    assert sorted((int(one["key"]), one["attempt"]) for some in got for one in some) == [(key, 1) for key in range(90)]

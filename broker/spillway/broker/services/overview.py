@@ -10,6 +10,7 @@ import fnmatch
 import re
 from collections.abc import Callable, Iterable
 from heapq import nsmallest
+from operator import attrgetter
 from typing import Any
 
 import grpc
@@ -130,16 +131,17 @@ class Overview:
         response = pb.ListDestinationStatsResponse()
         wanted = {name.encode() for name in self._fitting(request.pattern)}
         levels: dict[bytes, _Levels] = {}
-        sums = dict.fromkeys(_TOTALS, 0)
         now = self._now_ms()
         for runtime in self._shards.shards.led():
-            for i, (name, c) in enumerate(list(runtime.state.counters.items())):
-                if i % SLICE == SLICE - 1:
+            found = [c for name, c in runtime.state.counters.items() if name in wanted]
+            for start in range(0, len(found), SLICE):
+                some = found[start:start + SLICE]
+                for field, counter in _TOTALS.items():
+                    setattr(response.totals, field, getattr(response.totals, field) + sum(map(attrgetter(counter), some)))
+                for c in some:
+                    _count(runtime, c.name, c, levels, now)
+                if len(some) == SLICE:
                     await asyncio.sleep(0)
-                if name in wanted:
-                    _count(runtime, name, c, levels, sums, now)
-        for field, value in sums.items():
-            setattr(response.totals, field, value)
         ranks = await self._ranked(request.order, levels)
         for name in nsmallest(RANKED, ranks, key=lambda name: -ranks[name]):
             if ranks[name]:
@@ -259,9 +261,7 @@ def _rank(stats: pb.DestinationStats, order: int, now: int) -> float:
     return ranks.get(order, 0.0)
 
 
-def _count(runtime: ShardRuntime, name: bytes, c: Counters, levels: dict[bytes, _Levels], sums: dict[str, int], now: int) -> None:
-    for field, counter in _TOTALS.items():
-        sums[field] += getattr(c, counter)
+def _count(runtime: ShardRuntime, name: bytes, c: Counters, levels: dict[bytes, _Levels], now: int) -> None:
     if not c.messages:
         runtime.ages.nothing(name, now)
         if not c.dead:

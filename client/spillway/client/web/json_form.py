@@ -6,7 +6,10 @@ enums may be short ("retry"), durations may be "5m" or a number of seconds, and 
 from __future__ import annotations
 
 import re
+import time
 from base64 import b64encode
+from collections.abc import Callable
+from functools import cache
 from typing import Any, TypeVar
 
 import msgspec
@@ -117,32 +120,41 @@ def is_map(field: Any) -> bool:
     return field.is_repeated and field.message_type is not None and bool(field.message_type.GetOptions().map_entry)
 
 
-def plain(message: Any) -> Any:
+def plain(message: Any) -> dict[str, Any]:
     """Returns a message as JSON values. Zeros and empty lists are there; only unset optional fields are left out."""
-    kind = message.DESCRIPTOR.full_name
-    if kind in (DURATION, TIMESTAMP):
-        return message.ToJsonString()
-    if kind == EVENT:
-        return {"id": message.id, "headers": dict(message.headers), **_payload(message.payload)}
-    out: dict[str, Any] = {}
-    for field in message.DESCRIPTOR.fields:
-        name = field.name
-        if is_map(field):
-            out[name] = {key: _value(field.message_type.fields_by_name["value"], one) for key, one in getattr(message, name).items()}
-        elif field.is_repeated:
-            out[name] = [_value(field, one) for one in getattr(message, name)]
-        elif not field.has_presence or message.HasField(name):
-            out[name] = _value(field, getattr(message, name))
-    return out
+    return {name: write(getattr(message, name)) for name, optional, write in _writers(message.DESCRIPTOR)
+            if not optional or message.HasField(name)}
 
 
-def _value(field: Any, value: Any) -> Any:
-    kind = field.cpp_type
-    if kind == FieldDescriptor.CPPTYPE_MESSAGE:
-        return plain(value)
-    if kind == FieldDescriptor.CPPTYPE_ENUM and (known := field.enum_type.values_by_number.get(value)) is not None:
-        return known.name
-    return str(value) if kind in _LONG else value  # JavaScript would round a long number
+@cache
+def _writers(descriptor: Any) -> list[tuple[str, bool, Callable[[Any], Any]]]:
+    return [(field.name, field.has_presence, _writer(field)) for field in descriptor.fields]
+
+
+def _writer(field: Any) -> Callable[[Any], Any]:
+    if is_map(field):
+        write = _item_writer(field.message_type.fields_by_name["value"])
+        return lambda entries: {key: write(one) for key, one in entries.items()}
+    write = _item_writer(field)
+    return (lambda items: [write(one) for one in items]) if field.is_repeated else write
+
+
+def _item_writer(field: Any) -> Callable[[Any], Any]:
+    if field.message_type is not None:
+        special: dict[str, Callable[[Any], Any]] = {DURATION: lambda one: one.ToJsonString(), TIMESTAMP: _time, EVENT: _event}
+        return special.get(field.message_type.full_name, plain)
+    if field.enum_type is not None:
+        names = {one.number: one.name for one in field.enum_type.values}
+        return lambda number: names.get(number, number)
+    return str if field.cpp_type in _LONG else lambda value: value  # JavaScript would round a long number
+
+
+def _time(stamp: Any) -> str:
+    return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(stamp.seconds))}.{stamp.nanos // 1_000_000:03}Z"
+
+
+def _event(message: Any) -> dict[str, Any]:
+    return {"id": message.id, "headers": dict(message.headers), **_payload(message.payload)}
 
 
 def _payload(payload: bytes) -> dict[str, str]:

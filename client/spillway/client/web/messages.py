@@ -7,11 +7,11 @@ from aiohttp import web
 from spillway.client.web import records
 from spillway.client.web.joining import Joining, Result
 from spillway.client.web.json_form import parse, plain
-from spillway.client.web.nodes import CALL_SECONDS, Nodes
+from spillway.client.web.nodes import Nodes
+from spillway.client.web.receiving import Receiving
 from spillway.client.web.refusals import invalid, json_response, of_item
 from spillway.client.web.requests import token_of
 from spillway.contract.items import deciding
-from spillway.contract.limits import RECEIVE_WAIT_MS_MAX
 from spillway.v1 import simple_service_pb2 as pb
 
 
@@ -19,7 +19,7 @@ class Messages:
     """Handles the requests. Each method raises Refusal."""
 
     def __init__(self, nodes: Nodes, joining: Joining) -> None:
-        self._nodes = nodes
+        self._receiving = Receiving(nodes, joining)
         self._joining = joining
 
     async def send_one(self, request: web.Request, body: bytes) -> web.Response:
@@ -37,9 +37,7 @@ class Messages:
     async def receive(self, request: web.Request, body: bytes) -> web.Response:
         """Leases messages."""
         parse(body, wanted := pb.ReceiveRequest())
-        data = await self._nodes.call("SimpleService/Receive", wanted.SerializeToString(), token_of(request),
-                                      RECEIVE_WAIT_MS_MAX / 1000 + CALL_SECONDS)
-        return json_response(plain(pb.ReceiveResponse.FromString(data)))
+        return json_response({"messages": [plain(one) for one in await self._receiving.receive(wanted, token_of(request))]})
 
     async def settle(self, request: web.Request, body: bytes) -> web.Response:
         """Settles messages."""

@@ -5,12 +5,11 @@ import { latest, plots, useSamples } from "./plot.js";
 import { html, useRef, useState } from "./ui.js";
 import { age, name, number, plural, sentence, visible } from "./words.js";
 
-const ROWS = 50;
 const ORDERS = {
   messages: "Most waiting", trouble: "In trouble", age: "Oldest message", rate: "Busiest", dead_letters: "Most dead letters", name: "Name",
 };
 
-/** Returns [tone, word, reason] from the counts alone. Asking Explain for each row would cost the nodes fifty times as much. */
+/** Returns [tone, word, reason] from the counts alone. Asking Explain for each row would cost the nodes twenty times as much. */
 function stateOf({ stats, http }) {
   const failure = stats.last_failure?.reason ?? "";
   if (stats.paused) return ["warn", "paused", "by an operator"];
@@ -74,7 +73,7 @@ function Whole() {
         ${Object.entries(ORDERS).map(([value, words]) => html`<option value=${value}>${words}</option>`)}
       </select></label>
     </div>
-    <${Paged} key=${JSON.stringify(request)} method="ListDestinationStats" request=${request} size=${ROWS}
+    <${Paged} key=${JSON.stringify(request)} method="ListDestinationStats" request=${request}
       show=${(answer) => html`<${Overview} answer=${answer} filtered=${text} />`} />`;
 }
 
