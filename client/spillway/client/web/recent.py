@@ -1,6 +1,6 @@
 """Shares the answers to counting calls between all consoles with the same token, so that open pages cost the nodes almost nothing.
 
-An answer is used for several hundred times as long as it took. While the next one is fetched, callers still get the last.
+An answer is used for 50 to 300 times as long as it took. While the next one is fetched, callers still get the last.
 """
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from collections import OrderedDict
 from collections.abc import Callable, Coroutine
 from typing import NamedTuple
 
-REST_FACTOR = 300
+REST_FACTOR_MIN, REST_FACTOR = 50, 300
+LIVE_SECONDS = 4.0  # beyond this the lower factor counts: a busy node answers late, and is the one that people watch
 FRESH_SECONDS_MIN, FRESH_SECONDS_MAX = 1.5, 30.0
 FIRST_SECONDS = 0.01  # the most that a first call counts for: it also fills the caches of nodes
 STALE_SECONDS = 5.0  # for which an answer is still used after that
@@ -62,7 +63,8 @@ class Recent:
         finally:
             entry.answer = entry.fetching = None
         took = self._clock() - start
-        rest, entry.took = REST_FACTOR * min(took, entry.took), took  # one slow call is no reason to slow down
+        usual, entry.took = min(took, entry.took), took  # one slow call is no reason to slow down
+        rest = max(REST_FACTOR_MIN * usual, min(REST_FACTOR * usual, LIVE_SECONDS))
         entry.fresh_until = start + took + min(seconds_max, max(FRESH_SECONDS_MIN, rest))
         entry.answer = answer if len(answer.body) <= ANSWER_BYTES_MAX else None
         return answer
