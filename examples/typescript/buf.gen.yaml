@@ -1,0 +1,8 @@
+version: v2
+inputs:
+  - directory: ../../protos
+    paths: [../../protos/spillway/v1]
+plugins:
+  - local: protoc-gen-es
+    out: .
+    opt: [target=ts, import_extension=js]

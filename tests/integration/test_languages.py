@@ -1,0 +1,37 @@
+"""Runs the command of each language in docs/languages.md against a real node."""
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from doc_page import ROOT, blocks, checkout
+from spillway.client import sync
+
+pytestmark = pytest.mark.xdist_group("go-client")  # so that Go compiles gRPC only once
+
+OFFLINE = re.compile("dial tcp|ENOTFOUND|EAI_AGAIN|Unknown host|Temporary failure in name resolution")
+ENVIRONMENT = {"CGO_ENABLED": "0", "MAVEN_OPTS": f"{os.environ.get('MAVEN_OPTS', '')} -XX:TieredStopAtLevel=1", "NPM_CONFIG_AUDIT": "false",
+               "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+
+
+@pytest.mark.parametrize(("language", "tool"), [("go", "go"), ("typescript", "npm"), ("java", "mvn")])
+def test_one_command_generates_builds_and_runs(cluster, tmp_path, language, tool):
+    found = list(blocks(ROOT / "docs" / "languages.md"))
+    command, loop = next((found[i - 1].text, one) for i, one in enumerate(found) if one.language == language)
+    assert loop.text in (ROOT / "docs" / loop.argument).read_text() and len(loop.text.splitlines()) <= 20
+    if not shutil.which(tool):
+        pytest.skip(f"{tool} is not installed")
+    address, = cluster().addresses
+    checkout(tmp_path)
+    done = subprocess.run(command.replace("127.0.0.1:7070", address), shell=True, cwd=tmp_path / "examples" / language, text=True,
+                          env=os.environ | ENVIRONMENT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=280)
+    if done.returncode and OFFLINE.search(done.stdout):
+        pytest.skip(f"{tool} cannot fetch its packages")
+    assert (done.returncode, re.findall(r"acme/order-1: (\w+)", done.stdout)) == (0, ["created", "paid", "shipped"]), done.stdout
+    with sync.Client(address) as client:
+        assert client.admin.destination_stats(f"example-{language}").acked_total == 3
