@@ -20,6 +20,6 @@ ENV PATH=/opt/spillway/bin:/usr/local/bin:/usr/bin:/bin
 ENV PYTHONDONTWRITEBYTECODE=1
 USER 10001:10001
 WORKDIR /var/lib/spillway
-EXPOSE 7070 7071
+EXPOSE 7070 7071 8070
 ENTRYPOINT ["/opt/spillway/bin/spillway"]
 CMD ["serve"]
