@@ -4,10 +4,10 @@ from __future__ import annotations
 import os
 import re
 from pathlib import Path
-from typing import Literal
 
 import msgspec
 from spillway.client.errors import InvalidArgument
+from spillway.client.web.senders import SENDERS
 from spillway.contract.secrets import SYMMETRIC, signing_key
 from spillway.contract.text_files import parse_toml, text_of
 
@@ -17,7 +17,7 @@ class Hook(msgspec.Struct, forbid_unknown_fields=True):
 
     name: str
     destination: str
-    sender: Literal["github", "stripe", "standard"] | None = None
+    sender: str | None = None
     secrets: list[str] = []
     tenant: str = ""
     key_field: str = ""
@@ -38,8 +38,8 @@ def load_hooks(path: Path) -> dict[str, Hook]:
         where = f"{path}: hook[{i}]"
         if not re.fullmatch(r"[\w-]+", hook.name, re.ASCII) or hook.name in hooks:
             raise InvalidArgument(f"{where}.name", "must be unique, and have only letters, digits, '_' and '-'")
-        if hook.secrets and hook.sender is None:
-            raise InvalidArgument(f"{where}.sender", 'is needed to check signatures: "github", "stripe" or "standard"')
+        if (hook.secrets or hook.sender is not None) and hook.sender not in SENDERS:
+            raise InvalidArgument(f"{where}.sender", f"must be one of: {', '.join(SENDERS)}")
         hook.secrets = [_secret(f"{where}.secrets[{n}]", one, path.parent) for n, one in enumerate(hook.secrets)]
         if hook.sender == "standard" and not all(one.startswith(SYMMETRIC) and signing_key(one) for one in hook.secrets):
             raise InvalidArgument(f"{where}.secrets", f"must each be {SYMMETRIC!r} and base64 of 24 to 64 bytes")
