@@ -1,6 +1,10 @@
 // Sends three events, and handles events until none has come for a second.
 package main
 
+// The plugins are built first. Otherwise buf starts both at once, and each compiles the packages that they share.
+//go:generate go build tool
+//go:generate buf generate
+
 import (
 	"context"
 	"crypto/rand"

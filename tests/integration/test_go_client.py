@@ -14,15 +14,12 @@ from cluster_process import ClusterProcesses
 pytestmark = pytest.mark.xdist_group("go-client")  # one process runs all tests that share the program
 
 ROOT = Path(__file__).resolve().parents[2]
-CACHE = ROOT / "build" / "go"
-PLUGINS = ("google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.10", "google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.5.1")
-PACKAGE = "spillway.test/client/spillwayv1"
 BUILD_SECONDS = 300
 
 
 def go(*argv: str, cwd: Path) -> None:
     """Runs the go command. Skips the test if modules cannot be downloaded."""
-    env = dict(os.environ, GOBIN=str(CACHE / "bin"), GOFLAGS="-mod=mod", CGO_ENABLED="0")
+    env = dict(os.environ, PATH=f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}", CGO_ENABLED="0")
     done = subprocess.run(["go", *argv], cwd=cwd, env=env, capture_output=True, text=True, timeout=BUILD_SECONDS)
     if done.returncode and any(s in done.stderr for s in ("dial tcp", "no such host", "i/o timeout", "connection refused")):
         pytest.skip(f"Go modules cannot be fetched here: {done.stderr.strip().splitlines()[-1]}")
@@ -30,31 +27,18 @@ def go(*argv: str, cwd: Path) -> None:
 
 
 @pytest.fixture(scope="module")
-def program() -> Path:
-    """Compiles the client. Its generated code is made anew each time, and never committed."""
+def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Compiles the client in a copy of the Go example's module, so that both use the same versions and share Go's caches."""
     if shutil.which("go") is None:
         pytest.skip("go is not installed")
-    source = CACHE / "client"
-    shutil.rmtree(source, ignore_errors=True)
-    (source / "spillwayv1").mkdir(parents=True)
-    here = Path(__file__).parent / "go"
-    shutil.copy(here / "main.go", source / "main.go")
-    shutil.copy(here / "go.mod.template", source / "go.mod")
-    for plugin in PLUGINS:
-        if not (CACHE / "bin" / plugin.split("/")[-1].split("@")[0]).exists():
-            go("install", plugin, cwd=ROOT)
-    import grpc_tools
-
-    protos = sorted(str(p.relative_to(ROOT / "protos")) for p in (ROOT / "protos" / "spillway" / "v1").glob("*.proto"))
-    mapping = [f"--{kind}_opt=M{p}={PACKAGE}" for p in protos for kind in ("go", "go-grpc")]
-    subprocess.run(
-        [sys.executable, "-m", "grpc_tools.protoc", f"-I{ROOT / 'protos'}", f"-I{Path(grpc_tools.__file__).parent / '_proto'}",
-         f"--go_out={source}", f"--go-grpc_out={source}", "--go_opt=module=spillway.test/client",
-         "--go-grpc_opt=module=spillway.test/client", *mapping, *protos],
-        check=True, env=dict(os.environ, PATH=f"{CACHE / 'bin'}{os.pathsep}{os.environ['PATH']}"))
-    go("mod", "tidy", cwd=source)
-    go("build", "-o", str(CACHE / "spillway-client"), ".", cwd=source)
-    return CACHE / "spillway-client"
+    copy = tmp_path_factory.mktemp("go-client")
+    for folder in ("protos", "examples/go"):
+        shutil.copytree(ROOT / folder, copy / folder)
+    source = copy / "examples" / "go"
+    go("generate", cwd=source)
+    shutil.copy(Path(__file__).parent / "go" / "main.go", source)
+    go("build", "-o", "client", ".", cwd=source)
+    return source / "client"
 
 
 @pytest.mark.parametrize("nodes", [1, 3])

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from cluster_process import ClusterProcesses
 from doc_page import ROOT, blocks, checkout
 from spillway.client import sync
 
@@ -19,14 +20,24 @@ ENVIRONMENT = {"CGO_ENABLED": "0", "MAVEN_OPTS": f"{os.environ.get('MAVEN_OPTS',
                "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
 
 
+@pytest.fixture(scope="module")
+def address(tmp_path_factory):
+    """Runs one node for all languages. Each has its own destination."""
+    nodes = ClusterProcesses(tmp_path_factory.mktemp("languages"), 1)
+    try:
+        nodes.start()
+        yield nodes.addresses[0]
+    finally:
+        nodes.end()
+
+
 @pytest.mark.parametrize(("language", "tool"), [("go", "go"), ("typescript", "npm"), ("java", "mvn")])
-def test_one_command_generates_builds_and_runs(cluster, tmp_path, language, tool):
+def test_one_command_generates_builds_and_runs(address, tmp_path, language, tool):
     found = list(blocks(ROOT / "docs" / "languages.md"))
     command, loop = next((found[i - 1].text, one) for i, one in enumerate(found) if one.language == language)
     assert loop.text in (ROOT / "docs" / loop.argument).read_text() and len(loop.text.splitlines()) <= 20
     if not shutil.which(tool):
         pytest.skip(f"{tool} is not installed")
-    address, = cluster().addresses
     checkout(tmp_path)
     done = subprocess.run(command.replace("127.0.0.1:7070", address), shell=True, cwd=tmp_path / "examples" / language, text=True,
                           env=os.environ | ENVIRONMENT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=280)

@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
-	pb "spillway.test/client/spillwayv1"
+	pb "example/spillway/v1"
 )
 
 const (
