@@ -8,6 +8,17 @@ x-program: &program
   environment:
     SPILLWAY_ADDRESS: n1:7070,n2:7070,n3:7070
 
+x-check: &check
+  interval: 10s
+  start_period: 60s
+
+# The image has no curl, and urllib would use a proxy that Docker sets for containers.
+x-ready: &ready |
+  import http.client, sys
+  connection = http.client.HTTPConnection(sys.argv[1], timeout=5)
+  connection.request("GET", "/readyz")
+  sys.exit(connection.getresponse().status != 200)
+
 x-node: &node
   <<: *program
   environment:
@@ -15,9 +26,8 @@ x-node: &node
     SPILLWAY_PEER_LISTEN: 0.0.0.0:7071
     SPILLWAY_PEERS: n1=n1:7071/n1:7070,n2=n2:7071/n2:7070,n3=n3:7071/n3:7070
   healthcheck:
+    <<: *check
     test: [CMD, spillway, status, --address, "127.0.0.1:7070"]
-    interval: 10s
-    start_period: 60s
 
 services:
   n1:
@@ -35,11 +45,17 @@ services:
     volumes: ["n3:/var/lib/spillway"]
   dispatcher:
     <<: *program
-    command: dispatch
+    command: dispatch --probe-listen 127.0.0.1:7080
+    healthcheck:
+      <<: *check
+      test: [CMD, python, -c, *ready, "127.0.0.1:7080"]
   web:
     <<: *program
     command: web --listen 0.0.0.0:8070 --allow-insecure
     ports: ["127.0.0.1:8070:8070"]
+    healthcheck:
+      <<: *check
+      test: [CMD, python, -c, *ready, "127.0.0.1:8070"]
 
 volumes:
   n1:
