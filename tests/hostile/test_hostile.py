@@ -11,8 +11,9 @@ from tests.hostile.suite import attack
 def test_all_services_are_attacked() -> None:
     """The attacks cover all services that a node serves."""
     served = {method.path.split("/")[1] for method in methods(PEERS)}
-    assert served == {"spillway.v1.QueueService", "spillway.v1.AdminService", "spillway.v1.ClusterService", "spillway.peer.v1.PeerService",
-                      "spillway.peer.v1.ShareService", "spillway.peer.v1.IncidentService"}
+    assert served == {"spillway.v1.QueueService", "spillway.v1.AdminService", "spillway.v1.ClusterService", "spillway.v1.SimpleService",
+                      "spillway.peer.v1.PeerService", "spillway.peer.v1.ShareService", "spillway.peer.v1.IncidentService",
+                      "spillway.peer.v1.SettingsService"}
     assert len(methods(CLIENTS)) > 25
 
 

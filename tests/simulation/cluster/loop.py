@@ -283,7 +283,7 @@ def _end(coroutine: Any) -> None:
         try:
             coroutine.close()
             return
-        except Exception:  # it waits again, or its `finally` fails
+        except (Exception, BaseExceptionGroup):  # it waits again, its `finally` fails, or a TaskGroup wraps the GeneratorExit
             pass
 
 

@@ -13,10 +13,11 @@ from spillway.broker.services.principal import TRUSTED, Principal
 from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1 import cluster_service_pb2 as cluster
 from spillway.v1 import queue_service_pb2 as queue
+from spillway.v1 import simple_service_pb2 as simple
 from spillway.v1 import token_pb2
 
 SERVICES = [module.DESCRIPTOR.services_by_name[name] for module, name in (
-    (admin, "AdminService"), (cluster, "ClusterService"), (queue, "QueueService"))]
+    (admin, "AdminService"), (cluster, "ClusterService"), (queue, "QueueService"), (simple, "SimpleService"))]
 METHODS = {f"/{service.full_name}/{method.name}": method for service in SERVICES for method in service.methods}
 EVERYTHING = {"/spillway.v1.AdminService/" + name for name in ("CreateToken", "ListTokens", "RevokeToken")} | {
     "/spillway.v1.ClusterService/" + name for name in ("DrainNode", "UndrainNode", "RemoveNode", "Backup")}
