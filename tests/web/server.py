@@ -72,7 +72,7 @@ class Server:
 def serving(nodes, *flags):
     """Runs the program. It must end well, and log no traceback."""
     server = Server()
-    log = nodes.directory / f"web-{server.address}.log"
+    log = server.log = nodes.directory / f"web-{server.address}.log"
     command = [sys.executable, "-m", "spillway.client.cli", "web", "--listen", server.address, "-a", ",".join(nodes.addresses), *flags]
     with log.open("w") as out, subprocess.Popen(command, stderr=out) as process:
         try:

@@ -1,14 +1,21 @@
 """Tests the calls over HTTP with a real node that asks for tokens."""
 from __future__ import annotations
 
+import asyncio
 import gzip
 import json
+import socket
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import jsonschema
 import pytest
-from spillway.client.web import records
+from aiohttp import StreamReader
+from aiohttp.test_utils import make_mocked_request
+from spillway.client.web import bodies, records
+from spillway.client.web.refusals import Refusal
 
 pytestmark = pytest.mark.xdist_group("web-calls")
 
@@ -59,6 +66,10 @@ def one(**fields):
     ("send", one(message={"text": "a", "json": 1}), 400, "records[0].message"),
     ("send/d?tennant=a", b"", 400, "tennant"), ("send/d?key=%00", b"", 400, "key"), ("send/d", bytes(2 << 20), 400, "body"),
     ("send/d", bytes(5 << 20), 413, ""), ("send/d", bytes(9 << 20), 413, "body"),
+    ("send", {}, 400, "records"), ("send", one(text="x"), 400, "records[0].text"), ("send/d?tenant=a&tenant=b", b"", 400, "tenant"),
+    ("send/d?tenant=Zo%EB", b"", 400, "URL"), ("send/%EB", b"", 400, "URL"), ("send/d/", b"", 400, "destination"),
+    ("send/a%0Ab", b"", 400, "destination"), ("a%0Ab", b"", 404, ""),
+    ("admin/CreateDestination", {"destination": {"policy": {"weight": 10 ** 400}}}, 400, "destination.policy.weight"),
     ("receive", {}, 400, "destination"), ("receive", {"destination": "d", "wait": 61}, 400, "wait"),
     ("receive", {"messages_max": -1}, 400, "messages_max"), ("receive", {"queue": "d"}, 400, "queue"),
     ("settle", {}, 400, "handles"), ("settle", {"handles": "1-1-1"}, 400, "handles"), ("settle", {"handles": ["x"]}, 400, "handles[0]"),
@@ -71,6 +82,34 @@ def one(**fields):
 def test_an_error_names_its_field(server, path, body, status, field):
     got, answer = server.request(f"/v1/{path}", body)
     assert (got, answer["error"]["field"]) == (status, field) and answer["error"]["message"].startswith(field), answer
+
+
+@pytest.mark.parametrize(("body", "said"), [
+    (one(dedupId="a"), "records[0].dedupId: is not a field; there are: destination, message, tenant, key, dedup_id,"),
+    (one(message={"body": "a"}), "there are: id, headers, payload, text, json"), (one(key=7), "must be a string, not a number"),
+    ({"records": [{"destination": "d"}]}, "records[0].message: is missing"), ({"records": []}, "must have 1 to 4096 entries"),
+    (one(message={"payload": "hello world"}), "use text or json"), (one(message={"payload": {}}), "use text or json")])
+def test_an_error_in_a_list_of_records_says_what_to_write(server, body, said):
+    assert said in server.request("/v1/send", body)[1]["error"]["message"]
+
+
+@pytest.mark.parametrize(("encoding", "pack"), [("gzip", gzip.compress), ("X-Gzip", gzip.compress), ("deflate", zlib.compress)])
+def test_a_packed_body_is_stored_whole_or_not_at_all(server, encoding, pack):
+    path, text = f"/v1/send/{encoding}", "an event " * 5000
+    packed = pack(text.encode())
+    for body, named, field in ((packed[:-30], encoding, "body"), (packed + b"more", encoding, "body"), (b"plain", encoding, "body"),
+                               (packed, "br", "Content-Encoding"), (packed, "snappy", "Content-Encoding")):
+        status, answer = server.request(path, body, {"Content-Encoding": named})
+        assert status == 400 and answer["error"]["field"] == field
+    assert server.request(path, packed, {"Content-Encoding": encoding})[0] == 200
+    assert server.take(encoding, 1)[0]["message"]["text"] == text and server.stats(encoding)["enqueued_total"] == "1"
+
+
+def test_what_is_not_http_leaves_no_traceback_in_the_log(server):
+    with socket.create_connection(server.address.split(":")) as connection:
+        connection.sendall(b"\x16\x03\x01 a caller that expects https\r\n\r\n")
+        assert b" 400 " in connection.recv(100)
+    assert "Traceback" not in server.log.read_text()
 
 
 def test_a_body_that_unpacks_to_too_much_is_refused(server):
@@ -123,3 +162,20 @@ def test_receivers_that_share_a_call_get_each_message_once(server):
     with ThreadPoolExecutor(30) as threads:
         got = list(threads.map(lambda _: server.take("shared", 3), range(30)))
     assert sorted((int(one["key"]), one["attempt"]) for some in got for one in some) == [(key, 1) for key in range(90)]
+
+
+async def test_large_bodies_that_fill_the_memory_do_not_keep_small_ones_out(monkeypatch):
+    def read(size):
+        content = StreamReader(Mock(), 1 << 20, loop=asyncio.get_running_loop())
+        content.feed_data(bytes(size))
+        content.feed_eof()
+        return held.read(make_mocked_request("POST", "/", payload=content))
+
+    monkeypatch.setattr(bodies, "BODIES_BYTES_MAX", 100_000)
+    held = bodies.Bodies()
+    first = await read(100_000)
+    with pytest.raises(Refusal, match="under way"):
+        await read(50_000)
+    assert await read(100)
+    held.release(first)
+    assert await read(50_000)

@@ -6,13 +6,14 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from aiohttp import web
 from spillway.client.web import files
 from spillway.client.web.administration import Administration
+from spillway.client.web.bodies import Bodies
 from spillway.client.web.hook_file import Hook
 from spillway.client.web.hooks import Hooks
 from spillway.client.web.joining import Joining
 from spillway.client.web.messages import Messages
 from spillway.client.web.nodes import Nodes
 from spillway.client.web.refusals import Refusal, invalid, json_response
-from spillway.client.web.requests import Bodies, check_origin
+from spillway.client.web.requests import check_origin, check_url
 from spillway.client.web.segment import Segment
 
 Handler = Callable[[web.Request, bytes], Awaitable[web.StreamResponse]]
@@ -33,6 +34,7 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
             try:
                 if request.method != "POST":
                     raise Refusal("METHOD_NOT_ALLOWED", "use POST")
+                check_url(request)
                 if not takes_query and request.query:  # a "?tenant=acme" that was ignored could purge all tenants
                     raise invalid(next(iter(request.query)), "belongs in the JSON body, not in the URL")
                 if not checks_origin:
@@ -51,11 +53,11 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
     async def unknown(request: web.Request) -> web.Response:
         return Refusal("NOT_FOUND", "there is no such path; /openapi.json lists all").response()
 
-    made = web.Application()
+    made = web.Application(handler_args={"auto_decompress": False})
     made.add_routes([
-        post("/v1/send", messages.send), post("/v1/send/{destination:.+}", messages.send_one, takes_query=True),
+        post("/v1/send", messages.send), post("/v1/send/{destination:(?s:.+)}", messages.send_one, takes_query=True),
         post("/v1/receive", messages.receive), post("/v1/settle", messages.settle), post("/v1/admin/{method}", Administration(nodes).call),
         post("/hooks/{name}", Hooks(hooks, joining, own_token, check).take, takes_query=True, checks_origin=True),
         post("/segment/{destination:[^/]+}/{tenant:[^/]+}/v1/{call:batch/?|import/?}", segment.take),
-        web.get("/livez", probe), web.get("/readyz", probe), *files.routes(), web.route("*", "/{rest:.*}", unknown)])
+        web.get("/livez", probe), web.get("/readyz", probe), *files.routes(), web.route("*", "/{rest:(?s:.*)}", unknown)])
     return made

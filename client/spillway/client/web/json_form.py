@@ -5,7 +5,6 @@ enums may be short ("retry"), durations may be "5m" or a number of seconds, and 
 """
 from __future__ import annotations
 
-import re
 import time
 from base64 import b64encode
 from collections.abc import Callable
@@ -18,6 +17,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from spillway.client.policy_file import parse_duration
 from spillway.client.web.refusals import invalid
+from spillway.client.web.shapes import misfit
 
 DURATION, TIMESTAMP, EVENT = "google.protobuf.Duration", "google.protobuf.Timestamp", "spillway.v1.Message"
 ITEMS_MAX = 10_000  # of a list or a map; nodes take no more
@@ -25,7 +25,6 @@ _WANTED = {FieldDescriptor.CPPTYPE_STRING: "a string", FieldDescriptor.CPPTYPE_B
            FieldDescriptor.CPPTYPE_DOUBLE: "a number", FieldDescriptor.CPPTYPE_MESSAGE: 'a time such as "2030-01-31T08:00:00Z"'}
 _LONG = (FieldDescriptor.CPPTYPE_INT64, FieldDescriptor.CPPTYPE_UINT64)
 _ANY = msgspec.json.Decoder()
-_PLACE = re.compile(r"(.*?)(?: - at (?:`key` in )?`\$\.?(.*)`)?", re.DOTALL)
 
 T = TypeVar("T")
 
@@ -38,9 +37,8 @@ def decoded(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
             body.decode()
         return decoder.decode(body or b"{}")
     except msgspec.ValidationError as error:
-        found = _PLACE.fullmatch(str(error))
-        assert found is not None
-        raise invalid(found[2] or "body", found[1]) from None
+        field, why = misfit(error, decoder.type)
+        raise invalid(field or "body", why) from None
     except (ValueError, RecursionError) as error:
         raise invalid("body", f"is not JSON in UTF-8 ({error})") from None
 
@@ -90,7 +88,7 @@ def _set_many(message: Any, field: Any, value: Any, path: str) -> None:
 def _set_plain(message: Any, field: Any, value: Any, path: str, wanted: str) -> None:
     try:
         json_format.ParseDict({field.name: value}, message)
-    except json_format.ParseError:
+    except (json_format.ParseError, OverflowError):
         raise invalid(path, f"must be {wanted}") from None
 
 

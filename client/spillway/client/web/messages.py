@@ -24,6 +24,8 @@ class Messages:
 
     async def send_one(self, request: web.Request, body: bytes) -> web.Response:
         """Stores the body as one message."""
+        if request.rel_url.raw_path.endswith("/"):  # it would make a second destination, which nobody consumes
+            raise invalid("destination", "ends with '/'; leave that out, or write %2F if it belongs to the name")
         wanted = records.of_raw(request.match_info["destination"], request.query, request.headers, body)
         return answer_for_one(await self._joining.send(wanted, token_of(request)))
 

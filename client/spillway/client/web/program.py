@@ -4,6 +4,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import gc
+import logging
 import os
 import resource
 import signal
@@ -14,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from aiohttp import web
+from aiohttp.http import HttpProcessingError
 from spillway.client.addresses import is_loopback
 from spillway.client.connecting import add_arguments, from_arguments
 from spillway.client.connection import Channels
@@ -95,10 +97,16 @@ def _tls(options: argparse.Namespace) -> ssl.SSLContext | None:
     return context
 
 
+def _is_our_fault(record: logging.LogRecord) -> bool:
+    """aiohttp logs a traceback for each request that is not HTTP, with its first bytes. Its caller gets a 400, and that is enough."""
+    return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError | web.RequestPayloadError))
+
+
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the server, and returns the exit code. Waits for a cluster that cannot be reached."""
     options = parser().parse_args(argv)
     logs.configure(options.log_level, options.log_format, text="%(asctime)s %(levelname)s %(name)s %(message)s")
+    logging.getLogger("aiohttp.server").addFilter(_is_our_fault)
     with suppress(ValueError, OSError):  # each connection is a file
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))

@@ -84,6 +84,8 @@ def of_raw(destination: str, query: Mapping[str, str], headers: Mapping[str, str
     record = request.records.add(destination=destination, tenant=query.get("tenant"), key=query.get("key"),
                                  dedup_id=query.get("dedup_id") or _idempotency(headers), message={"id": query.get("id"), "payload": body})
     for name, value in query.items():
+        if value != query[name]:
+            raise invalid(name, "is given twice; give it once")
         if name in OPTIONS:
             set_field(record, name, value, name)
         elif name.startswith("header."):

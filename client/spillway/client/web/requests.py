@@ -1,19 +1,15 @@
-"""Reads the token and the body of a request, and keeps out those that other web sites make a browser send."""
+"""Reads the token of a request, checks its URL, and keeps out requests that other web sites make a browser send."""
 from __future__ import annotations
 
-import asyncio
 import base64
 import re
 from collections.abc import Sequence
 from ipaddress import ip_address
+from urllib.parse import unquote_to_bytes
 
 from aiohttp import web
-from aiohttp.http import HttpProcessingError
 from spillway.client.web.refusals import Refusal, invalid
 
-BODY_BYTES_MAX = 8 << 20  # unpacked; a full call of 4 MiB fits also in base64
-BODIES_BYTES_MAX = 256 << 20  # of all requests under way
-BODY_SECONDS = 60.0
 _TOKEN = re.compile(r"[!-~]{0,7000}")  # gRPC refuses longer metadata
 
 
@@ -38,36 +34,14 @@ def checked_token(token: str) -> str:
     return token
 
 
-class Bodies:
-    """Reads bodies, and bounds the memory that they take together."""
-
-    def __init__(self) -> None:
-        self._held = 0
-
-    async def read(self, request: web.Request) -> bytes:
-        """Returns a body, unpacked. Call `release` when its request is answered. Raises Refusal."""
-        body, content = bytearray(), request.content
+def check_url(request: web.Request) -> None:
+    """Raises Refusal unless the URL is UTF-8. Otherwise two tenants or keys could be read as the same."""
+    url = request.raw_path
+    if "%" in url or not url.isascii():
         try:
-            async with asyncio.timeout(None if content.is_eof() else BODY_SECONDS):
-                while more := await content.readany():
-                    body += more
-                    self._held += len(more)
-                    if len(body) > BODY_BYTES_MAX:
-                        raise Refusal("TOO_LARGE", f"has more than {BODY_BYTES_MAX} bytes; split it", "body")
-                    if self._held > BODIES_BYTES_MAX:
-                        raise Refusal("UNAVAILABLE", "too many requests are under way; send it again")
-        except TimeoutError:
-            raise Refusal("TOO_SLOW", f"did not arrive within {BODY_SECONDS:g} s", "body") from None
-        except (web.RequestPayloadError, HttpProcessingError):
-            raise invalid("body", "is cut off, or does not match its Content-Encoding") from None
-        finally:
-            self._held -= len(body)
-        self._held += len(body)
-        return bytes(body)
-
-    def release(self, body: bytes) -> None:
-        """Makes room for other bodies."""
-        self._held -= len(body)
+            unquote_to_bytes(url.encode(errors="surrogateescape")).decode()
+        except UnicodeDecodeError:
+            raise invalid("URL", "is not UTF-8; write é as %C3%A9") from None
 
 
 def check_origin(request: web.Request, hosts: Sequence[str]) -> None:
