@@ -6,6 +6,7 @@ import json
 import time
 from base64 import b64encode
 from datetime import UTC, datetime
+from urllib.parse import urlencode
 
 import pytest
 from spillway.client import InvalidArgument
@@ -60,6 +61,23 @@ def test_an_old_signature_is_refused(hooks, sender):
     assert "check the clocks" in hooks.request(f"/hooks/{sender}", BODY, signed(sender, 600))[1]["error"]["message"]
 
 
+def test_the_key_is_found_in_the_form_that_github_sends_by_default(server, hooks):
+    body = urlencode({"payload": BODY}).encode()
+    assert hooks.request("/hooks/github", body, {
+        "Content-Type": "application/x-www-form-urlencoded",
+        "X-Hub-Signature-256": "sha256=" + hmac.new(SECRET.encode(), body, "sha256").hexdigest()})[0] == 200
+    got, = server.take("github", 1)
+    assert (got["key"], got["message"]["text"]) == ("7", body.decode())
+
+
+def test_the_operator_is_told_if_the_servers_own_token_does_not_do(server, hooks):
+    with serving(server.nodes, "--hooks", str(server.nodes.directory / "hooks.toml")) as tokenless:
+        for _ in range(2):
+            status, answer = tokenless.request("/hooks/github", BODY, signed("github"))
+            assert status == 503 and "--token-file" in answer["error"]["message"]
+        assert tokenless.log.read_text().count("--token-file") == 1
+
+
 def basic(text):
     return {"Authorization": f"Basic {b64encode(text.encode()).decode()}"}
 
@@ -86,8 +104,17 @@ def test_a_batch_of_segment_becomes_messages_in_the_queues_of_its_users(server):
     assert got["17"]["headers"] == {"type": "track", "event": "Paid"}
 
 
+def test_an_odd_value_in_one_event_does_not_lose_a_batch_of_segment(server):
+    """Libraries write NaN and halves of an emoji, and drop a batch that is refused."""
+    values = ["fine 😀", float("nan"), "cut \ud83d", "NaN"]
+    assert server.request("/segment/odd/acme/v1/batch", {"batch": [{"value": one} for one in values]})[0] == 200
+    assert [json.loads(one["message"]["text"])["value"] for one in server.take("odd", 4)] == ["fine 😀", None, "cut \ufffd", "NaN"]
+
+
 @pytest.mark.parametrize(("more", "said"), [
-    ('secret = "hush"', "unknown field `secret`"), ('secrets = ["env:PATH"]', r"hook\[0\].sender"), ('sender = "x"', r"hook\[0\].sender"),
+    ('secret = "hush"', "secret: is not a field; there are: name,"), ('secrets = "hush"', "secrets: must be an array, not a string"),
+    ('secrets = ["env:PATH"]', r"hook\[0\].sender"), ('sender = "x"', r"hook\[0\].sender"), ('key_field = "$.id"', "key_field"),
+    ('key_field = ".id"', "key_field"), ('tenant = "a\\nb"', "tenant"), ('[[hook]]\nname = "b"\ndestination = ""', "destination"),
     ('sender = "github"\nsecrets = ["hush"]', "env:VARIABLE"), ('sender = "github"\nsecrets = ["env:NOT_SET"]', "missing or empty"),
     ('sender = "standard"\nsecrets = ["env:PATH"]', "whsec_"), ('[[hook]]\nname = "a"\ndestination = "d"', "unique")])
 def test_a_wrong_file_of_hooks_is_refused(tmp_path, more, said):

@@ -2,9 +2,11 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 import time
 from collections.abc import Callable, Mapping
 from typing import Any
+from urllib.parse import unquote_to_bytes
 
 import msgspec
 from aiohttp import web
@@ -17,6 +19,8 @@ from spillway.client.web.requests import token_of
 from spillway.client.web.senders import SENDERS, fault
 from spillway.contract.limits import NAME_BYTES_MAX
 from spillway.v1.simple_service_pb2 import SendRequest
+
+log = logging.getLogger("spillway.web")
 
 # These have credentials, or describe only the way here.
 _LEFT_OUT = frozenset(("authorization", "proxy-authorization", "cookie", "host", "connection", "keep-alive", "expect", "content-length",
@@ -32,6 +36,7 @@ class Hooks:
         self._joining = joining
         self._own_token = own_token
         self._check_origin = check_origin
+        self._logged: set[str] = set()  # the hooks whose last webhook failed for lack of a token
 
     async def take(self, request: web.Request, body: bytes) -> web.Response:
         """Stores one webhook. Without a secret, its sender needs a token like any other caller. Raises Refusal."""
@@ -42,17 +47,39 @@ class Hooks:
                    if name.lower() not in _LEFT_OUT}
         if not hook.secrets:
             self._check_origin(request)
-        elif why := fault(sender := SENDERS[hook.sender or ""], hook.secrets, headers, body, time.time()):
+            return answer_for_one(await self._joining.send(_request(hook, headers, body), token_of(request, basic=True)))
+        if why := fault(sender := SENDERS[hook.sender or ""], hook.secrets, headers, body, time.time()):
             raise Refusal("UNAUTHENTICATED", why, sender.header)
-        token = self._own_token() if hook.secrets else token_of(request, basic=True)
-        return answer_for_one(await self._joining.send(_request(hook, headers, body), token))
+        return await self._store_signed(hook, _request(hook, headers, body))
+
+    async def _store_signed(self, hook: Hook, wanted: SendRequest) -> web.Response:
+        """If the nodes refuse this program's token, that is the operator's to mend, and the sender should try again."""
+        try:
+            response = answer_for_one(await self._joining.send(wanted, self._own_token()))
+        except Refusal as refusal:
+            if refusal.code not in ("UNAUTHENTICATED", "PERMISSION_DENIED"):
+                raise
+            why = "spillway web may not store it; give it a valid token with a produce scope for this hook, with --token-file"
+            if hook.name not in self._logged:
+                self._logged.add(hook.name)
+                log.error("hook %s got a signed webhook, but %s", hook.name, why)
+            raise Refusal("UNAVAILABLE", f"the signature is right, but {why}") from None
+        self._logged.discard(hook.name)
+        return response
+
+
+def _event(body: bytes) -> Any:
+    """Returns the JSON of a body, or None. Unless told otherwise, GitHub sends it as a field of a form."""
+    if body.startswith(b"payload="):
+        body = unquote_to_bytes(body.removeprefix(b"payload=").partition(b"&")[0].replace(b"+", b" "))
+    try:
+        return msgspec.json.decode(body)
+    except (ValueError, RecursionError):
+        return None
 
 
 def _request(hook: Hook, headers: dict[str, str], body: bytes) -> SendRequest:
-    try:
-        event = msgspec.json.decode(body) if hook.sender or hook.key_field else None
-    except (ValueError, RecursionError):
-        event = None
+    event = _event(body) if hook.sender or hook.key_field else None
 
     def find(place: str) -> str:
         value = event if place.startswith(".") else headers

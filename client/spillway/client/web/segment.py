@@ -1,6 +1,7 @@
 """Takes in the batch call of Segment's HTTP API, so that its libraries can send here. The write key is a token."""
 from __future__ import annotations
 
+import json
 from typing import Annotated, Any
 
 import msgspec
@@ -13,6 +14,8 @@ from spillway.client.web.requests import checked_token, token_of
 from spillway.contract.items import deciding
 from spillway.contract.limits import FRAME_BYTES_MAX, RECORDS_PER_REQUEST_MAX
 from spillway.v1.simple_service_pb2 import SendRequest
+
+MENDED_BYTES_MAX = 1 << 20  # twice what Segment takes; mending is slow, and happens before the token is checked
 
 _Object = dict[str, msgspec.Raw]  # its values stay exactly as they were written
 
@@ -37,7 +40,7 @@ class Segment:
 
     async def take(self, request: web.Request, body: bytes) -> web.Response:
         """Stores each event as a message, in the queue of its user. Raises Refusal."""
-        given = decoded(body, _BATCH)
+        given = _batch(body)
         token = token_of(request, basic=True) or checked_token(given.write_key or "")
         wanted, size = SendRequest(), 0
         for i, event in enumerate(given.batch):
@@ -56,6 +59,21 @@ class Segment:
             refused.field = f"batch[{refused.index}]"
             raise of_item(refused)
         return json_response({"success": True})
+
+
+def _batch(body: bytes) -> _Batch:
+    """Reads a batch. Libraries write NaN and halves of surrogate pairs, which become null and U+FFFD: they would drop all events of a
+    batch that is refused. Raises Refusal."""
+    try:
+        return decoded(body, _BATCH)
+    except Refusal as refusal:
+        if len(body) > MENDED_BYTES_MAX:
+            raise
+        try:
+            text = json.dumps(json.loads(body, parse_constant=lambda _: None), ensure_ascii=False)
+        except (ValueError, RecursionError):
+            raise refusal from None
+    return decoded(text.encode("utf-16", "surrogatepass").decode("utf-16", "replace").encode(), _BATCH)
 
 
 def _completed(event: _Object, batch: _Batch) -> bytes:
