@@ -8,11 +8,12 @@ from typing import Any, NamedTuple
 from spillway.client.web.nodes import Nodes
 from spillway.client.web.refusals import Refusal
 from spillway.contract.items import moved
-from spillway.v1.message_pb2 import ItemError
+from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE, ItemError
 from spillway.v1.simple_service_pb2 import Receipt, SendRequest, SendResponse, SettleRequest, SettleResponse
 
 WAIT_SECONDS = 0.002  # for more requests, while another call is under way
 ITEMS_MAX, BYTES_MAX = 1024, 256 << 10
+HELD_BYTES_MAX = 256 << 20  # of all calls under way, which go on when their callers hang up
 
 
 class Result(NamedTuple):
@@ -48,6 +49,7 @@ class Joining:
         self._nodes = nodes
         self._filling: dict[_Key, _Call] = {}
         self._calls: set[asyncio.Task[None]] = set()
+        self._held = 0
 
     def send(self, request: SendRequest, token: str) -> asyncio.Future[Result]:
         """Stores records."""
@@ -59,6 +61,10 @@ class Joining:
         return self._add((_SETTLE, token, shared.SerializeToString()), request.SerializeToString(), len(request.handles))
 
     def _add(self, key: _Key, data: bytes, items: int) -> asyncio.Future[Result]:
+        if self._held > HELD_BYTES_MAX:
+            raise Refusal("UNAVAILABLE", "too many requests are under way; send it again")
+        self._held += len(data)
+
         loop = asyncio.get_running_loop()
         call = self._filling.get(key)
         if call is None or call.items + items > ITEMS_MAX or call.size + len(data) > BYTES_MAX:
@@ -78,6 +84,7 @@ class Joining:
         if self._filling.get(key) is call:
             del self._filling[key]
         kind, token, _ = key
+        node = self._nodes.node
         try:
             response = kind.response.FromString(await self._nodes.call(kind.method, b"".join([*call.parts, kind.ending]), token))
         except Refusal as refusal:
@@ -85,6 +92,10 @@ class Joining:
                 if not result.done():
                     result.set_exception(refusal)
             return
+        finally:
+            self._held -= call.size
+
+        node.doubted |= any(one.code == ERROR_CODE_UNAVAILABLE for one in response.errors)
         receipts, errors = getattr(response, "receipts", ()), {one.index: one for one in response.errors}
         for start, end, result in call.waiting:
             own = [errors[i] for i in range(start, end) if i in errors] if errors else []

@@ -1,17 +1,17 @@
-"""Makes calls at one node that answers, and moves on to another when it stops."""
+"""Makes calls at one node that answers, and moves on to another when it stops, hangs or reaches no leader."""
 from __future__ import annotations
 
 import asyncio
 import itertools
 import logging
 import random
-from collections.abc import AsyncGenerator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import grpc
 from spillway.client.connection import Channels
-from spillway.client.web.refusals import Refusal, of_call
+from spillway.client.web.refusals import Refusal, of_call, unanswered
 from spillway.contract.limits import FRAME_BYTES_MAX
 
 log = logging.getLogger("spillway.web")
@@ -19,9 +19,48 @@ log = logging.getLogger("spillway.web")
 CALL_SECONDS = 30.0
 PATIENCE_SECONDS = 5.0  # for which a request waits while no node answers
 PROBE_SECONDS = 2.0  # between probes of the node in use, and for its answer
+SILENT_SECONDS = 3.0  # for which a node that was left may be silent; then its calls fail, well before webhook senders give up
 AGAIN_SECONDS = 0.1
 _HEALTH = "/grpc.health.v1.Health/Check"
 _SERVING = b"\x08\x01"
+
+
+class Node:
+    """Holds the calls under way at one node, from when it is chosen."""
+
+    def __init__(self, address: str, channel: Any) -> None:
+        self.address = address
+        self.channel = channel
+        self.calls: set[Any] = set()
+        self.doubted = False  # it could not do a call, perhaps because it is cut off from the other nodes
+
+    @contextmanager
+    def making(self, call: Any) -> Iterator[None]:
+        """Keeps track of a call while it is awaited. Raises Refusal."""
+        self.calls.add(call)
+        try:
+            yield
+        except grpc.aio.AioRpcError as error:
+            self.doubted |= error.code() is grpc.StatusCode.UNAVAILABLE
+            raise of_call(error) from None
+        except asyncio.CancelledError:
+            if (task := asyncio.current_task()) is not None and task.cancelling():
+                raise
+            raise unanswered("it hangs, or cannot be reached") from None  # only the call was cancelled
+        finally:
+            self.calls.discard(call)
+            call.cancel()
+
+    async def see_out(self) -> None:
+        """Lets the calls under way finish, unless the node is silent. One that is stopping refuses probes, but does finish its calls."""
+        while self.calls:
+            try:
+                await self.channel.unary_unary(_HEALTH)(b"", timeout=SILENT_SECONDS)
+            except grpc.aio.AioRpcError as error:
+                if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                    for call in list(self.calls):
+                        call.cancel()
+            await asyncio.sleep(PROBE_SECONDS)
 
 
 class Nodes:
@@ -32,7 +71,7 @@ class Nodes:
         self._addresses = random.sample(addresses, len(addresses))  # so that several programs spread over the nodes
         self._channels = channels
         self._needs_tokens = needs_tokens
-        self._channel: Any = None
+        self.node = Node("", None)  # the one that was chosen last
         self._found = asyncio.Event()
         self._trouble = self._no_answer = f"no node answers at {', '.join(addresses)}"
 
@@ -42,25 +81,34 @@ class Nodes:
         return "" if self._found.is_set() else self._trouble
 
     async def watch(self) -> None:
-        """Chooses a node, for ever."""
-        for address in itertools.cycle(self._addresses):
-            channel = self._channels.get(address, "control")
-            if await self._serves(channel) and await self._is_safe(address, channel):
-                self._channel, self._trouble = channel, self._no_answer
-                self._found.set()
-                log.info("passes calls on to %s", address)
-                await self._while_it_serves(channel)
-                self._found.clear()
-                log.warning("%s no longer answers", address)
-            await asyncio.sleep(AGAIN_SECONDS)
+        """Chooses a node, for ever. A doubted one is used until the next is found, which may be the same."""
+        async with asyncio.TaskGroup() as former:
+            for address in itertools.cycle(self._addresses):
+                channel = self._channels.get(address, "control")
+                if await self._serves(channel) and await self._is_safe(address, channel):
+                    if address != self.node.address or not self._found.is_set():
+                        log.info("passes calls on to %s", address)
+                    if channel is not self.node.channel:
+                        former.create_task(self.node.see_out())
+                        self.node = Node(address, channel)
+                    self.node.doubted, self._trouble = False, self._no_answer
+                    self._found.set()
+                    if await self._serves_until_doubted(self.node):
+                        continue
+                if address == self.node.address and self._found.is_set():
+                    self._found.clear()
+                    log.warning("%s no longer answers", address)
+                await asyncio.sleep(AGAIN_SECONDS)
 
-    async def _while_it_serves(self, channel: Any) -> None:
-        while True:
+    async def _serves_until_doubted(self, node: Node) -> bool:
+        """Returns False as soon as a node no longer serves."""
+        while not node.doubted:
             with suppress(TimeoutError):
-                await asyncio.wait_for(channel.wait_for_state_change(grpc.ChannelConnectivity.READY), PROBE_SECONDS)
-                return
-            if not await self._serves(channel):
-                return
+                await asyncio.wait_for(node.channel.wait_for_state_change(grpc.ChannelConnectivity.READY), PROBE_SECONDS)
+                return False
+            if not await self._serves(node.channel):
+                return False
+        return True
 
     async def _serves(self, channel: Any) -> bool:
         try:
@@ -81,7 +129,7 @@ class Nodes:
             log.error("%s: %s", address, trouble)
         return False
 
-    async def _ready(self, request: bytes) -> Any:
+    async def _ready(self, request: bytes) -> Node:
         if len(request) > FRAME_BYTES_MAX:
             raise Refusal("TOO_LARGE", f"the request takes {len(request)} bytes, and at most {FRAME_BYTES_MAX} fit; split it")
         if not self._found.is_set():
@@ -89,27 +137,23 @@ class Nodes:
                 await asyncio.wait_for(self._found.wait(), PATIENCE_SECONDS)
             except TimeoutError:
                 raise Refusal("UNAVAILABLE", self._trouble) from None
-        return self._channel
+        return self.node
 
     async def call(self, method: str, request: bytes, token: str, seconds: float = CALL_SECONDS) -> bytes:
         """Returns the response of a method such as "AdminService/Explain". Raises Refusal."""
-        call = (await self._ready(request)).unary_unary(f"/spillway.v1.{method}")
-        try:
-            response: bytes = await call(request, metadata=_metadata(token), timeout=seconds)
-        except grpc.aio.AioRpcError as error:
-            raise of_call(error) from None
+        node = await self._ready(request)
+        call = node.channel.unary_unary(f"/spillway.v1.{method}")(request, metadata=_metadata(token), timeout=seconds)
+        with node.making(call):
+            response: bytes = await call
         return response
 
     async def stream(self, method: str, request: bytes, token: str) -> AsyncGenerator[bytes, None]:
         """Yields the responses of a method that has many. Raises Refusal."""
-        call = (await self._ready(request)).unary_stream(f"/spillway.v1.{method}")(request, metadata=_metadata(token))
-        try:
+        node = await self._ready(request)
+        call = node.channel.unary_stream(f"/spillway.v1.{method}")(request, metadata=_metadata(token))
+        with node.making(call):
             async for response in call:
                 yield response
-        except grpc.aio.AioRpcError as error:
-            raise of_call(error) from None
-        finally:
-            call.cancel()
 
 
 def _metadata(token: str) -> tuple[tuple[str, str], ...]:

@@ -43,6 +43,11 @@ def invalid(field: str, description: str) -> Refusal:
     return Refusal("INVALID_ARGUMENT", description, field)
 
 
+def unanswered(why: str, code: str = "UNAVAILABLE") -> Refusal:
+    """Returns the refusal of a request that went to a node and got no answer."""
+    return Refusal(code, f"the node did not answer ({why}); the call may have been done")
+
+
 def of_item(error: ItemError) -> Refusal:
     """Returns the refusal of a whole request because of one item."""
     return Refusal(STATUS_OF_ITEM.get(error.code, "INTERNAL"), error.description, error.field)
@@ -60,6 +65,9 @@ def of_call(error: grpc.aio.AioRpcError) -> Refusal:
             bad = error_details_pb2.BadRequest()
             if any(detail.Unpack(bad) for detail in status_pb2.Status.FromString(value).details):
                 return Refusal(code, bad.field_violations[0].description, bad.field_violations[0].field)
+            return Refusal(code, details)
+    if code in ("UNAVAILABLE", "CANCELLED", "DEADLINE_EXCEEDED"):  # these words are gRPC's, not a node's
+        return unanswered(details, code)
     return Refusal(code, details)
 
 

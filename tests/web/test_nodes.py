@@ -1,0 +1,97 @@
+"""Tests what `spillway web` does about a node that hangs or is cut off, with two stand-ins for nodes."""
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import grpc
+import pytest
+from grpc_health.v1.health_pb2 import HealthCheckResponse
+from spillway.client.connection import Channels
+from spillway.client.web import joining, nodes
+from spillway.client.web.refusals import Refusal
+from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE
+from spillway.v1.simple_service_pb2 import SendRequest, SendResponse
+
+from tests.web.server import SECONDS_MAX
+
+REQUEST = SendRequest(records=[{"destination": "d", "message": {"payload": bytes(1000)}}])
+
+
+class Node(grpc.GenericRpcHandler):
+    """Answers as a node does. The one that gets the first call has a fault from then on."""
+
+    def __init__(self, fault, faulty):
+        self.fault, self.faulty, self.mended = fault, faulty, asyncio.Event()
+
+    def service(self, details):
+        async def answer(request, context):
+            probe = details.method.endswith("/Check")
+            if not probe and not self.faulty:
+                self.faulty.append(self)
+            fault = self.fault if self in self.faulty else ""
+            if fault == "hangs" or (fault == "slow" and not probe):
+                await self.mended.wait()
+            if probe:
+                return HealthCheckResponse(status="SERVING").SerializeToString()
+            if fault == "fails calls":
+                await context.abort(grpc.StatusCode.UNAVAILABLE, "no leader")
+            return SendResponse(receipts=[{}], errors=[{"code": ERROR_CODE_UNAVAILABLE}] * (fault == "fails records")).SerializeToString()
+        return grpc.unary_unary_rpc_method_handler(answer)
+
+
+@asynccontextmanager
+async def two_nodes(fault):
+    faulty, servers, channels = [], [grpc.aio.server(), grpc.aio.server()], Channels()
+    stand_ins = [Node(fault, faulty) for _ in servers]
+    made = nodes.Nodes([f"127.0.0.1:{one.add_insecure_port('127.0.0.1:0')}" for one in servers], channels, needs_tokens=False)
+    for server, node in zip(servers, stand_ins, strict=True):
+        server.add_generic_rpc_handlers([node])
+        await server.start()
+    watching = asyncio.create_task(made.watch())
+    try:
+        async with asyncio.timeout(SECONDS_MAX):
+            yield made, stand_ins
+    finally:
+        watching.cancel()
+        await asyncio.wait([watching])
+        await channels.close()
+        for server in servers:
+            await server.stop(None)
+
+
+@pytest.fixture
+def hurried(monkeypatch):
+    monkeypatch.setattr(nodes, "PROBE_SECONDS", 0.2)
+    monkeypatch.setattr(nodes, "SILENT_SECONDS", 0.2)
+    monkeypatch.setattr(nodes, "PATIENCE_SECONDS", SECONDS_MAX)
+
+
+@pytest.mark.parametrize("streams", [False, True])
+async def test_a_call_at_a_node_that_hangs_fails_once_another_node_answers(hurried, streams):
+    async with two_nodes("hangs") as (made, _):
+        with pytest.raises(Refusal, match="may have been done") as refused:
+            await (anext(made.stream("Any/Call", b"", "")) if streams else made.call("Any/Call", b"", "", seconds=3600))
+        assert refused.value.code == "UNAVAILABLE"
+
+
+@pytest.mark.parametrize("fault", ["fails calls", "fails records"])
+async def test_a_node_that_answers_but_reaches_no_leader_is_left(hurried, fault):
+    async with two_nodes(fault) as (made, _):
+        calls = joining.Joining(made)
+        while isinstance(result := (await asyncio.gather(calls.send(REQUEST, ""), return_exceptions=True))[0], Refusal) or result.errors:
+            await asyncio.sleep(0.02)
+
+
+async def test_the_calls_of_callers_that_hung_up_take_bounded_memory(monkeypatch):
+    monkeypatch.setattr(joining, "HELD_BYTES_MAX", 10_000)
+    async with two_nodes("slow") as (made, stand_ins):
+        calls = joining.Joining(made)
+        first = calls.send(REQUEST, "")
+        with pytest.raises(Refusal, match="under way"):
+            for _ in range(20):
+                calls.send(REQUEST, "").cancel()
+        for node in stand_ins:
+            node.mended.set()
+        await first
+        assert not (await calls.send(REQUEST, "")).errors
