@@ -1,7 +1,7 @@
 {{/* A quantity of Kubernetes, such as 1500m or 2Gi, rounded down to a whole number. */}}
 {{- define "spillway.whole" -}}
 {{- $unit := regexFind "[A-Za-z]*$" (toString .) }}
-{{- $units := dict "" 1 "m" 0.001 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- $units := dict "n" 1e-9 "u" 1e-6 "m" 1e-3 "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15 "E" 1e18 "Ki" 0x1p10 "Mi" 0x1p20 "Gi" 0x1p30 "Ti" 0x1p40 "Pi" 0x1p50 "Ei" 0x1p60 }}
 {{- mulf (toString . | trimSuffix $unit) (get $units $unit) | int64 }}
 {{- end }}
 
