@@ -109,7 +109,7 @@ tls:
     extraDnsNames: []
     # -- Accept only clients with a certificate that the CA in ca.crt has signed.
     requireClientCertificate: false
-    # -- Secret with tls.crt and tls.key for the dispatcher and `helm test`, if clients need a certificate; empty: cert-manager creates it.
+    # -- Secret with tls.crt and tls.key for dispatchers, web pods and `helm test`, if clients need a certificate; empty: cert-manager creates it.
     clientSecretName: ""
   peers:
     # -- Use mutual TLS between nodes.
@@ -188,13 +188,15 @@ serviceAccount:
 runAsUser: 10001
 
 networkPolicy:
-  # -- Create a NetworkPolicy: only nodes reach the port for nodes, and clientsFrom and metricsFrom say who reaches the others.
+  # -- Create network policies: only nodes reach the port for nodes, and clientsFrom, metricsFrom and webFrom say who reaches the others.
   enabled: true
   # -- Who may reach the port for clients, as in a NetworkPolicy's `from`; empty: everyone in the Kubernetes cluster.
   clientsFrom: []
   # -- Who may reach the port for metrics, as in a NetworkPolicy's `from`; empty: everyone in the Kubernetes cluster.
   metricsFrom: []
-  # -- Also restrict what nodes reach: each other, DNS, and extraEgress.
+  # -- Who may reach the web pods, as in a NetworkPolicy's `from`; empty: the same as clientsFrom. It must cover your ingress controller.
+  webFrom: []
+  # -- Also restrict what nodes and web pods reach: nodes, DNS, and extraEgress.
   egress: false
   # -- More rules, as in a NetworkPolicy's `egress`, for example for tracing.otlpEndpoint.
   extraEgress: []
@@ -274,6 +276,63 @@ dispatcher:
   # -- More volume mounts for dispatchers.
   extraVolumeMounts: []
   # -- Fields to merge over the spec of the dispatchers' pods, after everything else. Lists are replaced as a whole.
+  podSpec: {}
+
+web:
+  # -- Run `spillway web`, which serves the console, calls over HTTP, and incoming webhooks.
+  enabled: false
+  # -- Number of web pods. Each uses at most one core.
+  replicas: 2
+  # -- Secret with tls.crt and tls.key, with which the pods serve https; empty: they serve plain HTTP. Restart them after it is renewed.
+  tlsSecret: ""
+  # -- Declare that callers come only through something that encrypts, such as a gateway, a mesh or `kubectl port-forward`. The chart then asks for no certificate. Needs tokens.
+  behindProxy: false
+  # -- Webhooks to take in, as in docs/incoming.md: a list of {name, destination, tenant, keyField, sender, secrets}. `secrets` is a list of {name, key} of Kubernetes secrets.
+  hooks: []
+  # -- Secret with the token (key `token`) that stores the events of hooks with secrets, required for those if auth.mode is tokens. Let it only produce to their destinations.
+  tokenSecret: ""
+  service:
+    # -- Type of the service for callers. Any other than ClusterIP needs tokens.
+    type: ClusterIP
+    # -- Annotations of the service.
+    annotations: {}
+    # -- Port of the service.
+    port: 8070
+  ingress:
+    # -- Create an Ingress. Needs tokens.
+    enabled: false
+    # -- Class of the Ingress; empty: the cluster's default.
+    className: ""
+    # -- DNS name that callers use.
+    host: ""
+    # -- Secret with the certificate for that name.
+    tlsSecret: ""
+    # -- Beginnings of the paths to let in. With [/hooks], the console and the other calls stay inside the cluster.
+    paths: [/]
+    # -- Annotations of the Ingress, such as cert-manager's issuer and the controller's limit for bodies.
+    annotations: {}
+  # -- Seconds that a pod goes on serving after it has left the service. 65 let load balancers learn of it, and outlast the longest wait of a receive call.
+  graceSeconds: 65
+  # -- How many web pods may be stopped at a time when machines are drained, as a number or a percentage. Empty: no disruption budget is created.
+  maxUnavailable: 25%
+  # -- Requests and limits of a web pod. The bodies of open requests take up to 256Mi, and their copies more.
+  resources:
+    requests:
+      cpu: 250m
+      memory: 128Mi
+    limits:
+      memory: 1Gi
+  # -- Labels that a machine must have to run web pods.
+  nodeSelector: {}
+  # -- Taints that web pods tolerate.
+  tolerations: []
+  # -- More annotations for the web pods.
+  podAnnotations: {}
+  # -- More arguments for `spillway web`.
+  extraArgs: []
+  # -- More environment variables for web pods: a list as in a container.
+  extraEnv: []
+  # -- Fields to merge over the spec of the web pods, after everything else. Lists are replaced as a whole.
   podSpec: {}
 
 test:

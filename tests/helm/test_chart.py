@@ -34,7 +34,24 @@ ISSUER = {"certManager": {"issuerRef": {"name": "ca", "kind": "ClusterIssuer", "
 ALL_TLS: Values = {"allowInsecure": False,
                    "tls": {**ISSUER, "clients": {"enabled": True, "requireClientCertificate": True, "extraDnsNames": ["queue.example.com"]},
                            "peers": {"enabled": True}}}
+SECURE: Values = {"allowInsecure": False, "auth": {"mode": "tokens"},
+                  "tls": {"clients": {"enabled": True, "secretName": "a"}, "peers": {"enabled": True, "secretName": "c"}}}
+SIGNED: Values = {"name": "pushes", "destination": "builds", "sender": "github", "secrets": [{"name": "github", "key": "secret"}]}
+WEB_CASES: dict[str, Values] = {
+    "web": {"web": {"enabled": True}},
+    "web behind an ingress": {**SECURE, "networkPolicy": {"egress": True, "webFrom": [{"namespaceSelector": {}}]}, "web": {
+        "enabled": True, "hooks": [SIGNED], "tokenSecret": "hooks",
+        "ingress": {"enabled": True, "className": "public", "host": "queue.example.com", "tlsSecret": "public",
+                    "paths": ["/hooks", "/segment"], "annotations": {"a": "b"}}}},
+    "web behind a cloud that has the certificate": {**SECURE, "web": {
+        "enabled": True, "behindProxy": True, "ingress": {"enabled": True, "host": "queue.example.com"}}},
+    "web with https": {**SECURE, **ALL_TLS, "listenHost": "[::]", "log": {"format": "json"}, "web": {
+        "enabled": True, "tlsSecret": "web", "service": {"type": "LoadBalancer", "port": 443, "annotations": {"a": "b"}},
+        "nodeSelector": {"a": "b"}, "tolerations": [{"operator": "Exists"}], "podAnnotations": {"a": "b"},
+        "extraArgs": ["--log-level=debug"], "extraEnv": [{"name": "A", "value": "b"}], "podSpec": {"hostNetwork": False}}},
+}
 NEW_CASES: dict[str, Values] = {  # values that the last release does not know
+    **WEB_CASES,
     "protocol by hand": {"service": {"appProtocol": "grpc"}},
     "a runbook of one's own": {"metrics": {"enabled": True, "prometheusRule": {"enabled": True, "runbookUrl": "https://wiki/runbook"}}},
     "receivers with an authority of their own": {"dispatcher": {
@@ -57,8 +74,7 @@ CASES: dict[str, Values] = {
     "tokens": {"auth": {"mode": "tokens"}},
     "tokens and keys": {"auth": {"mode": "tokens", "adminTokenSecret": "admin",
                                  "jwt": {"jwksSecret": "keys", "issuer": "i", "audience": "a"}}},
-    "tls and tokens": {"allowInsecure": False, "auth": {"mode": "tokens"},
-                       "tls": {"clients": {"enabled": True, "secretName": "a"}, "peers": {"enabled": True, "secretName": "c"}}},
+    "tls and tokens": SECURE,
     "metrics": {"metrics": {"enabled": True, "serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}},
                             "prometheusRule": {"enabled": True}, "dashboards": {"enabled": True}}},
     "tracing": {"tracing": {"otlpEndpoint": "http://collector:4318", "sampleRatio": 0.01}, "log": {"level": "debug", "format": "json"}},
@@ -399,7 +415,7 @@ def test_the_schema_knows_every_value_and_no_other() -> None:
             found = found[name]
         return found
     for path in leaves(schema):
-        if path != "global" and not path.startswith(("resources.", "dispatcher.resources.", "tls.certManager.issuerRef.")):
+        if path != "global" and "resources." not in path and not path.startswith("tls.certManager.issuerRef."):
             look(path)
 
     def closed(one: dict[str, Any], where: str) -> None:
@@ -425,7 +441,11 @@ def test_the_charts_version_of_spillway() -> None:
 @pytest.mark.parametrize(("values", "processes"), [
     ({}, 1), ({"processes": 3}, 3), ({"processes": None, "resources": None}, 1), ({"resources": {"requests": {"cpu": "2500m"}}}, 2),
     ({"resources": {"requests": {"cpu": 2}, "limits": {"cpu": "8", "memory": "8G"}}}, 8),
-    ({"resources": {"limits": {"cpu": 8, "memory": "1.5Gi"}}}, 3), ({"resources": {"limits": {"cpu": 32, "memory": None}}}, 16)])
+    ({"resources": {"limits": {"cpu": 8, "memory": "1.5Gi"}}}, 3), ({"resources": {"limits": {"cpu": 32, "memory": None}}}, 16),
+    ({"resources": {"requests": {"cpu": "1500m"}}}, 1), ({"resources": {"limits": None, "requests": {"cpu": "6"}}}, 6),
+    ({"resources": {"requests": None, "limits": {"cpu": "3000m"}}}, 3), ({"resources": {"requests": {"cpu": 8}}}, 4),
+    ({"resources": {"limits": {"cpu": 12, "memory": 4294967296}}}, 8),
+    ({"resources": {"limits": {"cpu": "2000000u", "memory": "1Pi"}}}, 2)])
 def test_nodes_use_the_cores_of_their_pods(values: Values, processes: int, tmp_path: Path) -> None:
     """A node has a process for each core, as far as memory and shards go. The network policy lets the ports of each one through."""
     _, path = next(files(values, tmp_path))

@@ -212,19 +212,21 @@ class Kubelet:
             return None
         path = self.directory / "volumes" / f"{pod}.{name}"
         path.mkdir(parents=True, exist_ok=True)
-        if "configMap" in volume:
-            content = {k: v.encode() for k, v in find(self.objects, "ConfigMap", volume["configMap"]["name"])["data"].items()}
-        else:
-            secret = find(self.objects, "Secret", volume["secret"]["secretName"])
-            content = {**{k: base64.b64decode(v) for k, v in secret.get("data", {}).items()},
-                       **{k: v.encode() for k, v in secret.get("stringData", {}).items()}}
-            if items := volume["secret"].get("items"):
-                content = {item["path"]: content[item["key"]] for item in items}
-        for file, data in content.items():
-            (path / file).write_bytes(data)
-            os.chown(path / file, 0, group)
-            (path / file).chmod(volume.get("secret", {}).get("defaultMode", 0o644))
+        for source in volume["projected"]["sources"] if "projected" in volume else [volume]:
+            for file, data in self._files(source).items():
+                (path / file).write_bytes(data)
+                os.chown(path / file, 0, group)
+                (path / file).chmod((volume.get("secret") or volume.get("projected", {})).get("defaultMode", 0o644))
         return path
+
+    def _files(self, source: Object) -> dict[str, bytes]:
+        """Returns the files of a ConfigMap or a secret, as a volume or a part of a projected volume names it."""
+        if "configMap" in source:
+            return {k: v.encode() for k, v in find(self.objects, "ConfigMap", source["configMap"]["name"])["data"].items()}
+        secret = find(self.objects, "Secret", source["secret"].get("secretName") or source["secret"]["name"])
+        content = {**{k: base64.b64decode(v) for k, v in secret.get("data", {}).items()},
+                   **{k: v.encode() for k, v in secret.get("stringData", {}).items()}}
+        return {item["path"]: content[item["key"]] for item in source["secret"].get("items", [])} or content
 
     def claim(self, name: str, pod: str) -> Path:
         """Returns where a claimed volume is."""
@@ -238,10 +240,10 @@ class Kubelet:
         assert self._prober.stdin is not None and self._prober.stdout is not None
         if "httpGet" in probe:
             port = next(one["containerPort"] for one in pod.main["ports"] if one["name"] == probe["httpGet"]["port"])
-            asked = probe["httpGet"]["path"]
+            asked = f"{probe['httpGet'].get('scheme', 'HTTP')}://{pod.address}:{port} {probe['httpGet']['path']}"
         else:
-            port, asked = probe["grpc"]["port"], probe["grpc"]["service"]
-        print(f"{pod.address}:{port} {asked} {probe['timeoutSeconds']}", file=self._prober.stdin, flush=True)
+            asked = f"{pod.address}:{probe['grpc']['port']} {probe['grpc']['service']}"
+        print(f"{asked} {probe['timeoutSeconds']}", file=self._prober.stdin, flush=True)
         return self._prober.stdout.readline().strip()
 
     def await_ready(self, *pods: Pod) -> None:

@@ -1,8 +1,9 @@
 """Makes health checks as kubelet does, from its own network namespace. Reads lines `host:port service seconds`, and answers each with a
-line. For HTTP, a path takes the place of the service."""
+line. For HTTP, the line is `scheme://host:port path seconds`."""
 from __future__ import annotations
 
 import http.client
+import ssl
 import sys
 
 import grpc
@@ -21,7 +22,11 @@ def check(address: str, service: str, seconds: float) -> str:
 
 def get(address: str, path: str, seconds: float) -> str:
     """Returns SERVING, NOT_SERVING, or UNAVAILABLE if nothing answers."""
-    connection = http.client.HTTPConnection(address, timeout=seconds)
+    scheme, _, address = address.partition("://")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # kubelet checks no certificates
+    connection = (http.client.HTTPSConnection(address, timeout=seconds, context=context) if scheme == "HTTPS"
+                  else http.client.HTTPConnection(address, timeout=seconds))
     try:
         connection.request("GET", path)
         return "SERVING" if 200 <= connection.getresponse().status < 400 else "NOT_SERVING"

@@ -3,16 +3,19 @@ scaled, and keep their data."""
 from __future__ import annotations
 
 import base64
+import hmac
 import json
 import signal
 import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 import trustme
 
 from tests.helm.chart import Values, find, render
+from tests.helm.test_chart import SIGNED
 from tests.pods.container import ROOT, Image, build, missing
 from tests.pods.kubelet import Kubelet, Pod, kubelet, until
 
@@ -21,6 +24,8 @@ pytestmark = pytest.mark.xdist_group("pods")  # one process runs all tests that 
 NAMESPACE = "queues"
 VALUES: Values = {"shards": 8, "preStop": {"waitSeconds": 15, "settleSeconds": 1}, "config": {"replace_after_seconds": 3600}}
 SPILLWAY = "/opt/spillway/bin/spillway"
+WEB: Values = {"enabled": True, "graceSeconds": 0}
+WEB_HOST = f"queue-spillway-web.{NAMESPACE}.svc.cluster.local"
 
 
 @pytest.fixture(scope="module")
@@ -47,6 +52,24 @@ def done(pod: Pod, *arguments: str, stdin: str = "", seconds: float = 60.0) -> s
 def status(pod: Pod) -> Any:
     """Returns the cluster's status as one node sees it."""
     return json.loads(spillway(pod, "cluster", "status", "-o", "json").stdout or "{}")
+
+
+def call(pod: Pod, url: str, body: str = "", headers: dict[str, str] | None = None) -> tuple[int, str]:
+    """Makes an HTTP request from inside a pod. Returns status and body."""
+    script = Path(__file__).with_name("caller.py").read_text()
+    ran = pod.container.execute(["/opt/spillway/bin/python", "-c", script], 90, json.dumps([url, body, headers or {}]))
+    assert ran.returncode == 0, ran.stderr
+    code, text = json.loads(ran.stdout)
+    return code, text
+
+
+def receive(pod: Pod, url: str, destination: str, headers: dict[str, str] | None = None) -> str:
+    """Receives one message over HTTP and settles it. Returns its payload."""
+    code, text = call(pod, f"{url}/v1/receive", json.dumps({"destination": destination, "wait": "60s"}), headers)
+    assert code == 200, text
+    (got,) = json.loads(text)["messages"]
+    assert call(pod, f"{url}/v1/settle", json.dumps({"handles": [got["handle"]]}), headers)[0] == 200
+    return str(got["message"]["text"])
 
 
 def all_alive(cluster: Kubelet) -> bool:
@@ -110,7 +133,7 @@ def certificate(name: str, authority: trustme.CA, *names: str) -> dict[str, Any]
 def test_a_release_with_tls_and_tokens(tmp_path_factory: pytest.TempPathFactory, image: Image) -> None:
     """A release works with TLS and tokens, as it should run in production. Nodes know each other by their certificates, and clients have
     certificates and tokens. The release's own commands, `helm test` and the stop hook work. Clients without a token or without TLS are
-    refused. Another node can join."""
+    refused. Web pods work, too. Another node can join."""
     clients, peers = trustme.CA(), trustme.CA()
     domain = f"{NAMESPACE}.svc.cluster.local"
     values: Values = {
@@ -137,11 +160,38 @@ def test_a_release_with_tls_and_tokens(tmp_path_factory: pytest.TempPathFactory,
                              ("SPILLWAY_TLS_CA= SPILLWAY_TLS_CERT= SPILLWAY_TLS_KEY=", 4)):
             refused = first.container.execute(["env", *change.split(), *command], 60)
             assert refused.returncode == code, refused
+
+        secrets += [secret("hooks", token=done(first, "token", "create", "hooks", "--produce", "builds").encode()),
+                    secret("github", secret=b"shared"), certificate("for-web", clients, WEB_HOST)]
+        signed = {"hooks": [SIGNED], "tokenSecret": "hooks"}
+        caller = done(first, "token", "create", "caller", "--produce", "builds", "--lease", "builds").strip()
+        for scheme, web in (("https", {**signed, "tlsSecret": "for-web"}), ("http", {"behindProxy": True})):
+            apply({**values, "web": {**WEB, **web}})
+            check_web_with_tokens(running, f"{scheme}://{WEB_HOST}:8070", caller, has_hook="hooks" in web)
+
         apply({**values, "replicas": 4})
         running.await_ready(running.start("queue-spillway-3"))
         until("it has its share", lambda: [n["replicas"] for n in status(first).get("nodes", []) if n["id"] == "queue-spillway-3"] > [0])
         hook, code = running.stop("queue-spillway-1")
         assert (hook.returncode, code) == (0, 0), hook
+
+
+def check_web_with_tokens(running: Kubelet, url: str, token: str, has_hook: bool) -> None:
+    """Starts a web pod, sends messages through it from another pod, and stops it. Only a token or a signature gets a message in."""
+    web, other = running.deploy(), running.pods["queue-spillway-0"]
+    running.await_ready(web)
+    bearer = {"Authorization": f"Bearer {token}"}
+    assert call(other, f"{url}/v1/send/builds", "refused")[0] == 401
+    assert call(other, f"{url}/v1/send/builds", "sent", bearer)[0] == 200
+    assert receive(other, url, "builds", bearer) == "sent"
+
+    if has_hook:
+        signature = {"X-Hub-Signature-256": "sha256=" + hmac.digest(b"shared", b"pushed", "sha256").hex()}
+        assert call(other, f"{url}/hooks/pushes", "changed", signature)[0] == 401
+        assert call(other, f"{url}/hooks/pushes", "pushed", signature)[0] == 200
+        assert receive(other, url, "builds", bearer) == "pushed"
+    hook, code = running.stop(web.name)
+    assert (hook.returncode, code) == (0, 0), hook
 
 
 @pytest.fixture(scope="module")
@@ -167,6 +217,26 @@ def test_a_release_boots_and_its_test_passes(cluster: Kubelet) -> None:
         f"queue-spillway-{i}.queue-spillway-nodes.queues.svc.cluster.local:7070" for i in range(3)}
     tried = first.container.execute(["sh", "-c", "id -u; touch /opt/x /etc/x; touch /tmp/x /var/lib/spillway/x && echo written"], 10)
     assert tried.stdout.split() == ["10001", "written"] and tried.stderr.count("Read-only file system") == 2, tried
+
+
+@pytest.mark.timeout(900)
+def test_a_message_goes_through_a_web_pod(cluster: Kubelet) -> None:
+    """A web pod passes its probes, serves callers of its service and of `kubectl port-forward`, and stops cleanly. Without tokens it
+    answers to no other name."""
+    cluster.apply(render({**VALUES, "web": WEB}, namespace=NAMESPACE), NAMESPACE)
+    web, other = cluster.deploy(), cluster.pods["queue-spillway-0"]
+    cluster.await_ready(web)
+    assert all_alive(cluster)
+    service, forwarded = f"http://{WEB_HOST}:8070", "http://localhost:8070"  # port-forward connects to loopback inside the pod
+
+    assert call(other, f"{service}/v1/send/mail", "refused", {"Host": "other.example"})[0] == 403
+    assert call(other, f"{service}/v1/send/mail", "hello")[0] == 200
+    assert receive(web, forwarded, "mail", {"Origin": forwarded}) == "hello"
+    code, page = call(web, forwarded)
+    assert code == 200 and "<title>" in page
+
+    hook, code = cluster.stop(web.name)
+    assert (hook.returncode, code) == (0, 0), hook
 
 
 @pytest.mark.timeout(900)

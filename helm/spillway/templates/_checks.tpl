@@ -66,4 +66,56 @@
 {{- fail (printf "clients do not prove who they are: set auth.mode to tokens, or tls.clients.requireClientCertificate, %s" $remedy) }}
 {{- end }}
 {{- end }}
+{{- include "spillway.webChecks" . }}
+{{- end }}
+
+{{- define "spillway.webChecks" -}}
+{{- $v := .Values }}
+{{- $w := include "spillway.webValues" . | fromJson }}
+{{- $exposed := ne $w.service.type "ClusterIP" }}
+{{- if $w.enabled }}
+{{- if and $w.ingress.enabled (not $w.ingress.host) }}
+{{- fail "web.ingress is enabled without a host: set web.ingress.host to the DNS name that callers use" }}
+{{- end }}
+{{- if eq $v.auth.mode "none" }}
+{{- range $value, $set := dict "web.ingress.enabled" $w.ingress.enabled "web.behindProxy" $w.behindProxy (printf "web.service.type: %s" $w.service.type) $exposed }}
+{{- if $set }}
+{{- fail (printf "%s is set and auth.mode is none, so anyone from outside could read and delete all messages: set auth.mode to tokens, or take that value out and use `kubectl port-forward`" $value) }}
+{{- end }}
+{{- end }}
+{{- if not $v.allowInsecure }}
+{{- fail "web.enabled is set and auth.mode is none, so its callers would get in with its client certificate, and need none of their own: set auth.mode to tokens, or set allowInsecure: true if the network itself protects the cluster" }}
+{{- end }}
+{{- if $w.tokenSecret }}
+{{- fail "web.tokenSecret is set and auth.mode is none: set auth.mode to tokens, or take web.tokenSecret out" }}
+{{- end }}
+{{- end }}
+{{- if not (or $v.allowInsecure $w.behindProxy) }}
+{{- if and $w.ingress.enabled (not $w.ingress.tlsSecret) }}
+{{- fail "web.ingress has no certificate, so tokens would travel unencrypted: set web.ingress.tlsSecret, or web.behindProxy if the controller serves https with a certificate of its own" }}
+{{- end }}
+{{- if and (not $w.tlsSecret) (or $exposed (not $w.ingress.enabled)) }}
+{{- fail (printf "web.enabled is set, and tokens would travel unencrypted to its service of type %s: set web.tlsSecret, or web.ingress with a service of type ClusterIP, or web.behindProxy if callers come only through something else that encrypts, such as a gateway or `kubectl port-forward`" $w.service.type) }}
+{{- end }}
+{{- end }}
+{{- $create := "When the nodes run, create one with `spillway token create hooks --produce DESTINATION`, put it into a secret (key token), and set web.tokenSecret to the secret's name" }}
+{{- if eq (toString $w.tokenSecret) (include "spillway.adminTokenSecret" .) }}
+{{- fail (printf "web.tokenSecret names the admin token, and hooks need one that may only produce. %s" $create) }}
+{{- end }}
+{{- $names := list }}
+{{- range $w.hooks }}
+{{- if has .name $names }}
+{{- fail (printf "web.hooks has the name %q twice: give each hook its own" .name) }}
+{{- end }}
+{{- $names = append $names .name }}
+{{- if and .secrets (not .sender) }}
+{{- fail (printf "web.hooks: %q has secrets and no sender: set its sender to github, stripe or standard" .name) }}
+{{- end }}
+{{- if and .secrets (ne $v.auth.mode "none") (not $w.tokenSecret) }}
+{{- fail (printf "web.hooks: %q has secrets, so its events are stored with the program's own token. %s" .name $create) }}
+{{- end }}
+{{- end }}
+{{- else if $w.ingress.enabled }}
+{{- fail "web.ingress is enabled and web is not: set web.enabled, or web.ingress.enabled to false" }}
+{{- end }}
 {{- end }}

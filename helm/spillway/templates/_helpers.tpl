@@ -22,14 +22,14 @@ app.kubernetes.io/name: {{ default .Chart.Name .Values.nameOverride | trunc 63 |
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
-{{- define "spillway.nodes" -}}
-{{ include "spillway.selector" . }}
-app.kubernetes.io/component: node
+{{/* The labels that select the pods of one component. The argument is (list . COMPONENT). */}}
+{{- define "spillway.component" -}}
+{{ include "spillway.selector" (index . 0) }}
+app.kubernetes.io/component: {{ index . 1 }}
 {{- end }}
 
-{{- define "spillway.dispatchers" -}}
-{{ include "spillway.selector" . }}
-app.kubernetes.io/component: dispatcher
+{{- define "spillway.nodes" -}}
+{{ include "spillway.component" (list . "node") }}
 {{- end }}
 
 {{/* The labels of every object. */}}
@@ -148,13 +148,14 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- toJson $out }}
 {{- end }}
 
-{{/* Environment variables by which the client's commands reach the cluster. */}}
+{{/* Environment variables by which the client's commands reach the cluster. The argument is (list . NAME), where NAME is the secret with the pod's token, or empty if it has none. */}}
 {{- define "spillway.clientEnv" -}}
-{{- if .Values.tls.clients.enabled }}
+{{- $ := index . 0 }}
+{{- if $.Values.tls.clients.enabled }}
 - name: SPILLWAY_TLS_CA
   value: /etc/spillway/tls/clients/ca.crt
 {{- end }}
-{{- if ne .Values.auth.mode "none" }}
+{{- if and (ne $.Values.auth.mode "none") (index . 1) }}
 - name: SPILLWAY_TOKEN_FILE
   value: /etc/spillway/token/token
 {{- end }}
@@ -170,27 +171,29 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end }}
 {{- end }}
 
+{{/* Mounts the files that clientEnv and clientCertificateEnv name. The argument is that of clientEnv. */}}
 {{- define "spillway.clientMounts" -}}
+{{- $ := index . 0 -}}
 - name: tmp
   mountPath: /tmp
-{{- if .Values.tls.clients.enabled }}
+{{- if $.Values.tls.clients.enabled }}
 - name: clients-ca
   mountPath: /etc/spillway/tls/clients
   readOnly: true
-{{- if .Values.tls.clients.requireClientCertificate }}
+{{- if $.Values.tls.clients.requireClientCertificate }}
 - name: client-tls
   mountPath: /etc/spillway/tls/client
   readOnly: true
 {{- end }}
 {{- end }}
-{{- if ne .Values.auth.mode "none" }}
+{{- if and (ne $.Values.auth.mode "none") (index . 1) }}
 - name: token
   mountPath: /etc/spillway/token
   readOnly: true
 {{- end }}
 {{- end }}
 
-{{/* The volumes that clientMounts mounts. The argument is (list . NAME), where NAME is the secret with the pod's token. */}}
+{{/* The volumes that clientMounts mounts. The argument is that of clientEnv. */}}
 {{- define "spillway.clientVolumes" -}}
 {{- $ := index . 0 }}
 - name: tmp
@@ -210,7 +213,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
     defaultMode: 0440
 {{- end }}
 {{- end }}
-{{- if ne $.Values.auth.mode "none" }}
+{{- if and (ne $.Values.auth.mode "none") (index . 1) }}
 - name: token
   secret:
     secretName: {{ index . 1 }}

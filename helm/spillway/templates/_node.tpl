@@ -79,7 +79,7 @@ containers:
       {{- end }}
       - name: HOME
         value: /tmp
-      {{- include "spillway.clientEnv" . | nindent 6 }}
+      {{- include "spillway.clientEnv" (list . (include "spillway.adminTokenSecret" .)) | nindent 6 }}
       {{- if and $v.tls.clients.enabled $v.tls.clients.requireClientCertificate }}
       - name: SPILLWAY_TLS_CERT
         value: /etc/spillway/tls/clients/tls.crt

@@ -39,7 +39,7 @@ metadata:
 spec:
   selector:
     matchLabels:
-      {{- include "spillway.dispatchers" . | nindent 6 }}
+      {{- include "spillway.component" (list . "dispatcher") | nindent 6 }}
   namespaceSelector:
     matchNames: [{{ .Release.Namespace }}]
   podMetricsEndpoints:

@@ -49,13 +49,52 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "spillway.nodes" . | nindent 14 }}
-    - ports:
-        - port: 53
-          protocol: UDP
-        - port: 53
-          protocol: TCP
-    {{- with $v.networkPolicy.extraEgress }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+    {{- include "spillway.otherEgress" . | nindent 4 }}
   {{- end }}
+{{- if ($v.web).enabled }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ include "spillway.webName" . }}
+  labels:
+    {{- include "spillway.labels" . | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "spillway.component" (list . "web") | nindent 6 }}
+  policyTypes:
+    - Ingress
+    {{- if $v.networkPolicy.egress }}
+    - Egress
+    {{- end }}
+  # These pods pass calls on to the nodes, so by default they let in only those whom the nodes let in.
+  ingress:
+    - ports:
+        - port: web
+      {{- with $v.networkPolicy.webFrom | default $v.networkPolicy.clientsFrom }}
+      from:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+  {{- if $v.networkPolicy.egress }}
+  egress:
+    - ports:
+        - port: client
+      to:
+        - podSelector:
+            matchLabels:
+              {{- include "spillway.nodes" . | nindent 14 }}
+    {{- include "spillway.otherEgress" . | nindent 4 }}
+  {{- end }}
+{{- end }}
+{{- end }}
+{{- define "spillway.otherEgress" -}}
+- ports:
+    - port: 53
+      protocol: UDP
+    - port: 53
+      protocol: TCP
+{{- with .Values.networkPolicy.extraEgress }}
+{{ toYaml . }}
+{{- end }}
 {{- end }}

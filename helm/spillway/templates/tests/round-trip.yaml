@@ -53,7 +53,7 @@ spec:
           value: {{ .Values.test.destination | quote }}
         - name: SPILLWAY_ADDRESS
           value: {{ include "spillway.address" . }}
-        {{- include "spillway.clientEnv" . | nindent 8 }}
+        {{- include "spillway.clientEnv" (list . (include "spillway.adminTokenSecret" .)) | nindent 8 }}
         {{- include "spillway.clientCertificateEnv" . | nindent 8 }}
       resources:
         requests:
@@ -64,6 +64,6 @@ spec:
       securityContext:
         {{- include "spillway.containerSecurity" . | nindent 8 }}
       volumeMounts:
-        {{- include "spillway.clientMounts" . | nindent 8 }}
+        {{- include "spillway.clientMounts" (list . (include "spillway.adminTokenSecret" .)) | nindent 8 }}
   volumes:
     {{- include "spillway.clientVolumes" (list . (include "spillway.adminTokenSecret" .)) | nindent 4 }}

@@ -1,0 +1,144 @@
+{{/*
+The Deployment and the disruption budget of a program that stores nothing and calls the nodes. The argument has:
+
+  root     the chart's context
+  name     the component, which also names the objects and the container
+  of       the component's values
+  program  what only this program has: command, args, ports, probe (httpGet without a path) and stopSeconds,
+           and optionally tokenSecret, env, preStop, volumeMounts, volumes and annotations
+*/}}
+{{- define "spillway.deployment" -}}
+{{- $selector := include "spillway.component" (list .root .name) -}}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ include "spillway.fullname" .root }}-{{ .name }}
+  labels:
+    {{- include "spillway.labels" .root | nindent 4 }}
+spec:
+  {{- if not (.of.autoscaling).enabled }}
+  replicas: {{ int .of.replicas }}
+  {{- end }}
+  selector:
+    matchLabels:
+      {{- $selector | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- $selector | nindent 8 }}
+      {{- with merge dict (default dict .program.annotations) (default dict .of.podAnnotations) }}
+      annotations:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+    spec:
+      {{- toYaml (mergeOverwrite (include "spillway.deploymentPod" . | fromYaml) (deepCopy (default dict .of.podSpec))) | nindent 6 }}
+{{- with kindIs "invalid" .of.maxUnavailable | ternary "25%" .of.maxUnavailable | toString }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ include "spillway.fullname" $.root }}-{{ $.name }}
+  labels:
+    {{- include "spillway.labels" $.root | nindent 4 }}
+spec:
+  maxUnavailable: {{ . }}
+  # While the cluster is down, none of these pods is ready. That must not stop the drain of a machine.
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels:
+      {{- $selector | nindent 6 }}
+{{- end }}
+{{- end }}
+
+{{- define "spillway.deploymentProbe" -}}
+httpGet: {{ toJson (merge (dict "path" (index . 1)) (index . 0)) }}
+periodSeconds: 5
+timeoutSeconds: 5
+{{- end }}
+
+{{- define "spillway.deploymentPod" -}}
+{{- $client := list .root .program.tokenSecret }}
+{{- with .root.Values.imagePullSecrets }}
+imagePullSecrets:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+serviceAccountName: {{ include "spillway.serviceAccount" .root }}
+automountServiceAccountToken: false
+enableServiceLinks: false
+terminationGracePeriodSeconds: {{ int .program.stopSeconds }}
+securityContext:
+  {{- include "spillway.podSecurity" .root | nindent 2 }}
+topologySpreadConstraints:
+  - maxSkew: 1
+    topologyKey: kubernetes.io/hostname
+    whenUnsatisfiable: ScheduleAnyway
+    labelSelector:
+      matchLabels:
+        {{- include "spillway.component" (list .root .name) | nindent 8 }}
+{{- with .of.nodeSelector }}
+nodeSelector:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .of.tolerations }}
+tolerations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+containers:
+  - name: {{ .name }}
+    image: {{ include "spillway.image" .root }}
+    imagePullPolicy: {{ .root.Values.image.pullPolicy }}
+    command: [/opt/spillway/bin/spillway, {{ .program.command }}]
+    args:
+      {{- toYaml .program.args | nindent 6 }}
+      {{- with .root.Values.log.format }}
+      - --log-format={{ . }}
+      {{- end }}
+      {{- range .of.extraArgs }}
+      - {{ . | quote }}
+      {{- end }}
+    env:
+      {{- with .program.env }}
+      {{- toYaml . | nindent 6 }}
+      {{- end }}
+      - name: SPILLWAY_ADDRESS
+        value: {{ include "spillway.address" .root }}
+      - name: HOME
+        value: /tmp
+      {{- include "spillway.clientEnv" $client | nindent 6 }}
+      {{- include "spillway.clientCertificateEnv" .root | nindent 6 }}
+      {{- with .of.extraEnv }}
+      {{- toYaml . | nindent 6 }}
+      {{- end }}
+    ports:
+      {{- toYaml .program.ports | nindent 6 }}
+    startupProbe:
+      {{- include "spillway.deploymentProbe" (list .program.probe "/livez") | nindent 6 }}
+      failureThreshold: 60
+    # A pod is ready when the nodes serve it, so a rollout that cannot reach them stops at its first pods. It stays alive while the cluster
+    # is down, because a restart would not help.
+    readinessProbe:
+      {{- include "spillway.deploymentProbe" (list .program.probe "/readyz") | nindent 6 }}
+    livenessProbe:
+      {{- include "spillway.deploymentProbe" (list .program.probe "/livez") | nindent 6 }}
+      failureThreshold: 12
+    {{- with .program.preStop }}
+    lifecycle:
+      preStop:
+        exec:
+          command: {{ toJson . }}
+    {{- end }}
+    resources:
+      {{- toYaml .of.resources | nindent 6 }}
+    securityContext:
+      {{- include "spillway.containerSecurity" .root | nindent 6 }}
+    volumeMounts:
+      {{- include "spillway.clientMounts" $client | nindent 6 }}
+      {{- with concat (default list .program.volumeMounts) (default list .of.extraVolumeMounts) }}
+      {{- toYaml . | nindent 6 }}
+      {{- end }}
+volumes:
+  {{- include "spillway.clientVolumes" $client | nindent 2 }}
+  {{- with concat (default list .program.volumes) (default list .of.extraVolumes) }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
+{{- end }}

@@ -1,0 +1,102 @@
+{{/* The values under `web`, as JSON. `helm upgrade --reuse-values` from a release without them brings no defaults, so they stand here, too. */}}
+{{- define "spillway.webValues" -}}
+{{- $given := deepCopy (default dict .Values.web) }}
+{{- $defaults := dict "replicas" 2 "graceSeconds" 65 "service" (dict "type" "ClusterIP" "port" 8070) "ingress" (dict "paths" (list "/")) }}
+{{- if not (hasKey $given "resources") }}
+{{- $_ := set $given "resources" (dict "requests" (dict "cpu" "250m" "memory" "128Mi") "limits" (dict "memory" "1Gi")) }}
+{{- end }}
+{{- toJson (mergeOverwrite $defaults $given) }}
+{{- end }}
+
+{{- define "spillway.webName" -}}
+{{ include "spillway.fullname" . }}-web
+{{- end }}
+
+{{/* The file of --hooks. Each secret is a file beside it, named by its hook and its place in the list. */}}
+{{- define "spillway.hooksFile" -}}
+{{- range $hook := .Values.web.hooks }}
+[[hook]]
+{{- range $key, $value := omit $hook "secrets" }}
+{{- if $value }}
+{{ snakecase $key }} = {{ toJson $value }}
+{{- end }}
+{{- end }}
+secrets = [{{ range $n, $_ := $hook.secrets }}{{ if $n }}, {{ end }}"file:{{ $hook.name }}.{{ $n }}"{{ end }}]
+{{- end }}
+{{- end }}
+
+{{/* What spillway.deployment needs to know about `spillway web`. */}}
+{{- define "spillway.webProgram" -}}
+{{- $w := include "spillway.webValues" . | fromJson }}
+{{- $name := include "spillway.webName" . }}
+command: web
+args:
+  - {{ printf "--listen=%s:8070" .Values.listenHost | quote }}
+  {{- if $w.tlsSecret }}
+  - --https-cert=/etc/spillway/tls/web/tls.crt
+  - --https-key=/etc/spillway/tls/web/tls.key
+  {{- end }}
+  {{- if eq .Values.auth.mode "none" }}
+  # Without tokens it answers only to names that it knows. It always knows localhost, which port-forward uses.
+  - --allow-insecure
+  {{- range list "" ".svc" (printf ".svc.%s" .Values.clusterDomain) }}
+  - --host={{ $name }}.{{ $.Release.Namespace }}{{ . }}
+  {{- end }}
+  {{- else if not $w.tlsSecret }}
+  - --behind-proxy
+  {{- end }}
+  {{- if $w.hooks }}
+  - --hooks=/etc/spillway/hooks/hooks.toml
+  {{- end }}
+  - --log-level={{ .Values.log.level }}
+ports:
+  - name: web
+    containerPort: 8070
+probe:
+  port: web
+  scheme: {{ if $w.tlsSecret }}HTTPS{{ else }}HTTP{{ end }}
+# After SIGTERM the program accepts nothing, and leaves open requests only seconds. So it goes on serving until load balancers have learnt
+# of the stop, and waiting calls are answered. Kubernetes 1.27 has no sleep action.
+preStop: [sleep, "{{ int $w.graceSeconds }}"]
+stopSeconds: {{ add $w.graceSeconds 15 }}
+tokenSecret: {{ toJson $w.tokenSecret }}
+{{- if $w.hooks }}
+annotations:
+  checksum/hooks: {{ include "spillway.hooksFile" . | sha256sum | quote }}
+{{- end }}
+volumeMounts:
+  {{- if $w.tlsSecret }}
+  - name: web-tls
+    mountPath: /etc/spillway/tls/web
+    readOnly: true
+  {{- end }}
+  {{- if $w.hooks }}
+  - name: hooks
+    mountPath: /etc/spillway/hooks
+    readOnly: true
+  {{- end }}
+volumes:
+  {{- with $w.tlsSecret }}
+  - name: web-tls
+    secret:
+      secretName: {{ . | quote }}
+      defaultMode: 0440
+  {{- end }}
+  {{- if $w.hooks }}
+  - name: hooks
+    projected:
+      defaultMode: 0440
+      sources:
+        - configMap:
+            name: {{ $name }}
+        {{- range $hook := $w.hooks }}
+        {{- range $n, $secret := $hook.secrets }}
+        - secret:
+            name: {{ $secret.name | quote }}
+            items:
+              - key: {{ $secret.key | quote }}
+                path: "{{ $hook.name }}.{{ $n }}"
+        {{- end }}
+        {{- end }}
+  {{- end }}
+{{- end }}
