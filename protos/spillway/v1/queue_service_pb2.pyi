@@ -445,6 +445,7 @@ class Subscribe(_message.Message):
     RELEASE_AFTER_FIELD_NUMBER: _builtins.int
     HINTS_FIELD_NUMBER: _builtins.int
     ENDPOINTS_FIELD_NUMBER: _builtins.int
+    REOPENED_FIELD_NUMBER: _builtins.int
     consumer: _builtins.str
     """The consumer's name, for people and for Explain; up to 255 bytes."""
     run_messages_max: _builtins.int
@@ -478,6 +479,10 @@ class Subscribe(_message.Message):
     endpoints: _builtins.bool
     """Sends the tenant's own endpoint with each lease. It has secrets, so this needs an admin scope
     for the destination. Since 0.4.0.
+    """
+    reopened: _builtins.bool
+    """With a session: gives back no leases, because `held` is outdated. A node sets it when it passes
+    a subscription on to another node for the second time. Since 0.4.0.
     """
     @_builtins.property
     def destinations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -533,10 +538,11 @@ class Subscribe(_message.Message):
         release_after: _duration_pb2.Duration | None = ...,
         hints: _builtins.bool = ...,
         endpoints: _builtins.bool = ...,
+        reopened: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credit", b"credit", "lease_duration", b"lease_duration", "release_after", b"release_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consumer", b"consumer", "credit", b"credit", "destinations", b"destinations", "endpoints", b"endpoints", "held", b"held", "hints", b"hints", "http_only", b"http_only", "lease_duration", b"lease_duration", "local_only", b"local_only", "on_demand", b"on_demand", "release_after", b"release_after", "run_messages_max", b"run_messages_max", "session", b"session", "stream", b"stream", "streams_open", b"streams_open"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consumer", b"consumer", "credit", b"credit", "destinations", b"destinations", "endpoints", b"endpoints", "held", b"held", "hints", b"hints", "http_only", b"http_only", "lease_duration", b"lease_duration", "local_only", b"local_only", "on_demand", b"on_demand", "release_after", b"release_after", "reopened", b"reopened", "run_messages_max", b"run_messages_max", "session", b"session", "stream", b"stream", "streams_open", b"streams_open"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -29,13 +29,17 @@ class Peer:
     def __init__(self) -> None:
         self.sends: asyncio.Queue[Any] = asyncio.Queue()
         self.credit = 0
+        self.subscriptions: list[Subscribe] = []
         self.subscribed = asyncio.Event()
         self.ended = asyncio.Event()
 
     async def write(self, request: bytes) -> None:
         """See grpc.aio."""
         self.subscribed.set()
-        self.credit += LeaseRequest.FromString(request).credit.messages
+        parsed = LeaseRequest.FromString(request)
+        self.credit += parsed.credit.messages
+        if parsed.HasField("subscribe"):
+            self.subscriptions.append(parsed.subscribe)
 
     async def done_writing(self) -> None:
         """See grpc.aio."""
@@ -92,8 +96,8 @@ class Others:
         consumer = Consumer("c")
         sink = Sink(consumer)
         network = Network(Members("n1", *self.peers), self, self, SCHEDULER)  # type: ignore[arg-type]
-        made = LeaseProxy(network, Subscribe(destinations=["d"], credit=Credit(messages=credit, bytes=size)), numbered, consumer, sink,
-                          lambda consumer, messages, size: None)
+        subscribe = Subscribe(destinations=["d"], session="s", stream=7, credit=Credit(messages=credit, bytes=size))
+        made = LeaseProxy(network, subscribe, numbered, consumer, sink, lambda consumer, messages, size: None)
         made.start()
         return made, sink
 
@@ -121,6 +125,17 @@ async def test_credit_that_two_nodes_spend_is_the_clients_once() -> None:
     others.peers["n3"].send(run(5, messages=6), run(6, messages=5))
     await until(lambda: len(others.given_back) == 4)
     assert tokens(sink) == [6] and others.given_back[-1] == 5
+    proxy.stop()
+
+
+async def test_a_stream_that_broke_is_reopened_with_the_session() -> None:
+    """Without it, a client that loses a lease of the new stream could not get it back, and its queue would wait until the lease expires."""
+    others = Others()
+    proxy, _ = others.proxy(9)
+    peer = others.peers["n2"]
+    peer.sends.put_nowait(grpc.aio.EOF)
+    await until(lambda: len(peer.subscriptions) == 2)
+    assert [(one.session, one.stream, one.reopened) for one in peer.subscriptions] == [("s", 7, False), ("s", 7, True)]
     proxy.stop()
 
 

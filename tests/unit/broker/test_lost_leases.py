@@ -137,6 +137,21 @@ async def test_a_consumer_that_counts_no_streams_has_one_at_a_time(world: World)
     await second.close()
 
 
+async def test_a_reopened_stream_takes_nothing_back_and_its_leases_belong_to_the_session(world: World) -> None:
+    """The node that reopens a stream may have been left by the consumer, for another node whose clock gave it a lower number."""
+    first = Stream(world, stream=1)
+    held = await leased(world, first, b"a", "1")
+    reopened = Stream(world, stream=2, reopened=True)
+    await turns(world)
+    lost = await leased(world, reopened, b"b", "2")
+    assert live(world, held)
+    later = Stream(world, messages=0, stream=3, held=[HeldLease(shard=held.shard, fencing_token=held.fencing_token)])
+    await turns(world)
+    assert live(world, held) and not live(world, lost)
+    for one in (first, reopened, later):
+        await one.close()
+
+
 @pytest.mark.parametrize("session", ["", SESSION])
 async def test_what_was_not_sent_to_a_client_that_is_gone_is_ready_again(world: World, session: str) -> None:
     """When a client is gone, messages that were not sent to it are ready again at once. The frame that was being sent may have arrived, so

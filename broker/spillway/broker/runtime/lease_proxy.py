@@ -18,7 +18,7 @@ from spillway.broker.runtime.reroute import Reroute, parsed
 from spillway.cluster.errors import WireInvalid
 from spillway.contract.credits import HINTS_FROM, CreditSplitter
 from spillway.contract.limits import CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX
-from spillway.v1.queue_service_pb2 import Credit, HeldLease, LeasedRun, LeaseRequest, LeaseResponse, Subscribe
+from spillway.v1.queue_service_pb2 import Credit, LeasedRun, LeaseRequest, LeaseResponse, Subscribe
 
 log = logging.getLogger(__name__)
 
@@ -264,7 +264,6 @@ class LeaseProxy:
         subscribe.CopyFrom(self._subscribe)
         subscribe.ClearField("credit")
         subscribe.local_only = True
-        held = [HeldLease(shard=h.shard, fencing_token=h.fencing_token) for h in self._subscribe.held]
 
         wait = POLL_SECONDS
         while True:
@@ -277,8 +276,6 @@ class LeaseProxy:
             stream = _LeaseStream(call)
             try:
                 subscribe.hints = self.wants_hints
-                del subscribe.held[:]
-                subscribe.held.extend(held)
                 await call.write(LeaseRequest(subscribe=subscribe).SerializeToString())
                 self._streams[peer] = stream
                 if self._splitter is not None:
@@ -308,9 +305,7 @@ class LeaseProxy:
 
             if self._stopped:
                 return
-            # This node no longer knows which leases the client holds. With a session, the peer would take back all that are not listed.
-            subscribe.session = ""
-            held = []
+            subscribe.reopened = True  # this node no longer knows which leases the client holds
             await asyncio.sleep(wait)
             if self._stopped:
                 return

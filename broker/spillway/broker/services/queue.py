@@ -272,8 +272,9 @@ class QueueService:
             if subscribe.session:
                 open_ = set(subscribe.streams_open)
                 self._granting.lease_streams.begun(subscribe.session, subscribe.stream, open_, sink)
-                held = {(h.shard, h.fencing_token) for h in subscribe.held}
-                self._granting.release_lost(subscribe.session, subscribe.stream, open_, held)
+                if not subscribe.reopened:
+                    held = {(h.shard, h.fencing_token) for h in subscribe.held}
+                    self._granting.release_lost(subscribe.session, subscribe.stream, open_, held)
 
             if proxy is not None:
                 proxy.start()
