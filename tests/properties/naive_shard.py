@@ -15,6 +15,7 @@ from spillway.broker.core.entry import (
     DOWN,
     EXPIRED,
     EXTEND,
+    FILTERED,
     GONE,
     REJECT,
     RELEASE,
@@ -291,6 +292,13 @@ class NaiveShard:
             self.excused.update(m.sequence for m in queue.left[:count])
             self._finish(queue, count)
             self._count(name, "acked", count)
+            self._tidy(queue)
+            return True
+        if fate == FILTERED:  # nobody misses them, and what was missing before is still told
+            self.excused.update(m.sequence for m in queue.left[:count])
+            del queue.left[:count]
+            queue.attempts = queue.not_before = 0
+            self._count(name, "discarded", count)
             self._tidy(queue)
             return True
         attempts = queue.attempts

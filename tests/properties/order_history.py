@@ -53,6 +53,14 @@ class Dropped:
 
 
 @dataclass(frozen=True)
+class Filtered:
+    """Messages were removed because their tenant does not want them. They leave no gap."""
+
+    queue: bytes
+    sequences: tuple[int, ...]
+
+
+@dataclass(frozen=True)
 class Back:
     """Dead letters were put back."""
 
@@ -67,7 +75,7 @@ class Purged:
     queue: bytes
 
 
-Event = Produced | Leased | Acked | Over | Dropped | Back | Purged
+Event = Produced | Leased | Acked | Over | Dropped | Filtered | Back | Purged
 
 
 @dataclass
@@ -119,6 +127,10 @@ def _event(queue: _Queue, event: Event) -> list[str]:
         queue.leased = [s for s in queue.leased if s not in event.sequences]
         queue.missing = [missing | set(event.sequences) for missing in queue.missing]
         return _forget(queue, wrong)
+    if isinstance(event, Filtered):
+        first = not queue.live and list(event.sequences) == sorted(queue.open)[:len(event.sequences)]
+        queue.open -= set(event.sequences)
+        return _forget(queue, [] if first else ["filtered what is leased, or not at the head"])
     if isinstance(event, Back):
         wrong = [] if queue.dropped >= set(event.sequences) else ["put back what was not dropped"]
         if queue.live:

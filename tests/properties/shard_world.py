@@ -23,6 +23,7 @@ from spillway.broker.core.entry import (
     DONE,
     DOWN,
     EXTEND,
+    FILTERED,
     GONE,
     KEEP,
     REJECT,
@@ -304,7 +305,7 @@ class World:
         self.expires.append(Expire(lease.token, [KEEP, DEAD, KEEP, GONE][b >> 1 & 3], self.now + b % 5 * 20, "took too long"))
 
     def trim(self, a: int, b: int, c: int) -> None:
-        """Removes messages whose time has passed, sometimes not those that the leader saw."""
+        """Removes messages whose time has passed or that a filter refuses, sometimes not those that the leader saw."""
         names = self.naive.nonempty()
         if not names:
             return
@@ -312,7 +313,7 @@ class World:
         left = self.naive.queues[name].left
         count = min(1 + b % 20, len(left))
         self.trims.append(Trim(name, count + (c % 9 == 8), left[count - 1].sequence + (c % 11 == 10),
-                           [GONE, DEAD, DEAD, DONE][c & 3], "too old"))
+                           [GONE, DEAD, FILTERED if c & 4 else DEAD, DONE][c & 3], "too old"))
 
     def treat_head(self, a: int, b: int, c: int) -> None:
         """Ends the backoff of a queue, or dead-letters its head, as an operator does. Sometimes the head is no longer the one that the

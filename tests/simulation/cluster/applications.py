@@ -47,6 +47,7 @@ from spillway.client import (
 )
 from spillway.client import consumer as consumer_module
 from spillway.client.admin_wire import destination_from_pb, route_from_pb
+from spillway.client.model import record_type
 from spillway.contract import ids
 from spillway.v1 import admin_service_pb2 as admin_pb
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_RELEASE, AckRequest, Credit, LeaseRequest, LeaseResponse, Subscribe
@@ -207,7 +208,7 @@ class ProducingApplication(Source, _Application):
 
     async def _send(self, producer: Producer, sent: Sent, timeout: float | None) -> None:
         try:
-            receipt = await producer.send(**self._fields(sent), timeout=timeout)
+            receipt = await producer.send(**self._fields(sent), lane=self.lane, timeout=timeout)
         except SpillwayError as error:
             self._failed(sent, error)
         except asyncio.CancelledError:
@@ -216,8 +217,9 @@ class ProducingApplication(Source, _Application):
             self._stored(sent, receipt)
 
     async def _send_many(self, producer: Producer, records: list[Sent], timeout: float | None) -> None:
+        kind = record_type(self.lane)
         try:
-            receipts: Sequence[Receipt | None] = await producer.send_many([Record(**self._fields(sent)) for sent in records],
+            receipts: Sequence[Receipt | None] = await producer.send_many([kind(**self._fields(sent)) for sent in records],
                                                                                  timeout=timeout)
             errors: Mapping[int, SpillwayError] = {}
         except PartialFailure as failure:
@@ -237,7 +239,7 @@ class ProducingApplication(Source, _Application):
 
     def _send_nowait(self, producer: Producer, sent: Sent) -> None:
         try:
-            future = producer.send_nowait(**self._fields(sent))
+            future = producer.send_nowait(**self._fields(sent), lane=self.lane)
         except (BufferFull, Unavailable):
             self.world.counts["sends without room"] += 1
             self._refused(sent)

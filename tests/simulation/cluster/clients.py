@@ -18,6 +18,7 @@ from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 from spillway.v1.cluster_service_pb2_grpc import ClusterServiceStub
 from spillway.v1.message_pb2 import ERROR_CODE_OUT_OF_SEQUENCE, ERROR_CODE_STALE_TOKEN, ItemError, Message
 from spillway.v1.queue_service_pb2 import (
+    LANE_BULK,
     OUTCOME_ACK,
     OUTCOME_DOWN,
     OUTCOME_EXTEND,
@@ -107,6 +108,7 @@ class Source(Client):
         self.pending: deque[Sent] = deque()
         """Records without an outcome."""
         self.serial = 0
+        self.lane = "bulk" if world.options.tenants and self.rnd.random() < 0.4 else "live"
 
     @property
     def done(self) -> bool:
@@ -121,6 +123,8 @@ class Source(Client):
         destination, tenant, key = rnd.choice(self.queues)
         payload = f"{destination}/{self.process.name}/{self.serial}".encode() + b"." * rnd.choice((0, 0, 20, 300))
         record = ProduceRecord(destination=destination, tenant=tenant, key=key, message=Message(payload=payload))
+        if self.lane == "bulk":
+            record.lane = LANE_BULK
         if rnd.random() < world.options.delayed:
             record.delay.FromMilliseconds(rnd.choice((5, 300, 4000)))
         if world.options.dedup and rnd.random() < world.options.dedup:

@@ -11,7 +11,9 @@ from typing import Any
 from unittest.mock import patch
 
 from msgspec.structs import replace
+from spillway.broker.core.entry import Option
 from spillway.broker.core.queue import Queue
+from spillway.broker.core.settings import UNSET
 from spillway.broker.core.shard import Shard
 from spillway.broker.core.shard.leases import Leases
 from spillway.broker.runtime import shard as shard_module
@@ -19,9 +21,10 @@ from spillway.broker.runtime.backup import Backups
 from spillway.broker.runtime.calls import Batch
 from spillway.broker.runtime.lease_proxy import LeaseProxy
 from spillway.broker.runtime.reroute import Reroute
+from spillway.broker.runtime.settings import KnownSettings
 from spillway.broker.runtime.shard import ShardRuntime
 from spillway.broker.runtime.wire import run_parts
-from spillway.broker.services import produce
+from spillway.broker.services import produce, replay
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.client.consumer import Consumer as ClientConsumer
 from spillway.client.lease_streams import LeaseStream as ClientStream
@@ -205,6 +208,17 @@ def _old_backup() -> Any:
     return patch.object(Backups, "_export", export)
 
 
+def _unknown_settings() -> Any:
+    """A tenant whose settings a node has not fetched yet counts as having none."""
+    of = KnownSettings.of
+    return patch.object(KnownSettings, "of", lambda self, scope: of(self, scope) or UNSET)
+
+
+def _replay_again() -> Any:
+    """I5: the copies of a replay have no dedup ids."""
+    return patch.object(replay, "Option", lambda *fields: Option(0, 0, b"", 0))
+
+
 def _shard(mutant: type[Shard]) -> Mutation:
     def mutate() -> Any:
         return patch.object(shard_module, "Shard", mutant)
@@ -232,6 +246,8 @@ SEEN: dict[str, Mutation] = {
     "what came too late is kept": _keep_late,
     "a change is answered too early": _behind,
     "I1, a backup of the last checkpoint": _old_backup,
+    "unknown settings count as none": _unknown_settings,
+    "I5, a replay without dedup ids": _replay_again,
     "R2, released before it is synced": raft.SEEN["release before sync"],
     "R2, counted before it is synced": raft.SEEN["apply unsynced"],
     "R5, compacted up to what is applied": raft.SEEN["compact applied"],

@@ -26,7 +26,7 @@ from spillway.broker.services import queue as queue_module
 from spillway.broker.services.process import ProcessService
 from spillway.broker.services.settings import SettingsService
 from spillway.broker.services.share import ShareService
-from spillway.broker.serving import admin_service, cluster_service, member_service, queue_service
+from spillway.broker.serving import admin_service, cluster_service, member_service, queue_service, simple_service
 from spillway.cluster import regroup, snapshots, state_store
 from spillway.cluster.errors import StorageFailed, StoreRefused
 from spillway.cluster.machine import Role
@@ -45,6 +45,7 @@ from spillway.peer.v1.process_service_pb2_grpc import add_ProcessServiceServicer
 from spillway.peer.v1.settings_service_pb2_grpc import add_SettingsServiceServicer_to_server
 from spillway.peer.v1.share_service_pb2_grpc import add_ShareServiceServicer_to_server
 from spillway.v1.cluster_service_pb2_grpc import add_ClusterServiceServicer_to_server
+from spillway.v1.simple_service_pb2_grpc import add_SimpleServiceServicer_to_server
 
 from tests.simulation.cluster import rocks
 from tests.simulation.cluster.loop import PROCESS, Process
@@ -324,6 +325,7 @@ class SimNode:
         self.queue = queue_service(node)
         server, peers = Server(world.rpc, self.process, address), Server(world.rpc, self.process, f"p-{address}")
         server.add_generic_rpc_handlers((self.queue.handler(),))
+        add_SimpleServiceServicer_to_server(simple_service(node, self.queue), server)
         admin_service(node).add_to(server)
         add_ClusterServiceServicer_to_server(cluster_service(node), server)
         peers.add_generic_rpc_handlers((queue_service(node, peer=True).handler(),))

@@ -13,9 +13,12 @@ from spillway.broker.core.entry import Entry, decode_entry
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.rows import sequence_of
 from spillway.broker.core.shard import Shard
+from spillway.broker.core.shard.kept import REPLAYED
+from spillway.contract.hashing import BULK, PART
+from spillway.v1.message_pb2 import Message
 
 from tests.properties.naive_shard import OK, NaiveLease, NaiveShard, Outcome
-from tests.properties.order_history import Acked, Back, Dropped, Event, Leased, Over, Produced, Purged
+from tests.properties.order_history import Acked, Back, Dropped, Event, Filtered, Leased, Over, Produced, Purged
 from tests.simulation.cluster.violation import Violation
 
 
@@ -146,8 +149,14 @@ class Observer:
             trimmed = [s for s in there[trim.queue] if s <= trim.last and s not in self.gone]
             if trim.fate == e.DONE:
                 self.gone.update((sequence, "acked") for sequence in trimmed)
+            elif trim.fate == e.FILTERED:
+                self.gone.update((sequence, "discarded") for sequence in trimmed)
+                self.history.append(Filtered(trim.queue, tuple(trimmed)))
             else:
                 self._drop(trim.queue, trimmed, "dead" if trim.fate == e.DEAD else "discarded")
+        for head, done in zip(entry.heads if isinstance(entry, e.HeadsEntry) else (), out.heads, strict=True):
+            if done and head.fate == e.DEAD:
+                self._drop(head.queue, [head.sequence], "dead")
         for name, count in zip(entry.purges, out.purged, strict=True):
             if count:
                 for lease, _ in leases.values():
@@ -171,6 +180,22 @@ class Observer:
     def ordered(self) -> list[Event]:
         """Returns the history of the queues that promise order. The outbox does not, as its shard copies from it without leases."""
         return [event for event in self.history if event.queue != OUTBOX]
+
+    def check_replays(self) -> int:
+        """Checks that each copy of a replay is the only one of an acknowledged message, in that message's queue. Returns their number."""
+        copied: set[int] = set()
+        for name, body in self.bodies.values():
+            if body.endswith(REPLAYED):
+                copy = Message.FromString(body)
+                original = int(copy.id.partition("-")[2])
+                if original in copied:
+                    raise Violation("I5", f"shard {self.shard} replays message {original} twice for one request")
+                copied.add(original)
+                queue, was = self.bodies[original]
+                if (original not in self.acked_by or Message.FromString(was).payload != copy.payload
+                        or (queue.partition(PART)[0], BULK in queue) != (name.partition(PART)[0], BULK in name)):
+                    raise Violation("I1", f"shard {self.shard} replays {copy.payload!r} into {name!r}, and did not deliver that there")
+        return len(copied)
 
     # What others see
 

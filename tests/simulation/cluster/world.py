@@ -17,6 +17,7 @@ from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core.features import PROCESSES
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.scopes import destination_of
+from spillway.broker.core.shard.kept import REPLAYED
 from spillway.broker.runtime import pacing
 from spillway.broker.services import produce
 from spillway.cluster.placement import place
@@ -44,6 +45,8 @@ from tests.simulation.cluster.loop import SimLoop
 from tests.simulation.cluster.node import SimNode, underneath
 from tests.simulation.cluster.observer import Observer
 from tests.simulation.cluster.rpc import Network
+from tests.simulation.cluster.simple import Receiver, Sender
+from tests.simulation.cluster.tenants import TenantOperator
 from tests.simulation.cluster.violation import Violation
 from tests.simulation.members import Operator as Members
 from tests.simulation.network import RoughNetwork
@@ -120,6 +123,16 @@ class Options:
 
     processes: int = 1
     """How many processes a node may have. Each draws its own number, and changes it now and then."""
+    simple: bool = False
+    """Whether every other producer and consumer uses Send, Receive and Settle."""
+    tenants: bool = False
+    """Whether tenants have settings, delivered messages are kept and replayed, and some producers use the bulk lane."""
+
+    def with_tenants(self, seed: int) -> Options:
+        """Adds the simple calls in a quarter of the seeds, and what tenants can have in another quarter. Where the world changes the
+        members itself, nothing raises the feature level, which the latter needs."""
+        rnd = random.Random(f"simple and tenants {seed}")
+        return replace(self, simple=rnd.random() < 1 / 4, tenants=rnd.random() < 1 / 4 and not self.changes)
 
     def with_processes(self, seed: int) -> Options:
         """Gives nodes several processes in a quarter of the seeds."""
@@ -184,7 +197,8 @@ class World:
     def __init__(self, seed: int, options: Options | None = None, show: Callable[[str], None] | None = None, nodes: int = 0) -> None:
         self.seed = seed
         self.rnd = random.Random(seed)
-        self.options = options or Options.draw(self.rnd).with_members(seed).with_applications(seed).with_ids(seed).with_processes(seed)
+        self.options = options or (
+            Options.draw(self.rnd).with_members(seed).with_applications(seed).with_ids(seed).with_processes(seed).with_tenants(seed))
         if nodes:
             self.options = self.options.with_nodes(nodes)
         self.counts: Counter[str] = Counter()
@@ -245,6 +259,9 @@ class World:
             policy.limit.CopyFrom(admin.Limit(messages_per_second=rnd.choice((20.0, 200.0)), leases_max=rnd.choice((0, 2))))
         if rnd.random() < 0.1:
             policy.tenant_limit.CopyFrom(admin.Limit(leases_max=1))
+        if self.options.tenants and rnd.random() < 0.8:
+            policy.keep_delivered.CopyFrom(_ms(3_600_000))
+            policy.keep_delivered_bytes_max = rnd.choice((0, 1 << 20))
         return admin.Destination(name=name, policy=policy)
 
     def _plan(self) -> None:
@@ -261,12 +278,15 @@ class World:
         queues = [(d, f"t{t}", f"k{k}") for d in sources for t in range(tenants) for k in range(keys)]
         self.operator = (OperatingApplication if options.applications else Operator)(self, "operator")
         self.drainer = (DrainingApplication if options.applications else Drainer)(self, "drainer")
+        self.tenants = TenantOperator(self, "tenants")
         self.leaver = LeavingApplication(self, "leaver")
         self.producers: list[Source] = []
         for i in range(options.producers):
             own = rnd.sample(queues, rnd.randint(1, len(queues)))
             known = rnd.random() < 0.8
-            if known and options.applications:
+            if options.simple and i % 2 == 0:
+                self.producers.append(Sender(self, f"p{i}", own, options.messages))
+            elif known and options.applications:
                 self.producers.append(ProducingApplication(self, f"p{i}", own, options.messages))
             else:
                 self.producers.append(Producer(self, f"p{i}", own, options.messages, f"id{i}" if known else ""))
@@ -274,7 +294,9 @@ class World:
         for i in range(options.consumers):
             patterns = ["*"] if not i or rnd.random() < 0.5 else [rnd.choice(names)]
             session = rnd.random() < 0.5
-            if session and options.applications:
+            if options.simple and (options.consumers - i) % 2:
+                self.consumers.append(Receiver(self, f"c{i}", patterns[0]))
+            elif session and options.applications:
                 on_demand = random.Random(f"on demand {self.seed} {i}").random() < ON_DEMAND
                 self.consumers.append((DispatchingApplication if on_demand else ConsumingApplication)(self, f"c{i}", patterns))
             else:
@@ -386,6 +408,7 @@ class World:
         where = f"lease {run.fencing_token} of {name!r} in shard {run.shard}"
         if lease is None or lease.queue.partition(PART)[0] != name:
             raise Violation("I3", f"{where} is delivered, and not in the log")
+        self.tenants.check(run)
         if (run.shard, run.fencing_token) in self.given:
             raise Violation("I3", f"{where} is delivered twice")
         self.given[run.shard, run.fencing_token] = consumer.process.name
@@ -395,7 +418,7 @@ class World:
         if sequences != lease.run:
             raise Violation("I2", f"{where} is delivered with {sequences}, the log has {lease.run}")
         for message in run.messages:
-            if observer.bodies[message.sequence][1] != message.message.SerializeToString():
+            if Message.FromString(observer.bodies[message.sequence][1]) != message.message:
                 raise Violation("I1", f"message {message.sequence} of {where} is not what was produced")
 
     def settled(self, consumer: Client, shard: int, token: int, outcome: int, sequence: int) -> None:
@@ -435,6 +458,8 @@ class World:
 
         async def prepare() -> None:
             await self.operator.create(self.destinations, self.routes)
+            if self.options.tenants:
+                await self.tenants.prepare()
             ready[0] = True
         self.operator.start(prepare())
         if not self._run_until(FORM_SECONDS, lambda: ready[0] and (len(self.names) <= VOTERS_MAX or self._all_admitted())):
@@ -447,6 +472,8 @@ class World:
             client.start(client.run())
         if self.options.operator:
             self.operator.start(self.operator.run())
+        if self.options.tenants:
+            self.tenants.start(self.tenants.run())
         if self.options.drains:
             self.drainer.start(self.drainer.run())
         self.faults.begin()
@@ -462,7 +489,8 @@ class World:
 
     def _at_rest(self) -> bool:
         self._reconcile()
-        return self.operator.finished and self.drainer.finished and all(p.done for p in self.producers) and self._empty()
+        operators = self.operator, self.drainer, self.tenants
+        return all(one.finished for one in operators) and all(p.done for p in self.producers) and self._empty()
 
     def _empty(self) -> bool:
         return not any(queue.left for o in self.observers.values() for queue in o.naive.queues.values())
@@ -570,8 +598,9 @@ class World:
         wrong = []
         for observer in self.observers.values():
             last: dict[tuple[bytes, str, str], int] = {}
+            self.counts["messages replayed"] += observer.check_replays()
             for name, body in (observer.bodies[s] for s in sorted(observer.bodies)):
-                if name == OUTBOX:
+                if name == OUTBOX or body.endswith(REPLAYED):
                     continue
                 queue = name.partition(PART)[0]
                 payload = Message.FromString(body).payload

@@ -1,0 +1,84 @@
+"""Runs an operator who changes the settings of tenants, records attempts, and has delivered messages sent again."""
+from __future__ import annotations
+
+import asyncio
+import random
+from typing import TYPE_CHECKING
+
+from spillway.v1 import admin_service_pb2 as admin
+from spillway.v1 import history_pb2 as history
+from spillway.v1.queue_service_pb2 import LeasedRun
+
+from tests.simulation.cluster.clients import Operator
+from tests.simulation.cluster.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.simulation.cluster.world import World
+
+TENANTS = ("t0", "t1", "t2")
+FILTERS = ("", "", 'key != "k1"', "false", 'headers["missing"] == "x"')
+SPREAD_SECONDS = 2.0  # within which the first settings hold on all nodes
+
+
+class TenantOperator(Operator):
+    """Bars one tenant before the faults begin, wholly or one of its keys. No restart or new leader may deliver what is barred. The other
+    tenants' settings change all the time. In the end all are removed, so everything must be delivered."""
+
+    RATE = 3.0
+
+    def __init__(self, world: World, name: str) -> None:
+        super().__init__(world, name, random.Random(f"tenants {world.seed}"))
+        self.finished = not world.options.tenants
+        self.barred: tuple[str, admin.Tenant] | None = None
+
+    async def prepare(self) -> None:
+        """Bars the tenant."""
+        destination = self.rnd.choice(self.world.destinations).name
+        tenant = admin.Tenant(name=self.rnd.choice(TENANTS), **self.rnd.choice(({"disabled": True}, {"filter": 'key != "k0"'})))
+        while await self._call("UpdateTenants", admin.UpdateTenantsRequest(destination=destination, tenants=[tenant])) is None:
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(SPREAD_SECONDS)
+        self.barred = destination, tenant
+
+    def check(self, run: LeasedRun) -> None:
+        """Checks that a lease is not of what is barred."""
+        if self._is_barred(run.destination, run.tenant) and (self.barred[1].disabled or run.key == "k0"):
+            raise Violation("settings", f"{run.destination}/{run.tenant}/{run.key} is delivered in spite of {self.barred[1]}")
+
+    def _is_barred(self, destination: str, tenant: str) -> bool:
+        return self.barred is not None and (destination, tenant) == (self.barred[0], self.barred[1].name)
+
+    async def run(self) -> None:
+        """Does something now and then until the faults are over, and then removes all settings."""
+        rnd, world = self.rnd, self.world
+        while not world.calm:
+            await asyncio.sleep(rnd.expovariate(self.RATE))
+            destination, tenant = rnd.choice(world.destinations).name, rnd.choice(TENANTS)
+            act = rnd.choice((self._update, self._update, self._delete, self._record, self._replay))
+            if not self._is_barred(destination, tenant):
+                await act(destination, tenant)
+
+        self.barred = None
+        for destination in world.destinations:
+            await self._delete(destination.name, *TENANTS)
+        self.finished = True
+
+    async def _update(self, destination: str, name: str) -> None:
+        rnd = self.rnd
+        tenant = admin.Tenant(name=name, disabled=rnd.random() < 0.3, filter=rnd.choice(FILTERS), policy={"weight": rnd.choice((0, 3))})
+        if rnd.random() < 0.3:
+            tenant.policy.limit.CopyFrom(admin.Limit(messages_per_second=rnd.choice((0, 5)), leases_max=1))
+        if await self._call("UpdateTenants", admin.UpdateTenantsRequest(destination=destination, tenants=[tenant])) is not None:
+            self.world.counts["settings of tenants changed"] += 1
+
+    async def _delete(self, destination: str, *tenants: str) -> None:
+        await self._call("DeleteTenants", admin.DeleteTenantsRequest(destination=destination, tenants=tenants))
+
+    async def _record(self, destination: str, tenant: str) -> None:
+        attempts = [history.Attempt(status=self.rnd.choice((200, 503)), messages=1)]
+        await self._call("RecordAttempts", history.RecordAttemptsRequest(
+            tenants=[history.TenantAttempts(destination=destination, tenant=tenant, attempts=attempts)]))
+
+    async def _replay(self, destination: str, tenant: str) -> None:
+        """All replays have the same id, so no message may be copied twice."""
+        await self._call("ReplayMessages", history.ReplayMessagesRequest(destination=destination, tenant=tenant, request_id="once"))
