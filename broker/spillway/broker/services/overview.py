@@ -10,7 +10,6 @@ import fnmatch
 import re
 from collections.abc import Callable, Iterable
 from heapq import nsmallest
-from operator import attrgetter
 from typing import Any
 
 import grpc
@@ -32,7 +31,7 @@ from spillway.v1 import admin_service_pb2 as pb
 SLICE = 512  # destinations of a shard that are counted before others get a turn
 RANKED = PAGE_MAX  # destinations that a leader ranks: one that is large on every node may be first on none
 AGES_SECONDS = 1.0  # how long a ranking by age may search; what it finds is remembered for the next one
-_TOTALS = {"messages": "messages", "message_bytes": "size", "dead_letters": "dead", "enqueued_total": "enqueued", "acked_total": "acked"}
+_TOTALS = ("messages", "message_bytes", "dead_letters", "enqueued_total", "acked_total")
 
 
 class _Levels:
@@ -129,19 +128,15 @@ class Overview:
 
     async def _own_ranks(self, request: pb.ListDestinationStatsRequest) -> pb.ListDestinationStatsResponse:
         response = pb.ListDestinationStatsResponse()
-        wanted = {name.encode() for name in self._fitting(request.pattern)}
-        levels: dict[bytes, _Levels] = {}
+        levels = {name.encode(): _Levels() for name in self._fitting(request.pattern)}
         now = self._now_ms()
         for runtime in self._shards.shards.led():
-            found = [c for name, c in runtime.state.counters.items() if name in wanted]
+            found = list(runtime.state.counters.values())
             for start in range(0, len(found), SLICE):
-                some = found[start:start + SLICE]
-                for field, counter in _TOTALS.items():
-                    setattr(response.totals, field, getattr(response.totals, field) + sum(map(attrgetter(counter), some)))
-                for c in some:
-                    _count(runtime, c.name, c, levels, now)
-                if len(some) == SLICE:
+                _add_totals(response.totals, _count(runtime, found[start:start + SLICE], levels, now))
+                if start + SLICE <= len(found):
                     await asyncio.sleep(0)
+
         ranks = await self._ranked(request.order, levels)
         for name in nsmallest(RANKED, ranks, key=lambda name: -ranks[name]):
             if ranks[name]:
@@ -261,14 +256,23 @@ def _rank(stats: pb.DestinationStats, order: int, now: int) -> float:
     return ranks.get(order, 0.0)
 
 
-def _count(runtime: ShardRuntime, name: bytes, c: Counters, levels: dict[bytes, _Levels], now: int) -> None:
-    if not c.messages:
-        runtime.ages.nothing(name, now)
-        if not c.dead:
-            return
-    one = levels.get(name)
-    if one is None:
-        one = levels[name] = _Levels()
-    one.messages += c.messages
-    one.dead += c.dead
-    one.led.append(runtime)
+def _count(runtime: ShardRuntime, counters: list[Counters], levels: dict[bytes, _Levels], now: int) -> pb.DestinationTotals:
+    """Adds counters of a shard to the destinations in `levels`, and returns their totals. It visits each only once, because most of the
+    time goes to fetching them from memory."""
+    messages = size = dead = enqueued = acked = 0
+    for c in counters:
+        if (one := levels.get(c.name)) is None:
+            continue
+        enqueued += c.enqueued
+        acked += c.acked
+        if not c.messages:
+            runtime.ages.nothing(c.name, now)
+            if not c.dead:
+                continue
+        messages += c.messages
+        size += c.size
+        dead += c.dead
+        one.messages += c.messages
+        one.dead += c.dead
+        one.led.append(runtime)
+    return pb.DestinationTotals(messages=messages, message_bytes=size, dead_letters=dead, enqueued_total=enqueued, acked_total=acked)
