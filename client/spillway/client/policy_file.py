@@ -24,6 +24,9 @@ _NUMBER_MAX = 1e30  # beyond every limit, but small enough that sums and product
 _UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86_400}
 _UNIT_BYTES = {"": 1, "b": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9, "tb": 10**12,
                "kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30, "tib": 1 << 40}
+_SECRET_PATH = re.compile(r"(?:^|\.)http(?:$|\.(?:url|headers|signing_secrets|secrets|oauth2|tls)\b)")
+_HARMLESS_CHARACTERS = 5  # with quotes; too short for a secret
+_KINDS = {str: "string", int: "number", float: "number", list: "list", dict: "table"}
 
 Parse = Callable[[str, Any], Any]  # (path, value in the file) -> value of a field; raises InvalidArgument naming the path
 
@@ -82,10 +85,18 @@ def _typed(kind: type | tuple[type, ...], what: str) -> Parse:
     """Accepts only values of a type. `what` names the type in errors."""
     def parsed(path: str, value: Any) -> Any:
         if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
-            raise InvalidArgument(path, f"{value!r} is not {what}")
+            raise _wrong_type(path, value, what)
         return value
 
     return parsed
+
+
+def _wrong_type(path: str, value: Any, what: str) -> InvalidArgument:
+    """Returns the error for a value of the wrong type. It does not repeat a value that may be a secret, or contain one."""
+    shown = repr(value)
+    if len(shown) > _HARMLESS_CHARACTERS and (isinstance(value, list | Mapping) or _SECRET_PATH.search(path)):
+        shown = f"the {_KINDS.get(type(value), 'value')}"
+    return InvalidArgument(path, f"{shown} is not {what}")
 
 
 def _number(path: str, value: Any) -> float:
@@ -122,7 +133,7 @@ def _statuses(path: str, value: Any) -> dict[str, str]:
 
 def _texts(path: str, value: Any) -> tuple[str, ...]:
     if not isinstance(value, list):
-        raise InvalidArgument(path, f"{value!r} is not a list")
+        raise _wrong_type(path, value, "a list")
     return tuple(_text(f"{path}[{i}]", one) for i, one in enumerate(value))
 
 
@@ -136,7 +147,7 @@ def _mapping(parse: Parse) -> Parse:
 
 def _table(path: str, value: Any) -> Mapping[str, Any]:
     if not isinstance(value, Mapping):
-        raise InvalidArgument(path, f"{value!r} is not a table")
+        raise _wrong_type(path, value, "a table")
     return value
 
 

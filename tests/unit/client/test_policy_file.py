@@ -167,6 +167,18 @@ def test_what_is_wrong_is_named(tmp_path: Path, text: str, where: str) -> None:
     assert str(error.value).startswith(f"{path}: {where}")
 
 
+@pytest.mark.parametrize("line", [
+    'http = "https://me:987654@x/"', 'http = [{url = "https://me:987654@x/"}]', 'http = {url = ["https://me:987654@x/"]}',
+    *(f'http = {{url = "u", {key}}}' for key in (
+        'signing_secrets = "whsec_987654"', 'headers = ["X-Key: 987654"]', "headers.X-Key = 987654", 'tls = "987654"',
+        'oauth2 = {token_url = "u", client_id = "me", client_secret = 987654}'))])
+def test_a_secret_of_the_wrong_type_is_not_repeated(tmp_path: Path, line: str) -> None:
+    """Errors end up in the logs of build servers, so they name the key but not its value."""
+    with pytest.raises(InvalidArgument, match=r"http\S*: the \w+ is not a") as error:
+        load_destinations(written(tmp_path, f'name = "d"\n{line}'))
+    assert "987654" not in str(error.value)
+
+
 @pytest.mark.parametrize(("text", "where"), [
     ('source = "s"', "targets: missing"), ('source = "s"\ntargets = "a"', "targets: 'a' is not a list"),
     ('source = "s"\ntargets = [{}]', "targets[0].destination: missing"),
