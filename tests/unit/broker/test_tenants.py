@@ -62,11 +62,30 @@ async def test_many_tenants_leave_the_meta_group_alone(leader):
     ({"http": {"headers": {"Host": "x"}}}, "http.headers"), ({"http": {"signing_secrets": ["whsk_AAAA"]}}, "http.signing_secrets[0]"),
     ({"http": {"oauth2": {"token_url": "https://x/"}}}, "http.oauth2.client_id"), ({"http": {"tls": {"ca": "ca.pem"}}}, "http.tls.ca"),
     ({"http": {"secrets": {"a": "file:a"}, "headers": {"X": "${b}"}}}, "http.secrets"),
+    ({"http": {"headers": {"X": "${b}"}}}, "http.secrets"),
     *(({"http": {"secrets": {"a": one}}}, "http.secrets") for one in ("file:/a", "file:../a", "file:a/../../b", "env:SPILLWAY_TOKEN"))])
 async def test_one_bad_tenant_refuses_the_whole_call(leader, fields, path):
     with pytest.raises(Refused) as refused:
         await leader.admin("UpdateTenants", pb.UpdateTenantsRequest(destination="d", tenants=[{"name": "good"}, {"name": "bad", **fields}]))
     assert refused.value.details.startswith(f"tenants[1].{path}") and await listed(leader) == []
+
+
+@pytest.mark.parametrize(("url", "why"), [
+    ("htps://me:hush@x/", "must begin with"), ("${hush}", "must begin with"), ("https://x/hush ", "space"), ("https:///hush", "host"),
+    ("https://me:hush/1@x/", "port")])
+async def test_a_wrong_url_is_described_and_not_repeated(leader, url, why):
+    with pytest.raises(Refused, match=why) as refused:
+        await leader.set_tenant(http={"url": url})
+    assert "hush" not in refused.value.details
+
+
+async def test_a_destination_is_told_of_a_reference_without_secrets(leader):
+    """Headers could always have such a text, so they get a warning. A login with one is refused."""
+    request = pb.CreateDestinationRequest(destination={"name": "e", "http": {**OWN, "headers": {"X": "${key}"}}})
+    warning, = (await leader.admin("CreateDestination", request)).warnings
+    assert "http.secrets: has no entry for ${key}" in warning
+    with pytest.raises(Refused, match="has no entry"):
+        await leader.change(http={**OWN, "oauth2": {"token_url": "https://x/", "client_id": "me", "client_secret": "${key}"}})
 
 
 async def test_a_disabled_tenant_waits_and_says_so(leader):
@@ -113,6 +132,20 @@ async def test_a_dead_endpoint_parks_its_tenant_until_that_has_another(leader):
     assert payloads(await leader.drain(consumer)) == [b"other"]
     await leader.set_tenant(http={"url": "https://mended.example/"})
     assert payloads(await leader.drain(consumer)) == [b"mine"]
+
+
+async def test_a_destination_whose_tenants_are_parked_does_not_blame_its_consumers(leader):
+    await leader.set_tenant(http=OWN)
+    await leader.put("d", b"mine")
+    consumer = leader.consumer(1)
+    leader.settle(*await leader.take(consumer), OUTCOME_DOWN, delay={"seconds": 600})
+    await leader.set_tenant("u", disabled=True)
+    await leader.put("d", b"other", tenant="u")
+    told = await leader.admin("Explain", pb.ExplainRequest(destination="d"))
+    assert told.cause == pb.STALL_CAUSE_PARKED and "tenant t is parked" in told.sentence and told.remedy.endswith("spillway retry d t")
+
+    await leader.put("d", b"more", tenant="v")
+    assert (await leader.admin("Explain", pb.ExplainRequest(destination="d"))).cause == pb.STALL_CAUSE_NO_CREDIT
 
 
 async def test_a_filter_drops_messages_without_a_gap(leader):

@@ -66,8 +66,8 @@ class Causes:
             return Cause(pb.STALL_CAUSE_PAUSED, "the tenant is disabled", f"deliver again: {command} --enable")
         return Cause(pb.STALL_CAUSE_PAUSED, "the tenant has no URL", f"give it one: {command} --url URL")
 
-    def _of_gate(self, scope: bytes, closed: Closed) -> Cause:
-        what = "the tenant" if b"\0" in scope else "the destination"
+    def _of_gate(self, scope: bytes, closed: Closed, called: str = "") -> Cause:
+        what = called or ("the tenant" if b"\0" in scope else "the destination")
         words = command_words(scope)
         reason = _only_for(scope, _in_brackets(closed.reason))
         if closed.keeper is Keeper.PAUSE:
@@ -115,11 +115,8 @@ class Causes:
             if limit.leases_full:
                 return Cause(pb.STALL_CAUSE_LIMIT, f"{what} has {counted(limit.held, 'lease')} out, as many as it may", remedy)
 
-        flow = scheduler.destinations.get(name)
-        if scope == name and flow is not None and not flow.held and flow.ready and all(
-                tenant.waits_until == FOR_EVER for tenant in flow.tenants.values() if tenant.ready):
-            return Cause(pb.STALL_CAUSE_PAUSED, "its tenants with messages are disabled, or have no URL",
-                         f"see which: spillway tenant list {words}")
+        if scope == name and (cause := self._all_tenants_stopped(name)) is not None:
+            return cause
 
         if waiting.credit <= 0:
             more = (f"allow more requests at a time: spillway destination apply {words} --concurrency-max N" if http else
@@ -127,6 +124,23 @@ class Causes:
             return Cause(pb.STALL_CAUSE_NO_CREDIT, f"its {counted(waiting.consumers, 'consumer')} "
                          f"{'is' if waiting.consumers == 1 else 'are'} busy: none has asked for more (credit)", more)
         return Cause(pb.STALL_CAUSE_NONE, "it is moving")
+
+    def _all_tenants_stopped(self, name: bytes) -> Cause | None:
+        """Returns what stops a destination's tenants, or None if one can be served. Names the parked tenant with the most queues."""
+        flow = self._scheduler.destinations.get(name)
+        if flow is None or not flow.ready:
+            return None
+        enabled = [tenant for tenant in flow.tenants.values() if tenant.ready and tenant.waits_until != FOR_EVER]
+        if not enabled:
+            return None if flow.held else Cause(pb.STALL_CAUSE_PAUSED, "its tenants with messages are disabled, or have no URL",
+                                                f"see which: spillway tenant list {command_words(name)}")
+
+        largest = max(enabled, key=lambda tenant: len(tenant.ready)).name
+        scope = name + b"\0" + largest
+        closed = self._gates.why_closed(scope)
+        if closed is None or not all(self._gates.why_closed(name + b"\0" + tenant.name) for tenant in enabled):
+            return None
+        return self._of_gate(scope, closed, _only_for(scope, f"its tenant {command_words(largest)}", "a tenant"))
 
     def no_queue_ready(self, scope: bytes) -> Cause | None:
         """Returns what the queues of a destination or a tenant wait for; None if one of them can be leased."""

@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from urllib.parse import urlsplit
 
 from spillway.broker.errors import RequestError
@@ -57,19 +57,34 @@ def unreachable(field: str, url: str, allow_private_addresses: bool) -> list[str
             "allow_private_addresses (--allow-private)"]
 
 
+def unresolved(field: str, texts: Iterable[str]) -> list[str]:
+    """Returns a warning if the texts of a target without `secrets` seem to refer to one."""
+    return [f"{field}: has no entry for ${{{name}}}, so that is sent as it is; add one if it is a secret"
+            for name in used_in(" ".join(texts))[:1]]
+
+
 def _check_url(field: str, url: str) -> bool:
     """Returns whether a URL has a user or password. Raises RequestError unless it can be called."""
     if len(url.encode()) > URL_BYTES_MAX:
         raise RequestError(field, f"has more than {URL_BYTES_MAX} bytes")
+    if fault := _fault_of(url):
+        raise RequestError(field, f"is not an http:// or https:// URL: {fault}")
+    return "@" in urlsplit(url).netloc
+
+
+def _fault_of(url: str) -> str:
+    """Returns what is wrong with a URL, or "". Its password, path and query may be secret, so nothing of it is repeated."""
+    if not url.isprintable() or " " in url:
+        return "it has a space or an invisible character; remove that, or escape it as in %20"
+    if not url.lower().startswith(("http://", "https://")):
+        return "it must begin with one of these"
     try:
         parts = urlsplit(url)
-        if (parts.scheme in ("http", "https") and parts.hostname and parts.port != 0 and url.isprintable()
-                and " " not in url):
-            return "@" in parts.netloc
+        if parts.hostname and parts.port != 0:
+            return ""
     except ValueError:
         pass
-    shown = url if len(url) <= 100 else url[:100] + "…"  # an error must fit the trailers of an answer
-    raise RequestError(field, f"{shown!r} is not an http:// or https:// URL")
+    return "it needs a host, and a port must be 1 to 65535"
 
 
 def _check_headers(field: str, headers: Mapping[str, str], has_credentials: bool) -> None:
@@ -100,8 +115,8 @@ def _check_headers(field: str, headers: Mapping[str, str], has_credentials: bool
 
 
 def _check_references(field: str, http: Endpoint | HttpTarget) -> None:
-    if not http.secrets:
-        return
+    if isinstance(http, HttpTarget) and not (http.secrets or http.HasField("oauth2") or http.HasField("tls")):
+        return  # its URL and headers may mean `${name}` as plain text; `unresolved` warns of that
     if len(http.secrets) > REFERENCES_MAX:
         raise RequestError(f"{field}.secrets", f"has {len(http.secrets)} entries; at most {REFERENCES_MAX}")
     for name, reference in sorted(http.secrets.items()):

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from spillway.broker.core import directory as d
 from spillway.broker.errors import RequestError
-from spillway.broker.services.endpoints import check_endpoint, hide_secrets, unreachable
+from spillway.broker.services.endpoints import check_endpoint, hide_secrets, unreachable, unresolved
 from spillway.broker.services.http_batch import parse_batch
 from spillway.broker.services.values import count, duration, entry
 from spillway.contract.limits import CONCURRENCY_MAX
@@ -47,8 +47,13 @@ def http_proto(http: d.HttpTarget, secrets: bool) -> pb.HttpTarget:
 
 
 def warnings(field: str, http: d.HttpTarget | None) -> list[str]:
-    """Returns warnings about a target that is accepted though nothing can be delivered to it, with what to do."""
-    return [] if http is None else unreachable(f"{field}.url", http.url, http.allow_private_addresses)
+    """Returns warnings about a target that is accepted but is unlikely to work, with what to do."""
+    if http is None:
+        return []
+    found = unreachable(f"{field}.url", http.url, http.allow_private_addresses)
+    if not pb.HttpTarget.FromString(http.delivery).secrets:
+        found += unresolved(f"{field}.secrets", (http.url, *http.headers.values()))
+    return found
 
 
 def _parse_delivery(field: str, http: pb.HttpTarget) -> bytes:
