@@ -72,7 +72,7 @@ def read(status, body, expression="", complete=True):
     (200, '{"errors": [{"ref": "b"}]}', "body.errors -> string(item.ref)", {1: (0, "")}),
     (200, '[{"ok": true}, {"ok": false}, {"ok": true}]', "body -> !item.ok", {1: (0, "")}),
     (200, '{"bad": [{"at": 2, "why": "no"}]}', 'body.bad -> {"index": item.at, "status": 400, "error": item.why}', {2: (400, "no")}),
-    (200, "{}", "has(body.errors) ? body.errors : []", {})])
+    (200, "{}", "has(body.errors) ? body.errors : []", {}), (200, '{"errors": null}', "body.errors -> item.index", {})])
 def test_answers_that_name_the_failed_messages(status, body, expression, expected):
     assert read(status, body, expression) == expected
 
@@ -80,6 +80,7 @@ def test_answers_that_name_the_failed_messages(status, body, expression, expecte
 @pytest.mark.parametrize("answer", [
     (207, ""), (207, "<xml/>"), (207, "[200, 200]"), (207, '[200, 200, {"status": "bad"}]'), (200, "{}", "body.errors"),
     (200, "[3]", "body"), (200, "[-1]", "body"), (200, '["z"]', "body"), (200, "[true]", "body"), (200, "7", "body"),
+    (200, "null", "body.errors"), (200, "[null]", "body"),
     (200, "", "body.errors", False), (207, '[200, 200, {"index": 0, "status": 200}]'), (200, str([0] * 49), "body")])
 def test_an_answer_that_is_not_understood_is_no_success(answer):
     with pytest.raises(Unreadable):

@@ -71,6 +71,8 @@ def _says_nothing(answer: Answer) -> bool:
 
 def _listed(settings: Batch, body: Any, status: int, count: int) -> list[Any]:
     items = _evaluated("failed", settings.failed, {"body": body, "status": status})
+    if items is None:  # servers in Go and Java write an empty list as null
+        return []
     if not isinstance(items, list) or len(items) > ITEMS_MAX * count:
         raise Unreadable(f"batch.failed does not give a list of at most {ITEMS_MAX} items for each message")
     return [_evaluated("failed_item", settings.failed_item, {"item": item}) for item in items] if settings.failed_item else items
@@ -82,7 +84,7 @@ def _evaluated(name: str, expression: str, variables: dict[str, Any]) -> Any:
     except (KeyboardInterrupt, SystemExit):
         raise
     except BaseException as error:  # a panic of the evaluator is no Exception
-        why = f"there is no {error}" if isinstance(error, KeyError) else str(error)
+        why = f"there is no {error}; if that may be missing, ask with has()" if isinstance(error, KeyError) else str(error)
         raise Unreadable(f"batch.{name} fails on the answer: {why}") from None
 
 
