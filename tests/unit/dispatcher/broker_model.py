@@ -280,7 +280,8 @@ class FakeBroker:
         return str(self.etags.get(destination, 0)), self._known.get(destination)
 
     async def record(self, attempts: object) -> None:
-        pass
+        """See Broker. Keeps the last report."""
+        self.reported = attempts
 
     async def destinations(self) -> list[str]:
         """See Broker."""

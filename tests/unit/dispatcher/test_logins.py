@@ -12,11 +12,14 @@ from aiohttp import web
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from spillway.client import Certificates, OAuth2
 from spillway.client.dispatcher.answer import Failure
+from spillway.client.dispatcher.attempts import AttemptLog, Exchange
 from spillway.client.dispatcher.callers import SECRETS_SECONDS, Callers, Shared
 from spillway.client.dispatcher.oauth import AGAIN_SECONDS, Tokens
+from spillway.client.dispatcher.outcome import DELIVERED
 from spillway.client.dispatcher.proxy import Proxy
 from spillway.v1.http_pb2 import Endpoint
 
+from tests.unit.dispatcher.broker_model import FakeBroker
 from tests.unit.dispatcher.sending import MESSAGE, connecting, local, public
 
 
@@ -28,6 +31,7 @@ class Api:
         self.shared = Shared(connections, None, folder, lambda: self.now, Tokens(lambda: self.now))
         self.logins, self.requests, self.revoked, self.made = [], [], set(), []
         self.refusal = None
+        self.echoed = ()  # names of the headers that answers repeat
         self.runner = web.ServerRunner(web.Server(self._handle))
 
     async def listen(self, context=None):
@@ -41,6 +45,8 @@ class Api:
                 "access_token": f"token-{len(self.logins)}", "expires_in": "100"})
         await request.read()
         self.requests.append(request)
+        if self.echoed:
+            return web.Response(text=" ".join(request.headers[name] for name in self.echoed))
         return web.Response(status=401 if request.headers.get("Authorization") in self.revoked else 204)
 
     def caller(self, target=None, own=None, **fields):
@@ -106,6 +112,38 @@ async def test_a_token_is_used_to_its_end_while_its_server_fails(api, refusal):
     assert (len(api.logins), len(api.requests)) == (3, 2)
     api.now, api.refusal = 100 + AGAIN_SECONDS, None
     assert (await post(caller)).status == 204
+
+
+async def test_a_token_server_that_repeats_the_request_shows_no_secret(api):
+    api.refusal = {"status": 400, "text": "bad request: key=query-hush password=p%40s%2Fs+w%2Bd"}
+    answer = await post(api.caller(oauth2=OAuth2(f"{api.url}/token?key=query-hush", "id", "secret", {"password": "p@s/s w+d"})))
+    assert answer.detail == "token URL: HTTP 400: bad request: key=*** password=***"
+
+
+async def test_an_attempt_hides_the_secrets_that_its_own_request_had(api, tmp_path):
+    """Attempts are reported later, when the secret may be another one. A message can have secrets, too."""
+    caller, broker = api.caller(headers=(("X-Key", "${key}"),), secrets={"key": "file:key"}), FakeBroker()
+    log = AttemptLog(broker)
+    broker.put("d", b"{}")
+    run = broker._lease(*broker.queues.values(), 1, 30.0)
+    api.echoed = ("X-Key", "X-Session")
+    for secret in ("first-hush", "another"):
+        (tmp_path / "key").write_text(secret)
+        api.now += SECRETS_SECONDS
+        answer = await caller.post(b"{}", {**MESSAGE, "X-Session": "of-the-message"})
+        log.note(Exchange(answer, 0, 0), run, run.messages[0], DELIVERED, 1, 0)
+    await log.report()
+    assert [one.answer for one in broker.reported.tenants[0].attempts] == ["*** ***"] * 2
+
+
+@pytest.mark.parametrize("password", ["x/a#b", "a@b?c", "100%41"])
+async def test_a_password_in_a_url_may_have_any_character(api, tmp_path, password):
+    """Unescaped, its start would be taken for the port, and its end be sent as the path."""
+    (tmp_path / "password").write_text(password)
+    (tmp_path / "rest").write_text("a/b?c=%2B&d")
+    url = api.url.replace("//", "//127.0.0.1:${password}@") + "/${rest}"
+    await post(api.caller(local(url, secrets={"password": "file:password", "rest": "file:rest"})))
+    assert api.seen() == ["Basic " + b64encode(f"127.0.0.1:{password}".encode()).decode()] and api.requests[0].raw_path == "/a/b?c=%2B&d"
 
 
 async def test_the_token_url_must_be_public_too(api):

@@ -1,12 +1,18 @@
 """Describes what came of one HTTP request. `Sender` makes answers, and `outcome` judges them."""
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from enum import Enum
 from types import MappingProxyType
 from typing import NamedTuple
 
+from spillway.client.dispatcher.excerpt import excerpt
+
 _NO_HEADERS: Mapping[str, str] = MappingProxyType({})
+
+
+def _plain_excerpt(body: bytes) -> str:
+    return excerpt(body, frozenset())
 
 
 class Failure(Enum):
@@ -31,3 +37,4 @@ class Answer(NamedTuple):
     text: str = ""  # for people: how the answer's body begins; empty for a success
     body: bytes = b""  # as far as it was read
     complete: bool = True  # whether nothing of the body is missing
+    excerpt: Callable[[bytes], str] = _plain_excerpt  # returns the first words of a part of the body, without the request's secrets

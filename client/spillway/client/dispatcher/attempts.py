@@ -2,11 +2,10 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from spillway.client.dispatcher.answer import Answer
-from spillway.client.dispatcher.callers import Caller
 from spillway.client.dispatcher.echo import without_echo
 from spillway.client.dispatcher.outcome import Action, Outcome, readable
 from spillway.client.dispatcher.source import Broker, Message, Run
@@ -27,7 +26,6 @@ _OUTCOMES = {action: queue_service_pb2.Outcome.Value(f"OUTCOME_{action.name}") f
 class Exchange(NamedTuple):
     """Describes a request that has ended."""
 
-    caller: Caller
     answer: Answer
     start: float  # seconds since 1970
     seconds: float
@@ -38,7 +36,7 @@ class _Attempt(NamedTuple):
     seconds: float
     status: int
     outcome: Outcome
-    said: tuple[Caller, bytes, bytes] | None  # of a success with a body: who got it, its start, and the payload's
+    said: tuple[Callable[[bytes], str], bytes, bytes] | None  # of a success with a body: its `excerpt`, its start, and the payload's
     key: str
     message_id: str
     shard: int
@@ -59,10 +57,10 @@ class AttemptLog:
         """Notes a request by one of its messages."""
         if self._count >= WAITING_MAX:
             return
-        caller, answer, start, seconds = exchange
+        answer, start, seconds = exchange
         said = None
         if answer.body and not failed and not answer.body.startswith(b"\x1f\x8b"):  # which is gzip
-            said = caller, answer.body[:HELD_BYTES], message.payload[:HELD_BYTES]
+            said = answer.excerpt, answer.body[:HELD_BYTES], message.payload[:HELD_BYTES]
         last = self._waiting.setdefault((run.destination, run.tenant, bool(failed)), [])
         last.append(_Attempt(start, seconds, answer.status, outcome, said, run.key, message.id, run.shard, message.sequence, messages,
                              failed))
@@ -99,5 +97,5 @@ class AttemptLog:
 def _text(one: _Attempt) -> str:
     if one.said is None:
         return one.outcome.reason and one.outcome.reason.removeprefix(f"HTTP {one.status}").removeprefix(": ")
-    caller, body, payload = one.said
-    return readable(without_echo(caller.start_of(body), payload))
+    excerpt, body, payload = one.said
+    return readable(without_echo(excerpt(body), payload))

@@ -8,7 +8,6 @@ from dataclasses import replace
 from weakref import WeakSet
 
 from spillway.client.dispatcher.answer import Answer
-from spillway.client.dispatcher.attempts import Exchange
 from spillway.client.dispatcher.batch import NOT_JSON, Batches, Item, id_of, message_of
 from spillway.client.dispatcher.batch_answer import Refusal, Unreadable, refusals_in
 from spillway.client.dispatcher.callers import Caller
@@ -75,9 +74,9 @@ class Batching:
         exchange, outcome = await courier.exchange(caller, first[0].run, message_of(first), body, headers)
         status = exchange.answer.status
         try:
-            failures = self._failures(exchange, items) if outcome.action is Action.ACK else None
+            failures = self._failures(caller, exchange.answer, items) if outcome.action is Action.ACK else None
         except Unreadable as error:
-            failures, outcome = None, Outcome(Action.RETRY, reason=f"HTTP {status}: {_shown(str(error), caller, body)}")
+            failures, outcome = None, Outcome(Action.RETRY, reason=f"HTTP {status}: {_shown(str(error), exchange.answer, body)}")
 
         if failures is None:
             batches.failed(items, outcome)
@@ -92,23 +91,23 @@ class Batching:
                 courier.count(outcome, status)
         courier.attempts.note(exchange, first[0].run, message_of(first), outcome, len(items), len(items if failures is None else failures))
 
-    def _failures(self, exchange: Exchange, items: list[Item]) -> dict[int, Outcome]:
+    def _failures(self, caller: Caller, answer: Answer, items: list[Item]) -> dict[int, Outcome]:
         """Returns the outcomes of the messages that an answer names as failed, by their positions. Raises Unreadable."""
-        refusals = refusals_in(exchange.answer, self._settings, len(items), lambda: [id_of(one[0].run, message_of(one)) for one in items])
+        refusals = refusals_in(answer, self._settings, len(items), lambda: [id_of(one[0].run, message_of(one)) for one in items])
         if refusals:
-            self._partial_callers.add(exchange.caller)
-        outcomes = {position: self._outcome(refusal, exchange, items[position]) for position, refusal in refusals.items()}
+            self._partial_callers.add(caller)
+        outcomes = {position: self._outcome(refusal, answer, items[position]) for position, refusal in refusals.items()}
         return {position: outcome for position, outcome in outcomes.items() if outcome.action is not Action.ACK}
 
-    def _outcome(self, refusal: Refusal, exchange: Exchange, item: Item) -> Outcome:
+    def _outcome(self, refusal: Refusal, answer: Answer, item: Item) -> Outcome:
         """Judges the status of one message as that of a request. It never parks the destination, which has just answered."""
-        text = _shown(refusal.text, exchange.caller, message_of(item).payload)
+        text = _shown(refusal.text, answer, message_of(item).payload)
         if not refusal.status:
             return Outcome(Action.RETRY, reason=f"refused in a batch: {text}".removesuffix(": "))
-        outcome = decide(Answer(refusal.status, exchange.answer.headers, text=text), time.time(), self._callers.target.rules)
+        outcome = decide(Answer(refusal.status, answer.headers, text=text), time.time(), self._callers.target.rules)
         return replace(outcome, action=Action.RETRY) if outcome.action is Action.DOWN else outcome
 
 
-def _shown(text: str, caller: Caller, payload: bytes) -> str:
+def _shown(text: str, answer: Answer, payload: bytes) -> str:
     """Returns a receiver's words without secrets or what they repeat of the payload."""
-    return text and readable(without_echo(caller.start_of(text.encode(errors="replace")), payload))
+    return text and readable(without_echo(answer.excerpt(text.encode(errors="replace")), payload))

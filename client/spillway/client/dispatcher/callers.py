@@ -146,12 +146,6 @@ class Caller:
             return bool(own.oauth2 or own.secrets)
         return own is not _NOTHING_OWN and 300 <= answer.status <= 499
 
-    def start_of(self, body: bytes) -> str:
-        """Returns the first words of an answer, without this caller's secrets."""
-        assert self._sender is not None
-        token = self.callers.shared.tokens.of(self.target).value if self.target.oauth2 is not None else ""
-        return self._sender.excerpt(body, {}, {"authorization": f"Authorization: {token}"} if token else {})
-
 
 def _merged(target: Target, inherited: Endpoint, own: Endpoint) -> Target:
     """Returns the target for a tenant. Its login replaces the destination's, whatever kind each is."""

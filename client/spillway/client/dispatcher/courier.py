@@ -222,7 +222,7 @@ class Courier:
             self._learn(run.tenant, outcome)
         elif outcome.action in (Action.DOWN, Action.THROTTLED):
             outcome = RELEASED  # the target has changed meanwhile, and the new one may take the message
-        return Exchange(caller, answer, now - seconds, seconds), outcome
+        return Exchange(answer, now - seconds, seconds), outcome
 
     def _describe(self, span: Span, answer: Answer, outcome: Outcome) -> None:
         """Adds to a request's span what came of the request."""

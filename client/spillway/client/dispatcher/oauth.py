@@ -8,7 +8,7 @@ import time
 from base64 import b64encode
 from collections import OrderedDict
 from collections.abc import Callable
-from urllib.parse import quote_plus, urlencode
+from urllib.parse import quote_plus, urlencode, urlsplit
 
 import msgspec
 from spillway.client.dispatcher.excerpt import excerpt, pieces
@@ -101,7 +101,9 @@ async def _fetch(login: OAuth2, sender: Sender) -> tuple[str, float]:
     if answer.failure is not None:
         raise LoginFailed(f"token URL: {answer.failure.value}: {answer.detail}".removesuffix(": "))
     if not 200 <= answer.status <= 299:
-        text = excerpt(answer.body, pieces([basic, login.client_secret, quote_plus(login.client_secret), *login.parameters.values()]))
+        secrets = [login.client_secret, *login.parameters.values()]
+        in_url = [part.partition("=")[2] for part in urlsplit(login.token_url).query.split("&")]
+        text = excerpt(answer.body, pieces([basic, *secrets, *map(quote_plus, secrets), *in_url]))
         raise LoginFailed(f"token URL: HTTP {answer.status}: {text}".removesuffix(": "))
     try:
         issued = msgspec.json.decode(answer.body, type=_Issued, strict=False)  # some servers write the time as a string

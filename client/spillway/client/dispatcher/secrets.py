@@ -2,14 +2,18 @@
 from __future__ import annotations
 
 import os
+import re
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
+from urllib.parse import quote
 
 from spillway.client.endpoints import Certificates, Endpoint
 from spillway.contract.secrets import REFERENCE, REFERENCE_FORMS, expanded
 from spillway.contract.text_files import text_of
 
 FILE_BYTES_MAX = 1 << 20
+_LOGIN = re.compile(r"\w+://[^/?#]*@")
 
 
 def resolved(endpoint: Endpoint, folder: Path | None) -> Endpoint:
@@ -27,10 +31,16 @@ def resolved(endpoint: Endpoint, folder: Path | None) -> Endpoint:
             raise ValueError(f"the secret in the header {name} is not one line of printable ASCII")
     login, tls = endpoint.oauth2, endpoint.tls
     return Endpoint(
-        full(endpoint.url), headers, tuple(map(full, endpoint.signing_secrets)),
+        _url_with(endpoint.url, values), headers, tuple(map(full, endpoint.signing_secrets)),
         login and replace(login, token_url=full(login.token_url), client_id=full(login.client_id), client_secret=full(login.client_secret),
                           parameters={name: full(value) for name, value in login.parameters.items()}),
         tls and Certificates(full(tls.certificate), full(tls.key), full(tls.ca)))
+
+
+def _url_with(url: str, values: Mapping[str, str]) -> str:
+    """Puts secrets into a URL. Those in its login are escaped: after a "/" in a password, the request would go to another host."""
+    login = found[0] if (found := _LOGIN.match(url)) else ""
+    return expanded(login, {name: quote(value, safe=":") for name, value in values.items()}) + expanded(url[len(login):], values)
 
 
 def _read(reference: str, folder: Path | None) -> str:

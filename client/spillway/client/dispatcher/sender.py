@@ -15,6 +15,7 @@ import time
 from base64 import b64encode
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from types import TracebackType
 from typing import Self
 
@@ -238,13 +239,16 @@ class Sender:
 
     def _answer(self, response: Response, lines: Lines, complete: bool) -> Answer:
         headers = Headers(response.head)
-        text = "" if 200 <= response.status <= 299 or not response.body else self.excerpt(response.body, headers, lines)
-        return Answer(response.status, headers, text=text, body=response.body, complete=complete)
+        status, body = response.status, response.body
+        if not body:
+            return Answer(status, headers, complete=complete)
+        # Nobody asked for compression, and such a body may unpack to gigabytes.
+        shown = not 200 <= status <= 299 and headers.get("Content-Encoding", "identity").lower() == "identity"
+        return Answer(status, headers, text=self._excerpt(lines, body) if shown else "", body=body, complete=complete,
+                      excerpt=partial(self._excerpt, lines))
 
-    def excerpt(self, body: bytes, headers: Mapping[str, str], lines: Lines) -> str:
+    def _excerpt(self, lines: Lines, body: bytes) -> str:
         """Returns the first words of an answer's body, without secrets that the receiver repeats from the request."""
-        if headers.get("Content-Encoding", "identity").lower() != "identity":
-            return ""  # nobody asked for compression, and the body may unpack to gigabytes
         if self._hidden is None:
             path, _, query = self.endpoint.target.partition("?")
             self._hidden = pieces([
