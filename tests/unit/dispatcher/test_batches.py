@@ -87,6 +87,30 @@ def test_an_answer_that_is_not_understood_is_no_success(answer):
         read(*answer)
 
 
+async def test_live_events_go_first_and_do_not_wait_for_the_bulk_in_their_bundle(monkeypatch):
+    """While its lease lasts, the next events of a live key cannot be delivered."""
+    *bulk, live = runs = bundle_of([b"1", b"2", b"3"], [b"4", b"5", b"6"], [b'"live"'])
+    for run in bulk:
+        run.lane = "bulk"
+    seen, settings = [], Batch(2, partial=True)
+
+    async def post(sender, body, headers):
+        seen.append((body, live.ended))
+        return Answer(204)
+
+    monkeypatch.setattr(Sender, "post", post)
+    monkeypatch.setattr("spillway.client.dispatcher.batching.SLICE_SECONDS", 3600)
+    with connecting() as connections:
+        courier = Courier(Callers(local("http://127.0.0.1/", batch=settings), Shared(connections)), AttemptLog(live.broker))
+        await Batching(courier, settings).deliver(runs)
+    assert seen == [(b'["live",1]', False), (b"[2,4]", True), (b"[3,5]", True), (b"[6]", True)]
+    assert (live.broker.left("d"), len(live.broker.settlements), courier.counts.lost) == (0, 3, 0)
+
+
+REFUSALS = (*map(Answer, (429, 500, 503, 401)), Answer(0, failure=Failure.CONNECT), Answer(0, failure=Failure.TIMEOUT))
+UNREADABLE = (Answer(207, body=b"<html>"), Answer(207, body=b"[200,", complete=False), Answer(207, body=b'{"errors": [1000]}'))
+
+
 class RandomReceiver:
     """Applies events `[key, number]`, and refuses whole batches or single events at random. Some it never takes."""
 
@@ -100,8 +124,10 @@ class RandomReceiver:
         events = [json.loads(line) for line in body.splitlines()] if settings.lines else json.loads(body)
         assert len(events) <= settings.messages_max and (len(body) <= settings.bytes_max or len(events) == 1)
         if chance.random() < 0.15:
-            return chance.choice((Answer(429), Answer(500), Answer(503), Answer(401), Answer(0, failure=Failure.CONNECT)))
+            return chance.choice(REFUSALS)
         each = settings.partial or settings.failed
+        if each and chance.random() < 0.1:
+            return chance.choice(UNREADABLE)
         statuses = [422 if number in self.poison else chance.choice((200, 200, 200, 201, 500, 429, 503)) if each else 200
                     for _, number in events]
         if 422 in statuses and (not each or chance.random() < 0.3):
@@ -130,10 +156,13 @@ async def test_random_answers_lose_double_and_reorder_nothing(form, monkeypatch)
 
         with connecting() as connections:
             callers = Callers(local("http://127.0.0.1/", batch=settings), Shared(connections))
-            batching = Batching(Courier(callers, AttemptLog(broker)), settings)
+            batching = Batching(courier := Courier(callers, AttemptLog(broker)), settings)
             for _ in range(2000):
                 if ready := [queue for queue in broker.queues.values() if queue.messages]:
                     chosen = chance.sample(ready, chance.randint(1, len(ready)))
-                    await batching.deliver([broker._lease(queue, chance.randint(1, 20), 30.0) for queue in chosen])
-                    assert not broker.out("d"), seed
+                    runs = [broker._lease(queue, chance.randint(1, 20), 30.0) for queue in chosen]
+                    for run in runs:
+                        run.lane = "bulk" if int(run.key) % 3 else "live"
+                    await batching.deliver(runs)
+                    assert not broker.out("d") and not courier.counts.lost, seed
         assert (receiver.applied, sorted(broker.dead)) == (expected, sorted(receiver.poison)), seed

@@ -6,6 +6,8 @@ Three rules keep the order of each queue:
 - If the receiver may refuse single messages, a batch has only one of each run.
 - The first message of a run that fails ends that run. Other runs go on.
 
+Runs of the live lane come first, and need not stay leased while the bulk of their bundle is sent.
+
 A receiver that refuses a whole batch for good does not say which message it means. So the halves are sent, and their halves, until single
 messages are refused.
 """
@@ -21,6 +23,7 @@ from spillway.client.endpoints import Batch
 from spillway.contract.limits import BATCH_BYTES, BATCH_MESSAGES
 from spillway.contract.secrets import expanded
 
+LIVE = "live"
 JSON_LINES = "application/x-ndjson"
 NOT_JSON = Outcome(Action.REJECT, reason="the payload is not JSON, so it cannot be part of a batch")
 _BOM = b"\xef\xbb\xbf"
@@ -58,7 +61,7 @@ class Batches:
     """Makes the batches of one bundle. Call `take`, send what it returns, and report with `answered` or `failed`."""
 
     def __init__(self, runs: Sequence[Run], settings: Batch) -> None:
-        self.progress = [Progress(run, settings) for run in runs]
+        self.progress = [Progress(run, settings) for run in sorted(runs, key=lambda run: run.lane != LIVE)]
         self._settings = settings
         self._halves: list[list[Item]] = []  # the next one last
         self._stopped = False
@@ -75,6 +78,16 @@ class Batches:
     def halving(self) -> bool:
         """Whether it has yet to find the first message that a receiver refuses. To stop now would waste that work."""
         return bool(self._halves) and not any(one.failure for one in self.progress)
+
+    def remove_finished_live(self) -> list[Progress]:
+        """Removes and returns the live runs with nothing more to send, if there are bulk runs that they would have to wait for."""
+        if self.progress[-1].run.lane == LIVE:
+            return []
+        finished = [one for one in self.progress if one.run.lane == LIVE and (one.failure or one.delivered == len(one.events))]
+        if finished:
+            gone = set(finished)
+            self.progress = [one for one in self.progress if one not in gone]
+        return finished
 
     def take(self, one_of_each: bool) -> list[Item]:
         """Returns the next batch, which is empty at the end."""

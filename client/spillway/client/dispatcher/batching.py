@@ -8,7 +8,7 @@ from dataclasses import replace
 from weakref import WeakSet
 
 from spillway.client.dispatcher.answer import Answer
-from spillway.client.dispatcher.batch import NOT_JSON, Batches, Item, id_of, message_of
+from spillway.client.dispatcher.batch import NOT_JSON, Batches, Item, Progress, id_of, message_of
 from spillway.client.dispatcher.batch_answer import Refusal, Unreadable, refusals_in
 from spillway.client.dispatcher.callers import Caller
 from spillway.client.dispatcher.courier import Courier
@@ -57,16 +57,24 @@ class Batching:
                 await self._send(caller, batches, items)
                 if time.monotonic() > until and not batches.halving:
                     break
+
+                if finished := batches.remove_finished_live():
+                    self._settle(finished)
+                    runs = [one.run for one in batches.progress]
+                    shortest = min(runs, key=lambda run: run.seconds_left())
         except asyncio.CancelledError:
             if not courier.stopping and not any(run.ended for run in runs):
                 raise
         except SpillwayError:
             pass  # a lease could not be extended
 
-        for one in batches.progress:
+        self._settle(batches.progress)
+
+    def _settle(self, progress: list[Progress]) -> None:
+        for one in progress:
             if (outcome := one.outcome) is NOT_JSON:
-                courier.count(outcome, 0)
-            courier.settle(one.run, one.delivered, outcome)
+                self._courier.count(outcome, 0)
+            self._courier.settle(one.run, one.delivered, outcome)
 
     async def _send(self, caller: Caller, batches: Batches, items: list[Item]) -> None:
         courier, first = self._courier, items[0]
