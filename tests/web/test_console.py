@@ -164,6 +164,61 @@ def test_each_change_of_deliveries_says_what_it_will_do_and_does_it(page, server
     assert [server.stats("changes")[name] for name in ("messages", "dead_letters")] == ["1", "4"]
 
 
+def test_resume_is_offered_exactly_for_a_pause_of_what_is_shown(page, server):
+    def offers(label, tenant):
+        page.visit("show", destination="pauses", tenant=tenant)
+        expect(page.get_by_role("button", name=re.compile("Pause|Resume"))).to_have_text([label])
+
+    server.send("pauses", "x", tenant="off")
+    server.send("pauses", "x", tenant="acme")
+    server.call("UpdateTenants", destination="pauses", tenants=[{"name": "off", "disabled": True}])
+    offers("Pause", "off")
+    offers("Pause", "idle")
+    change(page, "Pause", "tenant “idle”", "paused")
+    shows(page, "Its deliveries are paused")
+    change(page, "Resume", "tenant “idle”", "has ended")
+    server.call("PauseDelivery", destination="pauses")
+    offers("Pause", "acme")
+
+
+def test_a_queue_is_found_by_name_and_long_payloads_are_cut(page, server):
+    server.call("send", records=[{"destination": "heads", "tenant": "שלום", "key": "مرحبا", "message": one}
+                                 for one in ({"text": "line\n" * 500 + "the end"}, {"payload": "/wA="})])
+    page.visit("show", destination="heads")
+    for label, name in (("Any tenant", "שלום"), ("Any key", "مرحبا")):
+        page.get_by_label(label).fill(name)
+        button(page, "Open").click()
+        expect(page.locator("h1")).to_contain_text(name)
+    shows(page, "binary, shown as base64")
+    assert page.locator("pre").first.bounding_box()["height"] < 800
+    button(page, "Show all").click()
+    shows(page, "the end")
+    server.send("heads", "came later", tenant="שלום", key="مرحبا")
+    button(page, "Refresh").click()
+    shows(page, "came later")
+
+    server.take("heads", 1, "reject")
+    page.get_by_role("link", name="Dead letters").click()
+    tenant, key = (page.locator("article").get_by_role("link", name=name).bounding_box()["x"] for name in ("שלום", "مرحبا"))
+    assert tenant < key, "names that are written from right to left must not change places"
+
+
+def test_trouble_is_told_once_and_goes_when_it_is_over(page):
+    page.visit("show", destination="nowhere")
+    expect(page.get_by_role("alert")).to_have_text(["Destination 'nowhere' does not exist"])
+
+    page.clock.install()
+    page.visit("show", destination="billing")
+    for fault, said in ((lambda route: route.abort(), "does not answer"), (lambda route: None, "has not answered"),
+                        (lambda route: route.fulfill(status=502, json={"message": "from a proxy"}), "does not answer")):
+        page.route("**/v1/admin/*", fault)
+        until(lambda said=said: page.clock.run_for(3000) or said in " ".join(page.get_by_role("alert").all_inner_texts()))
+        expect(page.get_by_role("alert")).to_have_count(1)
+        shows(page, "unpaid invoice")
+        page.unroute_all()
+        until(lambda: page.clock.run_for(3000) or not page.get_by_role("alert").count())
+
+
 def test_dead_letters_are_put_back_and_removed_singly_or_all(page, server):
     troubled(server, "letters")
     page.visit("dead-letters", destination="letters")
@@ -225,6 +280,17 @@ def test_texts_of_users_stay_text(page, server):
     photograph(page, "markup")
 
 
+def test_a_token_for_several_tenants_chooses_among_its_own(page, server):
+    for tenant in ("mine-1", "mine-2", "theirs"):
+        server.send("several", "x", tenant=tenant)
+    page.visit(token=server.make_token("admin", destinations="several", tenants="mine-*"))
+    page.get_by_role("link", name="several").click()
+    expect(page.locator('td[data-head="Tenant"]')).to_have_count(2)
+    assert "theirs" not in page.content()
+    page.visit(token=server.make_token("produce"))
+    shows(page, "no admin scope")
+
+
 def test_a_customer_sees_only_its_own_until_its_token_is_revoked(page, server):
     token, answers = server.make_token("admin", destinations="billing", tenants="acme"), []
     page.on("requestfinished", lambda request: "/v1/" in request.url and answers.append(request.response()))
@@ -274,6 +340,7 @@ def test_the_keyboard_is_enough(page, server):
 def test_the_cluster_shows_what_moves_and_which_machine_is_away(page, server):
     """With one of its two replicas away, a shard cannot finish its move, so that stays visible."""
     node = server.nodes.nodes["n3"]
+    server.call("CreateDestination", destination={"name": "unused"})
     page.visit("cluster")
     row = page.get_by_role("row").filter(has_text=node.address)
     node.kill()
@@ -282,6 +349,16 @@ def test_the_cluster_shows_what_moves_and_which_machine_is_away(page, server):
     change(page, "Drain", "from n3", "moving", row)
     expect(page.locator('td[data-head="From"]').first).to_have_text("n3")
     photograph(page, "moving")
+    button(page.get_by_role("row").filter(has_text=server.nodes.nodes["n2"].address), "Drain").click()
+    expect(page.get_by_role("dialog")).to_contain_text("Add a machine first")
+    expect(page.get_by_role("dialog").get_by_role("button")).to_have_text(["Close"])
+    page.visit("show", destination="billing", tenant="idle")
+    shows(page, "Shards without a leader")
+    assert "no messages" not in page.locator("main").inner_text()
+    page.visit()
+    shows(page, "These shards did not answer")
+    expect(page.get_by_role("row").filter(has_text="unused")).to_contain_text("unknown")
+    page.visit("cluster")
     change(page, "Undrain", "n3 gets its share", "moving back", row)
     node.start()
     shows(page, "The cluster is healthy")

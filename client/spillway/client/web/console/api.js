@@ -2,6 +2,9 @@
 import { useLayoutEffect, useState } from "./ui.js";
 
 const POLL_MS = 2000;
+const LATE_MS = 8000; // then the viewer is told, so that old figures do not pass for live ones
+const GIVE_UP_MS = 40000; // the server gives up on a node after 30 s, so by now the connection is dead
+const PASSING = [undefined, "UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "RESOURCE_EXHAUSTED"];
 
 /** Tells all parts of the page of a "change" in the cluster, and that the token was "refused". */
 export const news = new EventTarget();
@@ -26,15 +29,19 @@ export async function call(method, request = {}, { recent = false, signal } = {}
     response = await fetch(`v1/admin/${method}`, { method: "POST", headers, body: JSON.stringify(request), signal });
     answer = JSON.parse((await response.text()).trimEnd().split("\n").at(-1));
   } catch {
-    throw new Error("The server does not answer.");
+    answer = undefined;
   }
+  if (!answer || (!response.ok && !answer.error?.code)) throw new Error("The server does not answer."); // or a proxy did, in its place
   if (response.status === 401 && method !== "GetCaller") news.dispatchEvent(new Event("refused"));
   const at = Number(response.headers.get("Spillway-Time") ?? Date.now());
   return { ...checked(answer), at, seconds: Number(response.headers.get("Age")) };
 }
 
-/** Returns `{data, error}` of a call. It is made again after each change, and every two seconds if it is `live` or has failed. */
-export function useCall(method, request = {}, { live = true, fetcher = call } = {}) {
+/**
+ * Returns `{data, error}` of a call. It is made again after each change, when the value of `after` differs, and every two seconds if it is
+ * `live` or has failed.
+ */
+export function useCall(method, request = {}, { live = true, fetcher = call, after } = {}) {
   const question = JSON.stringify([method, request]);
   const [state, setState] = useState({});
   useLayoutEffect(() => {
@@ -44,13 +51,20 @@ export function useCall(method, request = {}, { live = true, fetcher = call } = 
       stop?.abort();
     };
     const later = () => (timer = setTimeout(() => (document.hidden ? later() : load()), POLL_MS));
+    const show = (next) => setState((last) => ({ question, data: last.question === question ? last.data : undefined, ...next }));
+    function late() {
+      show({ error: new Error("The server has not answered for a while.") });
+      timer = setTimeout(load, GIVE_UP_MS - LATE_MS);
+    }
     async function load() {
       cancel();
       const { signal } = (stop = new AbortController());
+      timer = setTimeout(late, LATE_MS);
       const next = await fetcher(method, request, { recent: live, signal }).then((data) => ({ data }), (error) => ({ error }));
       if (signal.aborted) return;
-      setState((last) => ({ question, data: last.question === question ? last.data : undefined, ...next }));
-      if (live || (next.error && [undefined, "UNAVAILABLE"].includes(next.error.code))) later();
+      clearTimeout(timer);
+      show(next);
+      if (live || (next.error && PASSING.includes(next.error.code))) later();
     }
     load();
     news.addEventListener("change", load);
@@ -58,6 +72,6 @@ export function useCall(method, request = {}, { live = true, fetcher = call } = 
       cancel();
       news.removeEventListener("change", load);
     };
-  }, [question]);
+  }, [question, after]);
   return state.question === question ? state : {};
 }

@@ -8,6 +8,7 @@ import { Destinations } from "./destinations.js";
 import { Ask, Heading, loaded } from "./parts.js";
 import { Routes } from "./routes.js";
 import { Scope } from "./scope.js";
+import { Troubles } from "./trouble.js";
 import { html, render } from "./ui.js";
 import { sentence, visible } from "./words.js";
 
@@ -49,6 +50,7 @@ function App({ name, query }) {
         <button onClick=${() => signIn("")}>Sign out</button>`}
     </header>
     <main>
+      <${Troubles} />
       ${refused ? html`<${SignIn} why=${token.get() && caller.error.message} />` : loaded(caller, () => page(name, query, access))}
     </main>
     <${Confirmations} />`;

@@ -1,4 +1,5 @@
 // Describes each change that the console can make. `counts` names the field that a dry run fills; `final` means it cannot be undone.
+// An `impossible` one only says why.
 import { name, plural, scopeName } from "./words.js";
 
 const REDRIVE_PER_SECOND = 1000;
@@ -44,14 +45,14 @@ export const purge = (scope) => ({
 export const putBack = (scope, only) => ({
   label: only ? "Put back" : "Put back all", method: "RedriveDeadLetters", counts: "redriven",
   request: { ...scope, only, messages_per_second: REDRIVE_PER_SECOND },
-  nothing: "There is no such dead letter.",
+  nothing: only ? "This dead letter is gone." : "There are no dead letters.",
   says: (count) => `This queues ${plural(count, "dead letter")} of ${scopeName(scope)} again, ahead of the messages that came later.`,
   did: (answer) => `Put back ${plural(answer.redriven, "dead letter")}.`,
 });
 
 export const remove = (scope, only) => ({
   label: only ? "Remove" : "Remove all", method: "PurgeDeadLetters", request: { ...scope, only }, counts: "dead_letters", final: true,
-  nothing: "There is no such dead letter.",
+  nothing: only ? "This dead letter is gone." : "There are no dead letters.",
   says: (count) => `This deletes ${plural(count, "dead letter")} of ${scopeName(scope)}. It cannot be undone.`,
   did: (answer) => `Removed ${plural(answer.dead_letters, "dead letter")}.`,
 });
@@ -63,9 +64,12 @@ export const replay = (scope, id) => ({
   did: (answer) => `Queued ${plural(answer.messages, "message")} again.`,
 });
 
-export const drain = ({ node, replicas }) => ({
-  label: "Drain", method: "DrainNode", request: { node_id: node.id },
-  says: () => `This moves ${plural(replicas, "replica")} from ${node.id} to other machines. Deliveries go on, and it stays in the cluster.`,
+/** `others` counts the machines that could take its replicas, and `needed` the replicas of each shard. */
+export const drain = ({ node, replicas }, others, needed) => ({
+  label: "Drain", method: "DrainNode", request: { node_id: node.id }, impossible: others < needed,
+  says: () => others < needed
+    ? `Each shard has ${plural(needed, "replica")}, and ${plural(others, "machine")} would be left for them. Add a machine first.`
+    : `This moves ${plural(replicas, "replica")} from ${node.id} to other machines. Deliveries go on, and it stays in the cluster.`,
   did: () => "The replicas are moving.",
 });
 

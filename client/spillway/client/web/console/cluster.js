@@ -8,9 +8,12 @@ import { bytes, lastWord, number, sentence } from "./words.js";
 
 const without = (some, others) => some.filter((one) => !others.includes(one)).join(", ");
 
-function machines(nodes, access) {
+function machines(nodes, groups, access) {
   const active = (one) => one.node.state === "NODE_STATE_ACTIVE";
   const up = (show) => (one) => (one.reachable ? show(one) : "–");
+  const action = (one) =>
+    active(one) ? changeButton(drain(one, nodes.filter(active).length - 1, groups.at(-1).wanted.length))
+    : one.node.state === "NODE_STATE_DRAINING" && changeButton(undrain(one));
   return table(nodes, (one) => one.node.id, "", {
     Machine: (one) => html`<strong>${one.node.id}</strong>`,
     State: (one) => (one.reachable ? badge(active(one) ? "good" : "warn", lastWord(one.node.state)) : badge("bad", "no answer")),
@@ -20,7 +23,7 @@ function machines(nodes, access) {
     "Replicas#": (one) => number(one.replicas),
     "Leads#": (one) => number(one.leads),
     "Free disk#": up((one) => bytes(one.disk_free_bytes)),
-    ...(access.everything && nodes.length > 1 && { Action: (one) => changeButton(active(one) ? drain(one) : undrain(one)) }),
+    ...(access.everything && nodes.length > 1 && { Action: action }),
   });
 }
 
@@ -51,6 +54,6 @@ export const Cluster = ({ access }) => html`
   <${Heading} title="Cluster" />
   ${loaded(useCall("GetClusterStatus"), ({ problems, nodes, groups }) => html`
     ${problems.length ? problems.map(problem) : html`<p class="notice good"><strong>The cluster is healthy.</strong></p>`}
-    <${Section} title="Machines">${machines(nodes, access)}<//>
+    <${Section} title="Machines">${machines(nodes, groups, access)}<//>
     <${Section} title="What moves">${moves(groups)}<//>
     <${Section} title="Shards and their replicas, the leader first"><ul class="shards">${groups.map(shard)}</ul><//>`)}`;

@@ -1,7 +1,7 @@
 // Says what a change will do, and makes it once the viewer agrees. `changes.js` describes the changes.
 import { call, news } from "./api.js";
 import { html, useLayoutEffect, useRef, useState } from "./ui.js";
-import { sentence, visible } from "./words.js";
+import { failure } from "./words.js";
 
 export function changeButton(change) {
   const ask = () => news.dispatchEvent(new CustomEvent("ask", { detail: change }));
@@ -30,9 +30,9 @@ async function count(change, signal) {
 function Dialog({ change }) {
   const dialog = useRef();
   const stop = useRef(new AbortController()).current;
-  const [state, setState] = useState(change.counts ? { text: "Counting …" } : { text: change.says(), ready: true });
+  const [state, setState] = useState(change.counts ? { text: "Counting …" } : { text: change.says(), ready: !change.impossible });
   const counted = (count) => setState({ text: count ? change.says(count) : change.nothing, ready: count > 0 });
-  const failed = (error) => setState({ text: sentence(visible(error.message)), tone: "notice bad" });
+  const failed = (error) => setState({ text: failure(error), tone: "notice bad" });
   useLayoutEffect(() => {
     dialog.current.showModal();
     if (change.counts) count(change, stop.signal).then(counted, failed);

@@ -3,18 +3,18 @@ import { useCall } from "./api.js";
 import { Ask, Heading, Paged, Section, badge, facts, href, link, loaded, table } from "./parts.js";
 import { latest, plots, useSamples } from "./plot.js";
 import { html, useRef, useState } from "./ui.js";
-import { age, name, number, plural, sentence, visible } from "./words.js";
+import { age, name, number, plural, visible, whyOf } from "./words.js";
 
 const ORDERS = {
   messages: "Most waiting", trouble: "In trouble", age: "Oldest message", rate: "Busiest", dead_letters: "Most dead letters", name: "Name",
 };
 
 /** Returns [tone, word, reason] from the counts alone. Asking Explain for each row would cost the nodes twenty times as much. */
-function stateOf({ stats, http }) {
+function stateOf({ stats, http }, whole) {
   const failure = stats.last_failure?.reason ?? "";
   if (stats.paused) return ["warn", "paused", "by an operator"];
   if (stats.parked_until_time) return ["bad", "parked", failure];
-  if (stats.messages === "0") return ["", "empty", ""];
+  if (stats.messages === "0") return whole ? ["", "empty", ""] : ["warn", "unknown", "some shards did not answer"];
   if (stats.queues_stuck > 0) return ["bad", `${plural(stats.queues_stuck, "queue")} failing`, failure];
   if (!stats.consumers && stats.leased === "0") return ["warn", http ? "no dispatcher" : "no consumer", ""];
   if (stats.parked_tenants > 0) return ["warn", `${plural(stats.parked_tenants, "tenant")} stopped`, failure];
@@ -33,7 +33,7 @@ function useRates(answer) {
   };
 }
 
-function Overview({ answer, filtered }) {
+function Overview({ answer, filtered, byName }) {
   const { totals, destinations, at } = answer;
   const samples = useSamples(answer, totals);
   const rate = useRates(answer);
@@ -51,7 +51,7 @@ function Overview({ answer, filtered }) {
     <${Section} title=${some + plural(totals.destinations, "destination")}>
       ${table(destinations, (row) => row.name, empty, {
         Destination: (row) => link({ destination: row.name }),
-        State: (row) => state(stateOf(row)),
+        State: (row) => state(stateOf(row, !answer.shards_missing.length)),
         "Waiting#": (row) => number(row.stats.messages),
         "Oldest#": (row) => age(row.stats.oldest_enqueue_time, at),
         "Sent/s#": rate("enqueued_total"),
@@ -59,6 +59,7 @@ function Overview({ answer, filtered }) {
         "Dead letters#": ({ name, stats }) =>
           stats.dead_letters > 0 ? html`<a href=${href("dead-letters", { destination: name })}>${number(stats.dead_letters)}</a>` : "0",
       })}
+      ${some && !byName && html`<p class="muted">To see the others, search for them, or order by name.</p>`}
     <//>`;
 }
 
@@ -74,11 +75,12 @@ function Whole() {
       </select></label>
     </div>
     <${Paged} key=${JSON.stringify(request)} method="ListDestinationStats" request=${request}
-      show=${(answer) => html`<${Overview} answer=${answer} filtered=${text} />`} />`;
+      show=${(answer) => html`<${Overview} answer=${answer} filtered=${text} byName=${order === "name"} />`} />`;
 }
 
 const Summary = ({ scope }) =>
-  loaded(useCall("Explain", scope), (told) => `${plural(told.messages, "message")} waiting. ${sentence(visible(told.why))}.`);
+  loaded(useCall("Explain", scope), (told) => html`
+    ${told.messages > 0 && html`<strong>${plural(told.messages, "message")} waiting. </strong>`}${whyOf(told)}`);
 
 /** Lists the destinations in which the viewer has only some tenants. */
 function Own({ access }) {

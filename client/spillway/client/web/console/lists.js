@@ -31,7 +31,7 @@ export function Gates({ scope }) {
     Tenant: ({ tenant }) => (tenant === undefined ? html`<em>all tenants</em>` : link({ ...scope, tenant })),
     State: (gate) => badge(gate.cause === "GATE_CAUSE_FAILURES" ? "bad" : "warn", paused(gate) ? "paused" : "parked"),
     Reason: reason,
-    Until: (gate) => time(gate.until_time),
+    Until: (gate) => gate.until_time && html`<time>${time(gate.until_time)}</time>`,
     Action: (gate) => changeButton((paused(gate) ? changes.resume : changes.unpark)({ ...scope, tenant: gate.tenant })),
   });
   return html`<${Section} title="Paused and parked"><${Paged} method="ListGates" request=${scope} show=${show} /><//>`;
@@ -67,7 +67,7 @@ export function Attempts({ scope }) {
   const outcome = (one) => (one.failed ? lastWord(one.outcome) : "delivered");
   const id = (one) => one.message_id || `${one.shard}-${one.sequence}`;
   const show = ({ attempts }) => table(attempts, (one) => `${one.start_unix_ms} ${id(one)}`, "There was no HTTP request lately.", {
-    Time: (one) => time(Number(one.start_unix_ms)),
+    Time: (one) => html`<time>${time(Number(one.start_unix_ms))}</time>`,
     Status: (one) => badge(one.failed ? "bad" : "good", `${one.status || "no answer"}, ${outcome(one)}`),
     Message: (one) => (one.messages > 1 ? `a batch of ${one.messages}` : name(id(one))),
     Answer: (one) => visible(one.answer),

@@ -1,10 +1,12 @@
 // Holds the pieces that several pages are made of. A scope is `{destination, tenant, key}`, of which the last two may be undefined.
 import { useCall } from "./api.js";
+import { Trouble } from "./trouble.js";
 import { html, useLayoutEffect, useRef, useState } from "./ui.js";
-import { bytes, name, sentence, visible } from "./words.js";
+import { name, visible } from "./words.js";
 
 const OLD_SECONDS = 8; // from this age on, figures say how old they are
-const PAYLOAD_CHARACTERS = 4000; // that are shown before the viewer asks for all
+const PAYLOAD_CHARACTERS = 2000; // that are shown before the viewer asks for all
+const PAYLOAD_LINES = 20;
 
 export const href = (page, scope) => `#/${page}?${new URLSearchParams(Object.entries(scope).filter(([, one]) => one !== undefined))}`;
 export const link = (scope) => html`<a href=${href("show", scope)}>${name(scope.key ?? scope.tenant ?? scope.destination)}</a>`;
@@ -33,9 +35,9 @@ export function Folded({ title, children }) {
 
 /** Shows the result of `useCall`, and says if it is old or incomplete. */
 export function loaded({ data, error }, show) {
-  const missing = data?.shards_missing?.join(", ");
+  const missing = [...new Set(data?.shards_missing)].sort((a, b) => a - b).join(", ");
   return html`
-    ${error && html`<p class="notice bad" role="alert">${sentence(visible(error.message))} ${data && "This is the last known state."}</p>`}
+    ${error && html`<${Trouble} error=${error} stale=${Boolean(data)} />`}
     ${missing && html`<p class="notice warn">These shards did not answer, and are not counted: ${missing}.</p>`}
     ${data ? show(data) : !error && html`<p class="muted loading">Loading …</p>`}
     ${data?.seconds > OLD_SECONDS && html`<p class="muted">Counted ${data.seconds} s ago.</p>`}`;
@@ -76,12 +78,12 @@ export function facts(values, kind = "facts") {
 export function Message({ message }) {
   const [whole, setWhole] = useState(false);
   const text = message.text ?? message.payload;
-  const cut = !whole && text.length > PAYLOAD_CHARACTERS;
+  const shown = whole ? text : text.slice(0, PAYLOAD_CHARACTERS).split("\n", PAYLOAD_LINES).join("\n");
   const headers = Object.entries(message.headers).sort().map((pair) => html`<code>${visible(pair.join(": "))}</code><br />`);
   return html`
     ${facts({ Id: visible(message.id), Headers: headers.length && headers, Payload: message.payload && "binary, shown as base64" })}
-    <pre>${visible(cut ? text.slice(0, PAYLOAD_CHARACTERS) : text) || "(empty)"}</pre>
-    ${cut && html`<p><button onClick=${() => setWhole(true)}>Show all ${bytes(text.length)}</button></p>`}`;
+    <pre>${visible(shown) || "(empty)"}</pre>
+    ${shown.length < text.length && html`<p><button onClick=${() => setWhole(true)}>Show all</button></p>`}`;
 }
 
 /** Asks for one text, and passes it on when Enter is pressed. */

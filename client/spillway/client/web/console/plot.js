@@ -25,7 +25,7 @@ export function latest(samples, field) {
 function options(fields) {
   const colour = (name) => () => getComputedStyle(document.body).getPropertyValue(`--${name}`);
   const axis = { stroke: colour("muted"), grid: { stroke: colour("line"), width: 1 }, ticks: { show: false } };
-  const clock = (at) => new Date(at * 1000).toLocaleTimeString([], { hourCycle: "h23" });
+  const clock = (at) => new Date(at * 1000).toISOString().slice(11, 19);
   return {
     width: 100,
     height: HEIGHT,

@@ -3,29 +3,49 @@ import { useCall } from "./api.js";
 import * as changes from "./changes.js";
 import { changeButton } from "./confirmation.js";
 import { Attempts, Failing, Gates, Head, Queues, Tenants } from "./lists.js";
-import { Heading, facts, href, loaded } from "./parts.js";
+import { Heading, badge, facts, href, loaded } from "./parts.js";
 import { latest, plots, useSamples } from "./plot.js";
 import { Settings } from "./settings.js";
 import { html } from "./ui.js";
-import { age, bytes, lastWord, name, number, plural, sentence, time, visible } from "./words.js";
+import { age, bytes, lastWord, name, number, plural, time, visible, whyOf } from "./words.js";
 
 const TONES = { none: "good", parked: "bad", backoff: "bad", quorum: "bad", paused: "warn", consumer: "warn", limit: "warn" };
 
+const GATES = 1000; // among which a tenant's pause is looked for
+
+/** Asks the gates, because Explain names no pause while nothing waits, and its "paused" may be the destination's, or a disabled tenant. */
+function Pausing({ scope, cause }) {
+  const size = scope.tenant === undefined ? 3 : GATES; // the destination's own come first
+  const request = { destination: scope.destination, page_size: size };
+  const { data, error } = useCall("ListGates", request, { live: false, after: cause === "STALL_CAUSE_PAUSED" });
+  if (!data && !error) return html`<span class="muted loading">Loading …</span>`;
+  const paused = data?.gates.some((gate) => gate.cause === "GATE_CAUSE_PAUSED" && gate.tenant === scope.tenant);
+  const unknown = !data || (scope.tenant !== undefined && data.next_page_token !== "");
+  return html`
+    ${paused && badge("warn", "Its deliveries are paused")}
+    ${changeButton((paused ? changes.resume : changes.pause)(scope))}
+    ${!paused && unknown && changeButton(changes.resume(scope))}`;
+}
+
+function lastFailure({ last_failure: last, why, at }) {
+  const when = `${age(last.fail_time, at)} ago`;
+  return why.includes(last.reason) ? when : `${visible(last.reason)} (${when})`;
+}
+
 function State({ scope, access }) {
-  const stops = scope.key === undefined;
   const show = (told) => html`
     <div class="notice ${TONES[lastWord(told.cause)] ?? ""}">
-      <strong>${sentence(visible(told.why || told.sentence))}</strong>
+      <strong>${whyOf(told)}</strong>
       ${facts({
         Waiting: plural(told.messages, "message"),
         "Empty at about": time(told.drain_time),
-        "Last failure": told.last_failure && `${visible(told.last_failure.reason)} (${age(told.last_failure.fail_time, told.at)} ago)`,
+        "Last failure": told.last_failure && lastFailure(told),
         "What to do": access.someDestination && visible(told.remedy),
         Also: told.problems.map((one) => one.what).join("; "),
       })}
     </div>
     <div class="row">
-      ${stops && changeButton(told.cause === "STALL_CAUSE_PAUSED" ? changes.resume(scope) : changes.pause(scope))}
+      ${scope.key === undefined && html`<${Pausing} scope=${scope} cause=${told.cause} />`}
       ${[changes.retry, changes.giveUp, changes.purge].map((change) => changeButton(change(scope)))}
       <a href=${href("dead-letters", { ...scope, key: undefined })}>Dead letters</a>
     </div>`;

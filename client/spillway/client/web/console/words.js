@@ -3,7 +3,9 @@
 export const number = (value) => Number(value).toLocaleString("en-US", { maximumFractionDigits: value < 10 ? 1 : 0 });
 export const plural = (count, what) => `${number(count)} ${what}${Number(count) === 1 ? "" : "s"}`;
 export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1);
-export const time = (stamp) => (stamp ? new Date(stamp).toLocaleString("sv-SE") : ""); // as 2030-01-31 08:00:00, in the local zone
+
+/** Returns "2030-01-31 08:00:00 UTC". Nodes write UTC in their sentences, and a page must not mix zones. */
+export const time = (stamp) => (stamp ? `${new Date(stamp).toISOString().slice(0, 19).replace("T", " ")} UTC` : "");
 
 /** Returns "retry" for "OUTCOME_RETRY". */
 export const lastWord = (value) => value.split("_").at(-1).toLowerCase();
@@ -23,6 +25,16 @@ export function age(stamp, now) {
 /** Shows the characters that could make a text look like another, by hiding or reversing parts of it. */
 export const visible = (text) =>
   text.replace(/[\0-\x08\x0b\x0c\x0e-\x1f\x7f\u200b\u202a-\u202e\u2066-\u2069]/g, (c) => `\\u{${c.codePointAt(0).toString(16)}}`);
+
+/** Returns the message of an error without the name of its field, which viewers do not see. */
+export const failure = ({ message, field }) => sentence(visible(field ? message.replace(`${field}: `, "") : message));
+
+/** Returns the reason in an answer of Explain. Only its sentence says that shards are missing, and then "no messages" may be wrong. */
+export function whyOf(told) {
+  const missing = told.sentence.match(/Shards without a leader[^.]*(?=\.$)/)?.[0];
+  const why = sentence(visible(told.why || told.sentence));
+  return !missing || !told.why ? why : told.messages === "0" ? missing : `${why}. ${missing}`;
+}
 
 export const name = (text) => (text === "" ? "(no name)" : visible(text));
 
