@@ -124,6 +124,27 @@ def test_a_file_is_applied_whole_or_not_at_all(spillway, tmp_path):
     assert json.loads(spillway("tenant", "delete", "files --all --yes -o json"))["tenants"] == 1200
 
 
+def test_the_list_has_tenants_with_settings_and_says_which_are_stopped(spillway, tmp_path):
+    spillway("destination apply listed --url-per-tenant")
+    (tmp_path / "tenants").write_text("\n".join(json.dumps({"name": name, "http": {"url": "https://me:hush@x.example/"}, **more})
+                                                for name, more in (("a", {"weight": 2.5}), ("b", {}), ("off", {"disabled": True}))))
+    spillway(f"tenant apply listed -f {tmp_path / 'tenants'}")
+    spillway("produce listed x --tenant new")
+    rows = [" ".join(line.split()) for line in spillway("tenant list listed").splitlines()]
+    assert {"new 1 3 B no URL", "a 0 0 B 2.5", "b 0 0 B", "off 0 0 B disabled"} <= set(rows)
+    assert "hush" not in spillway("tenant list listed -o json")
+
+    for _ in range(2):  # the limit must not leave out the settings of the busiest tenant
+        spillway("produce listed x --tenant off")
+    assert "disabled" in (cut := spillway("tenant list listed -n 1")) and "no URL" not in cut and "more than 1" in cut
+
+
+def test_an_empty_id_does_not_replay_everything(spillway):
+    """A script gives one if its variable is not set."""
+    spillway("destination apply kept --keep-delivered 1h")
+    assert "--id" in spillway("replay kept --id= --yes", code=2)
+
+
 async def test_a_customer_breaks_its_endpoint_mends_it_and_asks_for_a_replay(nodes, client, receiver, spillway):
     """Its queues are on all nodes, and its settings in one shard. All of it outlives a node."""
     admin, name, keys = client.admin, "http-own", [f"k{i}" for i in range(12)]

@@ -75,7 +75,7 @@ def replay(
     destination: DestinationName,
     tenant: TenantName = None,
     key: KeyName = None,
-    message_id: Annotated[str, typer.Option("--id", help="Only the message with this id, as `spillway attempts` shows it.")] = "",
+    message_id: Annotated[str | None, typer.Option("--id", help="Only the message with this id, as `spillway attempts` shows it.")] = None,
     since: Annotated[datetime | None, typer.Option(parser=_time, metavar="TIME", help=(
         "Only those produced from this time on: 2030-01-31T08:00:00Z, or 2h for two hours ago."))] = None,
     until: Annotated[datetime | None, typer.Option(parser=_time, metavar="TIME", help="Only those produced before this time.")] = None,
@@ -85,9 +85,11 @@ def replay(
     connection: Connection = HERE,
 ) -> None:
     """Sends delivered messages again, in their original order. The destination must keep them (--keep-delivered)."""
+    if message_id == "":
+        raise typer.BadParameter("it is empty; give an id, or leave the option out to send all messages again", param_hint="--id")
 
     async def work(admin: Admin) -> int:
-        call = partial(admin.replay, destination, tenant, key, since=since, until=until, message_id=message_id)
+        call = partial(admin.replay, destination, tenant, key, since=since, until=until, message_id=message_id or "")
         what = scope(destination, tenant, key)
         count = await call(dry_run=dry_run or not yes)
         if count and not dry_run and not yes:

@@ -130,14 +130,15 @@ async def _report(changes: AsyncIterator[TenantChange], dry_run: bool, output: O
     async for one in changes:
         result = "created" if one.created else "changed" if one.differences else "unchanged"
         counts[result] += 1
+        name = one.name or "''"
         for warning in one.warnings if warned < SHOWN_MAX else ():
             warned += 1
-            remark(f"spillway: warning: {one.name}: {warning}")
+            remark(f"spillway: warning: {name}: {warning}")
         if output is Output.JSON:
             printed.add({"tenant": one.name, "result": result, "dry_run": dry_run, "changes": list(one.differences),
                          "warnings": list(one.warnings)})
         elif result != "unchanged" and counts["created"] + counts["changed"] <= SHOWN_MAX:
-            say("\n  ".join((f"{one.name}: {would}{result}", *one.differences)))
+            say("\n  ".join((f"{name}: {would}{result}", *one.differences)))
 
     if output is Output.JSON:
         printed.end()

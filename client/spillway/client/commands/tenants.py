@@ -2,13 +2,14 @@
 from __future__ import annotations
 
 import dataclasses
+from contextlib import suppress
 from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from spillway.client.commands import operations, tenant_settings
 from spillway.client.commands.json_values import flat, masked, plain
-from spillway.client.commands.listing import LeftOut
+from spillway.client.commands.listing import LeftOut, listed
 from spillway.client.commands.options import HERE, Connection, DestinationName, DryRun, Format, Output, command
 from spillway.client.commands.phrases import scope, silent_shards, size, when
 from spillway.client.commands.policy_options import NOTHING, Given, policy_options
@@ -17,14 +18,13 @@ from spillway.client.commands.running import run_admin
 from spillway.client.commands.tables import print_table
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from spillway.client import Admin, Destination, Explanation, Gate, TenantPolicy, TenantStats
     from spillway.client import Tenant as Settings
 
 app = typer.Typer(no_args_is_help=True, help="Configures, shows and pauses the tenants of a destination.")
 app.registered_commands += tenant_settings.app.registered_commands
 Tenant = Annotated[str, typer.Argument(help="The tenant; '' is the tenant without a name.", metavar="TENANT")]
+SETTINGS_SECONDS = 5.0  # a list is of use without settings, so it does not wait long for them
 CONFLICTS_MAX = 5  # how often to retry a change because somebody else changed the destination meanwhile
 
 
@@ -32,46 +32,78 @@ CONFLICTS_MAX = 5  # how often to retry a change because somebody else changed t
 def list_some(
     destination: DestinationName,
     limit: Annotated[int, typer.Option("--limit", "-n", min=1, max=1000, help=(
-        "List at most this many of those with messages; 1 to 1000."))] = 100,
+        "List at most this many of those with messages, and as many with settings; 1 to 1000."))] = 100,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
 ) -> None:
-    """Lists the tenants of a destination. Those with the most messages come first, then all others that are paused, parked or have a policy
-    of their own.
+    """Lists the tenants of a destination. Those with the most messages come first, then others that are paused, parked, or have a policy
+    or settings of their own.
 
     Exit code 4 if some shards did not answer."""
 
     async def show(admin: Admin) -> int:
-        policies = await _policies(admin, destination)
+        known = await _destination(admin, destination)
+        policies = known.policy.tenants
         gates = {gate.tenant: gate async for gate in admin.list_gates(destination) if gate.tenant is not None}
         found = await admin.top_tenants(destination, limit)
         counts = {one.tenant: one for one in found.tenants}
         names = [*counts, *sorted({*policies, *gates} - counts.keys())]
-        rows = [_row(name, counts.get(name), gates.get(name), policies.get(name)) for name in names]
+        own, cut = await _settings_of_many(admin, destination, names, limit) if not found.shards_missing else ({}, 0)
+        names += sorted(own.keys() - set(names))
+        rows = [_row(name, counts.get(name), gates.get(name), policies.get(name), own.get(name)) for name in names]
         if output is Output.JSON:
             print_json({"tenants": rows, "shards_missing": list(found.shards_missing)})
         elif not rows:
-            say(f"no tenant of {scope(destination)} has messages, a gate or a policy")
+            say(f"no tenant of {scope(destination)} has messages, a gate, a policy or settings")
         else:
             print_table(("tenant", "messages", "bytes", "gate", "weight", "messages/s", "leases", "budget"), [
-                (row["tenant"] or "''", str(row["messages"]), size(row["message_bytes"]), _gate(gates.get(row["tenant"])),
-                 *_policy(policies.get(row["tenant"]))) for row in rows])
-        return LeftOut(0, silent_shards(found.shards_missing)).told()
+                (row["tenant"] or "''", str(row["messages"]), size(row["message_bytes"]),
+                 _gate(gates.get(name)) or (_stopped(known, own[name]) if name in own else ""),
+                 *_policy(_in_effect(policies.get(name), own.get(name)))) for name, row in zip(names, rows, strict=True)])
+        return LeftOut(cut, silent_shards(found.shards_missing)).told()
 
     run_admin(connection, show)
 
 
-async def _policies(admin: Admin, destination: str) -> Mapping[str, TenantPolicy]:
-    """Returns the policies of the tenants that the token covers. Tokens for some tenants see a destination in lists only."""
+async def _destination(admin: Admin, destination: str) -> Destination:
+    """Returns a destination with the policies of the tenants that the token covers. Tokens for some tenants see it in lists only."""
     from spillway.client import PermissionDenied
 
     try:
-        return (await admin.get_destination(destination)).policy.tenants
+        return await admin.get_destination(destination)
     except PermissionDenied:
         async for one in admin.list_destinations():
             if one.name == destination:
-                return one.policy.tenants
+                return one
         raise
+
+
+async def _settings_of_many(admin: Admin, destination: str, names: list[str], limit: int) -> tuple[dict[str, Settings | None], int]:
+    """Returns the settings of up to `limit` named tenants and as many others, and `limit` if there are more or else 0. A tenant without
+    settings has None. One whose settings cannot be read is left out."""
+    import asyncio
+
+    from spillway.client.errors import InternalError, PermissionDenied, Unavailable
+
+    found: dict[str, Settings | None] = {}
+    cut = 0
+    try:
+        with suppress(PermissionDenied):  # a token for some tenants can only ask for each
+            some, (cut, missing) = await listed(admin.list_tenants(destination, timeout=SETTINGS_SECONDS), limit)
+            found = {one.name: one for one in some}
+            if missing:
+                raise Unavailable(missing)
+            if not cut:
+                return dict.fromkeys(names) | found, 0
+
+        others = [name for name in names[:limit] if name not in found]
+        answers = await asyncio.gather(*(admin.get_tenant(destination, name, timeout=SETTINGS_SECONDS) for name in others))
+        found.update(zip(others, answers, strict=True))
+    except InternalError:  # the cluster is too old for settings
+        pass
+    except Unavailable as error:
+        remark(f"spillway: warning: the tenants' own settings cannot be read: {error}")
+    return found, cut
 
 
 async def _settings(admin: Admin, destination: str, tenant: str) -> Settings | None:
@@ -90,7 +122,7 @@ def show_one(destination: DestinationName, tenant: Tenant, output: Format = Outp
     """Shows the backlog, gate, policy and settings of one tenant. Also says why its messages are not delivered."""
 
     async def show(admin: Admin) -> int:
-        policy = (await _policies(admin, destination)).get(tenant)
+        policy = (await _destination(admin, destination)).policy.tenants.get(tenant)
         gate = None
         async for one in admin.list_gates(destination):
             gate = one if one.tenant == tenant else gate
@@ -208,11 +240,27 @@ def unpark(destination: DestinationName, tenant: Tenant, output: Format = Output
     operations.unpark(destination, tenant, output, connection)
 
 
-def _row(name: str, counts: TenantStats | None, gate: Gate | None, policy: TenantPolicy | None) -> dict[str, Any]:
+def _row(name: str, counts: TenantStats | None, gate: Gate | None, policy: TenantPolicy | None, own: Settings | None) -> dict[str, Any]:
     """Returns a tenant for JSON."""
     return {"tenant": name, "messages": counts.messages if counts else 0, "message_bytes": counts.message_bytes if counts else 0,
             "gate": None if gate is None else {key: value for key, value in plain(gate).items() if key != "tenant"},
-            "policy": plain(policy)}
+            "policy": plain(policy), "settings": own and masked(own)}
+
+
+def _stopped(destination: Destination, own: Settings | None) -> str:
+    """Returns what in its settings stops a tenant, or ""."""
+    if own is not None and own.disabled:
+        return "disabled"
+    has_url = own is not None and own.http is not None and own.http.url
+    return "no URL" if destination.http is not None and destination.http.url_per_tenant and not has_url else ""
+
+
+def _in_effect(policy: TenantPolicy | None, own: Settings | None) -> TenantPolicy | None:
+    """Returns a tenant's policy. What its settings have wins over what the destination says of it."""
+    if own is None or own.policy is None or policy is None:
+        return policy or (own.policy if own else None)
+    return dataclasses.replace(policy, weight=own.policy.weight or policy.weight, limit=own.policy.limit or policy.limit,
+                               retention=own.policy.retention or policy.retention)
 
 
 def _gate(gate: Gate | None) -> str:
