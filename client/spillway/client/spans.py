@@ -129,12 +129,12 @@ class Tracing:
         """Returns the context in a message's headers, or None if it is not sampled."""
         return remote(headers)
 
-    def request(self, host: str, port: int | None, attempt: int) -> Span:
+    def request(self, method: str, host: str, port: int | None, attempt: int) -> Span:
         """Begins the span of an HTTP request that delivers a message, as a child of the current span."""
-        attributes: dict[str, str | int] = {names.METHOD: "POST", names.SERVER_ADDRESS: host, names.ATTEMPT: attempt}
+        attributes: dict[str, str | int] = {names.METHOD: method, names.SERVER_ADDRESS: host, names.ATTEMPT: attempt}
         if port is not None:
             attributes[names.SERVER_PORT] = port
-        return self._tracer.start_span("POST", kind=SpanKind.CLIENT, attributes=attributes)
+        return self._tracer.start_span(method, kind=SpanKind.CLIENT, attributes=attributes)
 
     @staticmethod
     def header_of(span: Span) -> str:

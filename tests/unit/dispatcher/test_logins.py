@@ -10,13 +10,18 @@ import pytest
 import trustme
 from aiohttp import web
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from spillway.client import Certificates, OAuth2
 from spillway.client.dispatcher.answer import Failure
 from spillway.client.dispatcher.attempts import AttemptLog, Exchange
 from spillway.client.dispatcher.callers import SECRETS_SECONDS, Callers, Shared
+from spillway.client.dispatcher.courier import Courier
 from spillway.client.dispatcher.oauth import AGAIN_SECONDS, Tokens
 from spillway.client.dispatcher.outcome import DELIVERED
 from spillway.client.dispatcher.proxy import Proxy
+from spillway.client.spans import Tracing
 from spillway.v1.http_pb2 import Endpoint
 
 from tests.unit.dispatcher.broker_model import FakeBroker
@@ -39,7 +44,7 @@ class Api:
         return f"http{'s' if context else ''}://127.0.0.1:{self.runner.addresses[-1][1]}"
 
     async def _handle(self, request):
-        if request.path == "/token":
+        if request.path.startswith("/token"):
             self.logins.append((request.headers.get("Authorization"), dict(await request.post())))
             return web.Response(**self.refusal) if self.refusal else web.json_response({
                 "access_token": f"token-{len(self.logins)}", "expires_in": "100"})
@@ -136,6 +141,13 @@ async def test_an_attempt_hides_the_secrets_that_its_own_request_had(api, tmp_pa
     assert [one.answer for one in broker.reported.tenants[0].attempts] == ["*** ***"] * 2
 
 
+async def test_a_secret_in_a_path_is_hidden_even_if_it_looks_like_a_word(api, tmp_path):
+    (tmp_path / "hook").write_text("OnlyLetters")
+    api.refusal = {"status": 404, "text": "there is no hook OnlyLetters"}
+    answer = await post(api.caller(own={"url": f"{api.url}/token/${{hook}}", "secrets": {"hook": "file:hook"}}))
+    assert answer.text == "there is no hook ***"
+
+
 @pytest.mark.parametrize("password", ["x/a#b", "a@b?c", "100%41"])
 async def test_a_password_in_a_url_may_have_any_character(api, tmp_path, password):
     """Unescaped, its start would be taken for the port, and its end be sent as the path."""
@@ -144,6 +156,16 @@ async def test_a_password_in_a_url_may_have_any_character(api, tmp_path, passwor
     url = api.url.replace("//", "//127.0.0.1:${password}@") + "/${rest}"
     await post(api.caller(local(url, secrets={"password": "file:password", "rest": "file:rest"})))
     assert api.seen() == ["Basic " + b64encode(f"127.0.0.1:{password}".encode()).decode()] and api.requests[0].raw_path == "/a/b?c=%2B&d"
+
+
+async def test_a_traced_message_to_a_tenant_with_an_unusable_url_is_settled(api):
+    broker, spans, provider = FakeBroker(), InMemorySpanExporter(), TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(spans))
+    broker.put("d", b"{}", headers={"traceparent": f"00-{'1' * 32}-{'2' * 16}-01"})
+    run = broker._lease(*broker.queues.values(), 1, 30.0)
+    run.endpoint = Endpoint(url="http://127.0.0.1\\events/").SerializeToString()
+    await Courier(api.caller(method="PUT").callers, AttemptLog(broker), tracing=Tracing(provider)).deliver(run)
+    assert broker.parked == {("d", "t")} and spans.get_finished_spans()[0].name == "PUT"
 
 
 async def test_the_token_url_must_be_public_too(api):

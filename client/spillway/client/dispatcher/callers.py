@@ -99,6 +99,8 @@ class Caller:
         callers, shared = self.callers, self.callers.shared
         if self._sender is None or shared.clock() >= self._fresh_until:
             target = _merged(callers.target, resolved(callers.inherited, shared.secrets_dir), resolved(self.own, shared.secrets_dir))
+            if target.url != (self.own.url or callers.target.url):
+                target = replace(target, url_has_secret=True)
             if self._sender is None or target != self.target:
                 self._sender, self.target = callers.sender(target), target
             self._fresh_until = shared.clock() + SECRETS_SECONDS if self.own.secrets or callers.inherited.secrets else math.inf

@@ -24,6 +24,7 @@ from spillway.client.dispatcher.answer import Answer
 from spillway.client.dispatcher.attempts import AttemptLog, Exchange
 from spillway.client.dispatcher.callers import Caller, Callers
 from spillway.client.dispatcher.counts import Counts
+from spillway.client.dispatcher.endpoint import parse
 from spillway.client.dispatcher.headers import request_headers, run_headers
 from spillway.client.dispatcher.outcome import DELIVERED, RELEASED, Action, Outcome, decide
 from spillway.client.dispatcher.refusals import Refusals
@@ -32,7 +33,6 @@ from spillway.client.errors import SpillwayError
 from spillway.contract.telemetry.context import TRACEPARENT
 from spillway.contract.telemetry.metrics import Histogram
 from spillway.contract.telemetry.names import STATUS
-from yarl import URL
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span, SpanContext
@@ -172,8 +172,11 @@ class Courier:
         """Sends a message of a sampled trace. The receiver's spans become children of the request's span."""
         assert self._tracing is not None
         processing = self._tracing.process(run, message, context)
-        url = URL(self.callers.of(run.tenant, run.endpoint).own.url or self.target.url)
-        span = self._tracing.request(url.host or "", url.port, message.attempt)
+        try:
+            _, host, port = parse(self.callers.of(run.tenant, run.endpoint).own.url or self.target.url).origin
+        except ValueError:  # the request fails, and says why
+            host, port = "", 0
+        span = self._tracing.request(self.target.method, host, port or None, message.attempt)
         headers[TRACEPARENT] = self._tracing.header_of(span)
 
         error: BaseException | None = None

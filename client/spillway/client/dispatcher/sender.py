@@ -106,6 +106,7 @@ class Sender:
         self._answer_bytes_max = BODY_BYTES_MAX if target.batch is None else BATCH_ANSWER_BYTES_MAX
         self._wall = wall
         self._url_secrets = user or ()
+        self._path_is_secret = target.url_has_secret
         self._hidden: frozenset[str] | None = None  # what excerpts of answers may not show; made for the first excerpt
 
     def __repr__(self) -> str:
@@ -255,7 +256,7 @@ class Sender:
                 *self._url_secrets,
                 *(_value(line) for name, line in self._own.items() if name not in _FOR_ANYBODY),
                 *_URL_PARTS.findall(query),
-                *filter(_DIGIT.search, _URL_PARTS.findall(path))])  # tokens have digits, words have none
+                *(part for part in _URL_PARTS.findall(path) if self._path_is_secret or _DIGIT.search(part))])  # words have no digits
         of_message = [_value(line) for name, line in lines.items() if name not in self._own and _SECRET_NAME.match(name)]
         return excerpt(body, self._hidden | pieces(of_message) if of_message else self._hidden)
 

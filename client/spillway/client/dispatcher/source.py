@@ -38,6 +38,7 @@ class Target:
     secrets: Mapping[str, str] = field(default_factory=dict, hash=False)  # name -> reference
     batch: Batch | None = None
     url_per_tenant: bool = False
+    url_has_secret: bool = False  # one was put in by reference
 
 
 class Message(Protocol):
