@@ -6,7 +6,8 @@ import subprocess
 import sys
 import time
 from contextlib import closing, contextmanager, suppress
-from http.client import HTTPConnection
+from functools import partial
+from http.client import HTTPConnection, HTTPSConnection
 
 from demo.ports import free_ports
 from tests.integration.cluster_process import ClusterProcesses
@@ -25,14 +26,16 @@ def until(ask):
 
 
 class Server:
-    def __init__(self):
+    def __init__(self, tls=None):
+        self.tls = tls
         self.address = f"127.0.0.1:{free_ports(1)[0]}"
         self.token = ""  # for calls that name no other
 
     def request(self, path, body=b"", headers=None, token=None, method="POST"):
         """Returns the status, and the last line of the answer."""
         token = self.token if token is None else token
-        with closing(HTTPConnection(self.address, timeout=SECONDS_MAX)) as connection:
+        connect = partial(HTTPSConnection, context=self.tls) if self.tls else HTTPConnection
+        with closing(connect(self.address, timeout=SECONDS_MAX)) as connection:
             connection.request(method, path, body if isinstance(body, bytes) else json.dumps(body),
                                ({"Authorization": f"Bearer {token}"} if token else {}) | (headers or {}))
             response = connection.getresponse()
@@ -69,9 +72,9 @@ class Server:
 
 
 @contextmanager
-def serving(nodes, *flags):
+def serving(nodes, *flags, tls=None):
     """Runs the program. It must end well, and log no traceback."""
-    server = Server()
+    server = Server(tls)
     log = server.log = nodes.directory / f"web-{server.address}.log"
     command = [sys.executable, "-m", "spillway.client.cli", "web", "--listen", server.address, "-a", ",".join(nodes.addresses), *flags]
     with log.open("w") as out, subprocess.Popen(command, stderr=out) as process:

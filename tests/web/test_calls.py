@@ -5,6 +5,7 @@ import asyncio
 import gzip
 import json
 import socket
+import ssl
 import zlib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -16,6 +17,9 @@ from aiohttp import StreamReader
 from aiohttp.test_utils import make_mocked_request
 from spillway.client.web import bodies, records
 from spillway.client.web.refusals import Refusal
+
+from tests.integration.certificates import Authority
+from tests.web.server import serving
 
 pytestmark = pytest.mark.xdist_group("web-calls")
 
@@ -133,6 +137,13 @@ def test_requests_that_share_a_call_get_their_own_results(server):
 @pytest.mark.parametrize("path", ["send/d", "receive", "admin/ListDestinations", "admin/RedriveDeadLetters"])
 def test_every_call_needs_a_valid_token(server, path):
     assert [server.request(f"/v1/{path}", token=token)[0] for token in ("", "wrong", "é")] == [401] * 3
+
+
+def test_it_serves_https(server, tmp_path):
+    authority = Authority(tmp_path, "web")
+    cert, key = authority.issue("web", "127.0.0.1")
+    with serving(server.nodes, "--https-cert", cert, "--https-key", key, tls=ssl.create_default_context(cafile=authority.path)) as secure:
+        assert [secure.request("/v1/send/secure", b"x", token=token)[0] for token in ("", server.token)] == [401, 200]
 
 
 def test_a_recent_answer_is_not_shared_with_another_token(server):
