@@ -14,9 +14,9 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from spillway.client import Certificates, OAuth2
-from spillway.client.dispatcher.answer import Failure
+from spillway.client.dispatcher.answer import Answer, Failure
 from spillway.client.dispatcher.attempts import AttemptLog, Exchange
-from spillway.client.dispatcher.callers import SECRETS_SECONDS, Callers, Shared
+from spillway.client.dispatcher.callers import SECRETS_SECONDS, Caller, Callers, Shared
 from spillway.client.dispatcher.courier import Courier
 from spillway.client.dispatcher.oauth import AGAIN_SECONDS, Tokens
 from spillway.client.dispatcher.outcome import DELIVERED
@@ -166,6 +166,27 @@ async def test_a_traced_message_to_a_tenant_with_an_unusable_url_is_settled(api)
     run.endpoint = Endpoint(url="http://127.0.0.1\\events/").SerializeToString()
     await Courier(api.caller(method="PUT").callers, AttemptLog(broker), tracing=Tracing(provider)).deliver(run)
     assert broker.parked == {("d", "t")} and spans.get_finished_spans()[0].name == "PUT"
+
+
+@pytest.mark.parametrize(("url", "keys", "outcomes"), [
+    ("http://own.example", "abcd", "retry retry throttled throttled"),
+    ("http://own.example", "ababab", "retry " * 6),  # only these messages may hang it, so their attempts must count
+    ("http://own.example", "abc+de", "retry retry throttled ack retry retry"),
+    ("", "abcd", "retry " * 4)])
+async def test_a_tenant_is_parked_when_its_own_endpoint_answers_no_message(api, monkeypatch, url, keys, outcomes):
+    """Otherwise each of its queues would hold a request for a whole timeout, and a few hundred such tenants would hold all."""
+    async def post(self, payload, headers):
+        return Answer(204) if payload == b"+" else Answer(0, failure=Failure.TIMEOUT)
+
+    monkeypatch.setattr(Caller, "post", post)
+    broker = FakeBroker()
+    courier = Courier(api.caller().callers, AttemptLog(broker))
+    for key in keys:
+        broker.put("d", key.encode(), key=key)
+        run = broker._lease(broker.queues["d", "t", key], 1, 30.0)
+        run.endpoint = Endpoint(url=url, headers={"X-Own": "1"}).SerializeToString()
+        await courier.deliver(run)
+    assert [one[1] for one in broker.settlements] == outcomes.split()
 
 
 async def test_the_token_url_must_be_public_too(api):

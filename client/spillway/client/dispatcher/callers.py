@@ -16,6 +16,7 @@ from spillway.client.dispatcher.connecting import AddressCheck
 from spillway.client.dispatcher.connections import Connections, Pool
 from spillway.client.dispatcher.endpoint import credentials
 from spillway.client.dispatcher.oauth import LoginFailed, Tokens
+from spillway.client.dispatcher.refusals import Place
 from spillway.client.dispatcher.secrets import resolved
 from spillway.client.dispatcher.sender import Sender
 from spillway.client.dispatcher.source import Target
@@ -25,9 +26,11 @@ from spillway.v1 import http_pb2
 
 SECRETS_SECONDS = 2.0  # for which a secret is used before it is read again
 CALLERS_MAX = 16_384  # of tenants, in all destinations; the one that was unused longest is forgotten first
+HANGING_MESSAGES = 3  # different ones that time out in a row; with fewer, the messages may be to blame
 USER_AGENT = f"spillway/{VERSION}"
 _UNAUTHORIZED = 401
 _NOTHING_OWN = Endpoint()
+_NO_MESSAGES: frozenset[Place] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,12 +88,13 @@ class Callers:
 class Caller:
     """Sends the requests of one tenant, or of all that have no endpoint of their own."""
 
-    __slots__ = ("__weakref__", "_fresh_until", "_sender", "callers", "own", "target")
+    __slots__ = ("__weakref__", "_fresh_until", "_sender", "_timed_out", "callers", "own", "target")
 
     def __init__(self, callers: Callers, own: Endpoint) -> None:
         self.callers = callers
         self.own = own
         self.target = callers.target  # with the tenant's fields and all secrets, after `prepare`
+        self._timed_out = _NO_MESSAGES  # since the last answer
         self._sender: Sender | None = None
         self._fresh_until = -math.inf
 
@@ -138,6 +142,16 @@ class Caller:
         owner = self.target if self.own.oauth2 else resolved(self.callers.inherited, self.callers.shared.secrets_dir)
         same_host = urlsplit(owner.url).hostname == urlsplit(login.token_url).hostname
         return owner.tls if owner.tls is None or same_host else replace(owner.tls, ca="")
+
+    def hangs(self, answer: Answer, message: Place) -> bool:
+        """Notes what came of a request. Returns whether it timed out because the tenant's own endpoint no longer answers anything."""
+        if answer.failure is not Failure.TIMEOUT or not self.own.url:
+            if answer.status:
+                self._timed_out = _NO_MESSAGES
+            return False
+        if len(self._timed_out) < HANGING_MESSAGES:
+            self._timed_out |= {message}
+        return len(self._timed_out) == HANGING_MESSAGES
 
     def is_to_blame(self, answer: Answer) -> bool:
         """Returns whether a failure may come from the tenant's own settings, so that it says nothing about the destination."""

@@ -219,8 +219,9 @@ class Courier:
         now = self._wall()
         outcome = decide(answer, now, self.target.rules, headers, body)
         if caller.callers is self.callers:
-            outcome = self._refusals.judge(outcome, run.tenant, (run.shard, first.sequence))
-            if outcome.action is Action.DOWN and caller.is_to_blame(answer):
+            place = run.shard, first.sequence
+            outcome = self._refusals.judge(outcome, run.tenant, place)
+            if caller.hangs(answer, place) or (outcome.action is Action.DOWN and caller.is_to_blame(answer)):
                 outcome = replace(outcome, action=Action.THROTTLED)
             self._learn(run.tenant, outcome)
         elif outcome.action in (Action.DOWN, Action.THROTTLED):

@@ -20,6 +20,7 @@ DOWN parks the destination. Neither DOWN nor THROTTLED counts as an attempt.
 
 A destination's own rules (`http.statuses` of its policy) win over the table. Once there is a status, it decides, no matter what became of
 the rest of the answer. DOWN by a status is only the first guess: `refusals` finds out whether less than the whole destination is meant.
+Timeouts become THROTTLED when a tenant's own endpoint hangs (`callers`).
 """
 from __future__ import annotations
 
