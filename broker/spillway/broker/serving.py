@@ -51,8 +51,10 @@ def queue_service(node: Node, peer: bool = False, audit: Audit | None = None) ->
 
 def simple_service(node: Node, queue: QueueService, audit: Audit | None = None) -> SimpleService:
     """Returns SimpleService, which is for clients only."""
-    return SimpleService(node.context, Sending(intake_of(node), node.context.config.shards), Receivers(queue.lease, node.reroute.give_back),
-                         Acks(node.context, node.shards, node.reroute, False), node.load, audit or Audit())
+    context = node.context
+    return SimpleService(context, node.leaders, Sending(intake_of(node), context.config.shards),
+                         Receivers(queue.lease, node.reroute.give_back), Acks(context, node.shards, node.reroute, False), node.load,
+                         audit or Audit())
 
 
 def explain_of(node: Node, peer: bool = False) -> Explain:

@@ -9,6 +9,7 @@ from node_world import Context, Refused, payloads
 from spillway.broker.runtime.calls import Call
 from spillway.broker.services.sending import _numbers_are_known
 from spillway.broker.serving import simple_service
+from spillway.cluster.machine import Role
 from spillway.v1 import message_pb2 as codes
 from spillway.v1 import simple_service_pb2 as pb
 
@@ -73,6 +74,15 @@ async def test_a_queue_gives_one_message_at_a_time_and_a_call_waits_for_the_next
     for _ in range(2):
         await call("Settle", handles=[first.handle])
     assert [one.message.payload for one in (first, *await waiting)] == [b"1", b"2"]
+
+
+async def test_a_node_without_leaders_does_not_say_that_nothing_waits(leader, call):
+    """Its callers would go on polling it for ever, while other nodes have messages."""
+    leader.host.leader = None
+    for number in leader.node.shards:
+        leader.host.machines[number].role_changed(Role.FOLLOWER, 2, None)
+    with pytest.raises(Refused, match="UNAVAILABLE: this node reaches no leader"):
+        await receive(call, wait={})
 
 
 async def test_a_caller_that_hangs_up_gets_no_lease(leader, call):

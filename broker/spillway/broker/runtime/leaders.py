@@ -60,6 +60,10 @@ class Leaders:
         leader = self.of(shard)
         return leader if leader == self.own or self.reachable(shard)[0] is not None else None
 
+    def cut_off(self) -> bool:
+        """Returns whether this process has replicas, and is in touch with none of their leaders."""
+        return bool(self._shards) and not any(map(self.in_touch, self._shards))
+
     async def find(self, shard: int) -> str:
         """Returns the id of the process that leads a shard as soon as there is one. Raises Unavailable after a while."""
         deadline = asyncio.get_running_loop().time() + WAIT_SECONDS

@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from spillway.broker.core.access import LEASE, PRODUCE
-from spillway.broker.errors import RequestError, TooMuch
+from spillway.broker.errors import RequestError, TooMuch, Unavailable
 from spillway.broker.runtime.context import Context
+from spillway.broker.runtime.leaders import Leaders
 from spillway.broker.runtime.load import Load
 from spillway.broker.services.access import denied, restricted
 from spillway.broker.services.acks import Acks
@@ -39,8 +40,10 @@ _HANDLE = re.compile(r"([0-9a-f]{1,8})-([0-9a-f]{1,16})-([0-9a-f]{1,16})")  # sh
 class SimpleService(SimpleServiceServicer):
     """Handles the calls of clients."""
 
-    def __init__(self, context: Context, sending: Sending, receivers: Receivers, acks: Acks, load: Load, audit: Audit) -> None:
+    def __init__(self, context: Context, leaders: Leaders, sending: Sending, receivers: Receivers, acks: Acks, load: Load,
+                 audit: Audit) -> None:
         self._context = context
+        self._leaders = leaders
         self._sending = sending
         self._receivers = receivers
         self._acks = acks
@@ -79,6 +82,8 @@ class SimpleService(SimpleServiceServicer):
             handle = _add_received(response, run)
             if session:
                 self._unsettled.add(session, handle)
+        if not response.messages and self._leaders.cut_off():
+            raise Unavailable("this node reaches no leader, so it cannot tell whether messages wait; ask again, or ask another node")
         return response
 
     def _subscription(self, request: pb.ReceiveRequest) -> streams.Subscribe:
