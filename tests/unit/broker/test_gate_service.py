@@ -324,5 +324,5 @@ async def test_a_node_that_does_not_answer_is_not_passed_over(world: World) -> N
     """If a node does not answer, the call fails, because a list without that node's gates would be wrong."""
     gone = grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata(), "gone")
     asked = service(world, {1: "n1", 2: "n2"}, {"n2": Peer({"ListGates": gone})})
-    with pytest.raises(Refused, match="UNAVAILABLE: gone"):
+    with pytest.raises(Refused, match="UNAVAILABLE: another node does not answer"):
         await finish(world, asked.ListGates(pb.ListGatesRequest(destination="d"), Context()))

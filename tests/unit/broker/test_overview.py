@@ -110,6 +110,9 @@ async def test_several_nodes_add_up_and_an_older_one_is_asked_for_each(world: Wo
     asked = service(world, {1: "n2", 2: "n3"}, {"n2": older, "n3": gone})
     answer = await finish(world, asked.ListDestinationStats(pb.ListDestinationStatsRequest(pattern="a"), Context()))
     assert [one.stats.messages for one in answer.destinations] == [6] and list(answer.shards_missing) == [2]
+    world.node.leaders.in_touch = {1: "n2"}.get  # so shard 2 is missing for two reasons
+    answer = await finish(world, asked.ListDestinationStats(pb.ListDestinationStatsRequest(pattern="a"), Context()))
+    assert list(answer.shards_missing) == [2]
 
 
 async def test_ages_of_what_has_many_queues_are_searched_in_slices(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

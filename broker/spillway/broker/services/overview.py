@@ -202,7 +202,7 @@ class Overview:
         answers = await asyncio.gather(self._own_reports(names), *(self._reports_of(node, asked) for node in leaders))
         for node, part in zip((None, *leaders), answers, strict=True):
             if part is None:
-                response.shards_missing.extend(self._shards.led_by(node))
+                self._shards.note_silent(node, response)
                 continue
             for one in part.destinations:
                 add_stats(reports[one.name].stats, one.stats)

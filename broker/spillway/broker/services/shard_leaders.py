@@ -80,6 +80,10 @@ class ShardLeaders:
         """Returns the shards whose leader cannot be reached."""
         return [shard for shard in range(1, self.count + 1) if self.in_touch(shard) is None]
 
+    def note_silent(self, node_id: str | None, response: Any) -> None:
+        """Adds the shards of a node that did not answer to a response's `shards_missing`, which may have them as leaderless already."""
+        response.shards_missing[:] = sorted({*response.shards_missing, *self.led_by(node_id)})
+
     # Asking them
 
     async def at(self, node_id: str, method: str, request: Any, **options: Any) -> Any:
@@ -148,7 +152,7 @@ class ShardLeaders:
                 found += answer.queues
                 more = more or bool(answer.next_page_token)
             elif isinstance(answer, grpc.aio.AioRpcError | Unavailable):
-                response.shards_missing.extend(self.led_by(leader))
+                self.note_silent(leader, response)
             else:
                 raise answer
         return found, more

@@ -14,6 +14,7 @@ from google.protobuf import any_pb2
 from google.rpc import error_details_pb2, status_pb2
 from grpc_status import rpc_status
 from spillway.broker import errors as e
+from spillway.broker.services.telling import STATUS_KEY
 from spillway.contract.items import STATUS_OF_ITEM
 from spillway.v1.message_pb2 import ItemError
 
@@ -83,6 +84,9 @@ async def abort(context: Any, error: Exception) -> NoReturn:
 
 async def pass_on(context: Any, error: Exception) -> NoReturn:
     """Ends the call with the error's status. If the error is another node's answer, passes it on with its details."""
+    if isinstance(error, grpc.aio.AioRpcError) and error.code() is grpc.StatusCode.UNAVAILABLE and not any(
+            key == STATUS_KEY for key, _ in error.trailing_metadata() or ()):
+        error = e.Unavailable("another node does not answer; ask again")  # gRPC's own words help nobody, and name the peers' port
     if isinstance(error, grpc.aio.AioRpcError):
         await context.abort(error.code(), error.details() or "", tuple(error.trailing_metadata() or ()))
         raise AssertionError("abort returned")

@@ -53,7 +53,7 @@ class TopTenants:
             try:
                 part = await self._shards.at(node, "ListTopTenants", wide, timeout=CALL_SECONDS)
             except (Unavailable, grpc.aio.AioRpcError):
-                response.shards_missing.extend(self._shards.led_by(node))
+                self._shards.note_silent(node, response)
                 continue
             for tenant in part.tenants:  # a node of an older version lists all tenants
                 if only is not None and tenant.tenant != only:
