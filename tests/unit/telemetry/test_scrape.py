@@ -9,6 +9,8 @@ from spillway.contract.telemetry import scrape
 from spillway.contract.telemetry.metrics import Family, Metric
 from spillway.contract.telemetry.scrape import Answer, Fields, PageServer, ScrapeServer
 
+from demo.ports import free_ports
+
 ONE = Metric("one_total", "counter", "1", "One.", "One?")
 
 
@@ -41,6 +43,16 @@ async def test_it_answers_a_scrape(server: tuple[ScrapeServer, int]) -> None:
     head, body = await ask(port, "GET /metrics?x=1 HTTP/1.1\r\nAccept: application/openmetrics-text;version=1.0.0\r\n\r\n")
     assert "openmetrics-text" in head and body.endswith("# EOF\n")
     assert made.scrapes == 2
+
+
+async def test_all_addresses_of_ipv6_include_those_of_ipv4() -> None:
+    """That is what "[::]" means for the gRPC ports, and kubelet may probe by IPv4."""
+    made = PageServer({})
+    port = await made.start("::", *free_ports(1))
+    try:
+        assert (await ask(port, "GET / HTTP/1.1\r\n\r\n"))[0].startswith("HTTP/1.1 404")
+    finally:
+        await made.stop()
 
 
 async def test_pages_have_paths_of_their_own() -> None:

@@ -27,6 +27,7 @@ from spillway.client.servers import event_loop, host_and_port
 from spillway.client.web.application import application
 from spillway.client.web.hook_file import load_hooks
 from spillway.client.web.nodes import Nodes
+from spillway.contract.listening import bound_host
 from spillway.contract.telemetry import logs
 
 LISTEN = "127.0.0.1:8070"
@@ -76,7 +77,7 @@ async def serve(options: argparse.Namespace) -> None:
     await runner.setup()
     watching = asyncio.create_task(nodes.watch())
     try:
-        await web.TCPSite(runner, host, port, ssl_context=tls, backlog=4096).start()
+        await web.TCPSite(runner, bound_host(host, port), port, ssl_context=tls, backlog=4096).start()
         where = f"http{'s' if tls else ''}://{options.listen.rpartition(':')[0]}:{runner.addresses[0][1]}"
         print(f"spillway: the console and the HTTP calls are at {where}", file=sys.stderr, flush=True)
         await stopped.wait()

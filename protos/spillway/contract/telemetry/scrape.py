@@ -10,6 +10,7 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
 
+from spillway.contract.listening import bound_host
 from spillway.contract.telemetry.metrics import OPEN_METRICS, TEXT, Family, render
 
 log = logging.getLogger(__name__)
@@ -45,7 +46,7 @@ class PageServer:
 
     async def start(self, host: str, port: int) -> int:
         """Starts listening, and returns the port. If `port` is 0, that is a free one. Raises OSError."""
-        self._server = await asyncio.start_server(self._accept, host, port, limit=HEAD_BYTES_MAX)
+        self._server = await asyncio.start_server(self._accept, bound_host(host, port), port, limit=HEAD_BYTES_MAX)
         return int(self._server.sockets[0].getsockname()[1])
 
     async def stop(self) -> None:
