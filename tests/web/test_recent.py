@@ -26,7 +26,7 @@ class Node:
         return answer.body
 
 
-@pytest.mark.parametrize(("seconds", "calls"), [(0.001, 150), (0.05, 75), (0.6, 11)])
+@pytest.mark.parametrize(("seconds", "calls"), [(0.001, 150), (0.05, 76), (0.6, 11)])
 async def test_twenty_pages_cost_as_much_as_one_and_slow_calls_are_made_rarely(seconds, calls):
     node = Node(seconds)
     for _ in range(150):

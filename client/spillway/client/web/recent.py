@@ -13,7 +13,7 @@ from typing import NamedTuple
 REST_FACTOR_MIN, REST_FACTOR = 50, 300
 LIVE_SECONDS = 4.0  # beyond this the lower factor counts: a busy node answers late, and is the one that people watch
 FRESH_SECONDS_MIN, FRESH_SECONDS_MAX = 1.5, 30.0
-FIRST_SECONDS = 0.01  # the most that a first call counts for: it also fills the caches of nodes
+FIRST_SECONDS = 0.005  # the most that a first call counts for: it also fills the caches of nodes
 STALE_SECONDS = 5.0  # for which an answer is still used after that
 ANSWERS_MAX, ANSWER_BYTES_MAX = 1024, 256 << 10
 
