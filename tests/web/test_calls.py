@@ -13,12 +13,12 @@ from unittest.mock import Mock
 
 import jsonschema
 import pytest
+import trustme
 from aiohttp import StreamReader
 from aiohttp.test_utils import make_mocked_request
 from spillway.client.web import bodies, records
 from spillway.client.web.refusals import Refusal
 
-from tests.integration.certificates import Authority
 from tests.web.server import serving
 
 pytestmark = pytest.mark.xdist_group("web-calls")
@@ -140,9 +140,12 @@ def test_every_call_needs_a_valid_token(server, path):
 
 
 def test_it_serves_https(server, tmp_path):
-    authority = Authority(tmp_path, "web")
-    cert, key = authority.issue("web", "127.0.0.1")
-    with serving(server.nodes, "--https-cert", cert, "--https-key", key, tls=ssl.create_default_context(cafile=authority.path)) as secure:
+    authority, trusting = trustme.CA(), ssl.create_default_context()
+    authority.configure_trust(trusting)
+    issued, cert, key = authority.issue_cert("127.0.0.1"), str(tmp_path / "web.crt"), str(tmp_path / "web.key")
+    issued.cert_chain_pems[0].write_to_path(cert)
+    issued.private_key_pem.write_to_path(key)
+    with serving(server.nodes, "--https-cert", cert, "--https-key", key, tls=trusting) as secure:
         assert [secure.request("/v1/send/secure", b"x", token=token)[0] for token in ("", server.token)] == [401, 200]
 
 
