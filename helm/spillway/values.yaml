@@ -311,8 +311,8 @@ web:
     paths: [/]
     # -- Annotations of the Ingress, such as cert-manager's issuer and the controller's limit for bodies.
     annotations: {}
-  # -- Seconds that a pod goes on serving after it has left the service. 65 let load balancers learn of it, and outlast the longest wait of a receive call.
-  graceSeconds: 65
+  # -- Seconds that a pod goes on serving after it has left the service, until load balancers have learnt of that.
+  graceSeconds: 15
   # -- How many web pods may be stopped at a time when machines are drained, as a number or a percentage. Empty: no disruption budget is created.
   maxUnavailable: 25%
   # -- Requests and limits of a web pod. The bodies of open requests take up to 256Mi, and their copies more.

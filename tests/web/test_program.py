@@ -33,6 +33,16 @@ def test_it_does_not_open_a_cluster_without_tokens_to_the_network(server):
         assert public.request("/v1/admin/ListDestinations")[0] == 503
 
 
+def test_a_stop_answers_the_calls_that_wait(server):
+    server.send("awaited", "later", delay="1h")
+    with ThreadPoolExecutor() as threads:
+        with serving(server.nodes) as stopping:
+            until(lambda: stopping.answers("/readyz"))
+            waiting = threads.submit(stopping.request, "/v1/receive", {"destination": "awaited", "wait": 60})
+            until(lambda: server.stats("awaited")["consumers"])
+        assert waiting.result() == (200, {"messages": []})
+
+
 def test_a_worker_that_restarts_at_another_node_gets_its_message_again(server):
     server.send("moved", "first", "second")
     got = []

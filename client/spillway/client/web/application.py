@@ -12,6 +12,7 @@ from spillway.client.web.hooks import Hooks
 from spillway.client.web.joining import Joining
 from spillway.client.web.messages import Messages
 from spillway.client.web.nodes import Nodes
+from spillway.client.web.receiving import Receiving
 from spillway.client.web.refusals import Refusal, invalid, json_response
 from spillway.client.web.requests import check_origin, check_url
 from spillway.client.web.segment import Segment
@@ -22,7 +23,8 @@ Handler = Callable[[web.Request, bytes], Awaitable[web.StreamResponse]]
 def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[], str], hosts: Sequence[str] | None) -> web.Application:
     """Makes the server. `hosts` are the names by which it may be called; None allows all, because callers need tokens."""
     joining, bodies = Joining(nodes), Bodies()
-    messages, segment = Messages(nodes, joining), Segment(joining)
+    receiving = Receiving(nodes, joining)
+    messages, segment = Messages(receiving, joining), Segment(joining)
 
     def check(request: web.Request) -> None:
         if hosts is not None:
@@ -53,7 +55,11 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
     async def unknown(request: web.Request) -> web.Response:
         return Refusal("NOT_FOUND", "there is no such path; /openapi.json lists all").response()
 
+    async def stop(_: web.Application) -> None:
+        receiving.stop()
+
     made = web.Application(handler_args={"auto_decompress": False})
+    made.on_shutdown.append(stop)
     made.add_routes([
         post("/v1/send", messages.send), post("/v1/send/{destination:(?s:.+)}", messages.send_one, takes_query=True),
         post("/v1/receive", messages.receive), post("/v1/settle", messages.settle), post("/v1/admin/{method}", Administration(nodes).call),

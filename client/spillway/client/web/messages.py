@@ -7,7 +7,6 @@ from aiohttp import web
 from spillway.client.web import records
 from spillway.client.web.joining import Joining, Result
 from spillway.client.web.json_form import parse, plain
-from spillway.client.web.nodes import Nodes
 from spillway.client.web.receiving import Receiving
 from spillway.client.web.refusals import invalid, json_response, of_item
 from spillway.client.web.requests import token_of
@@ -18,8 +17,8 @@ from spillway.v1 import simple_service_pb2 as pb
 class Messages:
     """Handles the requests. Each method raises Refusal."""
 
-    def __init__(self, nodes: Nodes, joining: Joining) -> None:
-        self._receiving = Receiving(nodes, joining)
+    def __init__(self, receiving: Receiving, joining: Joining) -> None:
+        self._receiving = receiving
         self._joining = joining
 
     async def send_one(self, request: web.Request, body: bytes) -> web.Response:

@@ -14,6 +14,7 @@ from spillway.v1.queue_service_pb2 import OUTCOME_RELEASE
 from spillway.v1.simple_service_pb2 import ReceivedMessage, ReceiveRequest, ReceiveResponse, SettleRequest
 
 SMALL = 16  # messages; a request for more is worth its own call
+STOP_SECONDS = 1.0  # for which calls go on when the program stops; those that find messages end sooner
 
 _Part = asyncio.Future[list[ReceivedMessage]]
 
@@ -26,6 +27,14 @@ class Receiving:
         self._joining = joining
         self._filling: dict[tuple[str, bytes], list[_Part]] = {}
         self._calls: set[asyncio.Task[None]] = set()
+        self._waits: set[asyncio.Timeout] = set()
+        self._stop_at: float | None = None
+
+    def stop(self) -> None:
+        """Answers the requests that wait with no messages, so that their callers ask again elsewhere."""
+        self._stop_at = asyncio.get_running_loop().time() + STOP_SECONDS
+        for wait in self._waits:
+            wait.reschedule(self._stop_at)
 
     async def receive(self, request: ReceiveRequest, token: str) -> list[ReceivedMessage]:
         """Returns leased messages. Raises Refusal."""
@@ -39,7 +48,14 @@ class Receiving:
 
     async def _call(self, request: ReceiveRequest, token: str) -> list[ReceivedMessage]:
         seconds = RECEIVE_WAIT_MS_MAX / 1000 + CALL_SECONDS
-        data = await self._nodes.call("SimpleService/Receive", request.SerializeToString(), token, seconds)
+        data = b""
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(self._stop_at) as wait:
+                self._waits.add(wait)
+                try:
+                    data = await self._nodes.call("SimpleService/Receive", request.SerializeToString(), token, seconds)
+                finally:
+                    self._waits.remove(wait)
         return list(ReceiveResponse.FromString(data).messages)
 
     def _join(self, request: ReceiveRequest, token: str) -> _Part:
