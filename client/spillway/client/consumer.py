@@ -392,11 +392,8 @@ class Consumer:
         """Handles a frame of new leases."""
         runs = []
         for one in response.runs:
-            messages = one.messages
-            count = len(messages)
-            if count:  # no broker sends an empty run, and it could not be settled
-                size = messages[0].message.ByteSize() if count == 1 else sum([m.message.ByteSize() for m in messages])
-                runs.append(LeasedRun(self, one, count, size))
+            if count := len(one.messages):  # no broker sends an empty run, and it could not be settled
+                runs.append(LeasedRun(self, one, count, self._size(one, count)))
 
         self._arrived(runs)
         surplus, ready, doubtful = self._holdings.deliver(stream, runs, now, time.time(), closing=self._closed)
@@ -409,6 +406,11 @@ class Consumer:
         if self._extend_timer is None:
             self._schedule_extend()
         self.replan()
+
+    @staticmethod
+    def _size(run: pb.LeasedRun, count: int) -> int:
+        """Returns the bytes of credit that a run of `count` messages uses."""
+        return run.messages[0].message.ByteSize() if count == 1 else sum([m.message.ByteSize() for m in run.messages])
 
     def _arrived(self, runs: list[LeasedRun]) -> None:
         """Lets a subclass see the runs of a frame, in order, before any is handed out."""

@@ -140,6 +140,10 @@ class LeasedRun(Lease):
             messages = self._messages = [LeasedMessage(self, i, m) for i, m in enumerate(self._pb.messages)]
         return messages
 
+    def message_at(self, position: int) -> LeasedMessage:
+        """Returns one message without making all. For the dispatcher."""
+        return LeasedMessage(self, position, self._pb.messages[position]) if self._messages is None else self._messages[position]
+
     @property
     def payloads(self) -> list[bytes]:
         """The payloads alone, oldest first: for handlers that need nothing else."""

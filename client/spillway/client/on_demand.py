@@ -200,6 +200,11 @@ class OnDemandConsumer(Consumer):
     def _credits(self, messages: int, bytes: int) -> Credits[LeaseStream]:
         return _NoCredits()
 
+    @staticmethod
+    def _size(run: pb.LeasedRun, count: int) -> int:
+        """There is no credit that must add up, and the size of the whole run is found five times faster."""
+        return run.ByteSize()
+
     def _arrived(self, runs: list[LeasedRun]) -> None:
         if self._bundles:  # of doubtful runs, which may have been lost since
             self._bundles = {run: bundle for run, bundle in self._bundles.items() if not run.ended}

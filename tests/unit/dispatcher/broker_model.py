@@ -60,6 +60,9 @@ class Run:
         self.ended = False
         self.ends = asyncio.get_running_loop().time() + seconds
 
+    def message_at(self, position: int) -> Message:
+        return self.messages[position]
+
     def seconds_left(self) -> float:
         return self.ends - asyncio.get_running_loop().time()
 

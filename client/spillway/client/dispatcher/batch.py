@@ -144,7 +144,7 @@ class Batches:
 
 def message_of(item: Item) -> Message:
     """Returns the message that an item stands for."""
-    return item[0].run.messages[item[1]]
+    return item[0].run.message_at(item[1])
 
 
 def id_of(run: Run, message: Message) -> str:
@@ -168,7 +168,7 @@ def _as_json(payloads: list[bytes], on_one_line: bool) -> list[bytes]:
 
 
 def _envelope(run: Run, position: int, payload: bytes) -> bytes:
-    message = run.messages[position]
+    message = run.message_at(position)
     fields = {"id": id_of(run, message), "key": run.key, "lane": run.lane, "sequence": str(message.sequence), "attempt": message.attempt,
               "headers": dict(message.headers), "data": msgspec.Raw(payload)}
     if not position and run.gap is not None:

@@ -89,9 +89,11 @@ def _evaluated(name: str, expression: str, variables: dict[str, Any]) -> Any:
 
 
 def _results(body: Any, count: int) -> list[Any]:
-    """Returns the entries of a 207 in the usual form: a status for each message."""
+    """Returns the entries of a 207 in the usual form, which is a status for each message. Leaves out bare statuses of success."""
     entries = body.get("results") if isinstance(body, dict) else body
     if isinstance(entries, list) and len(entries) == count:
+        if all(type(one) is int for one in entries):
+            return [{"index": i, "status": status} for i, status in enumerate(entries) if not 200 <= status <= 299]
         entries = [{"status": one} if type(one) is int else one for one in entries]
         if all(isinstance(one, dict) and "status" in one for one in entries) and (
                 len({repr(one.get("index", i)) for i, one in enumerate(entries)}) == count):

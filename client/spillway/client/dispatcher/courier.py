@@ -281,7 +281,7 @@ class Courier:
             self.counts.lost += 1
             return
         if delivered:
-            run.ack(None if action is Action.ACK else run.messages[delivered - 1].sequence)
+            run.ack(None if action is Action.ACK else run.message_at(delivered - 1).sequence)
         if action is Action.RETRY:
             run.retry(outcome.delay, outcome.reason)
         elif action is Action.THROTTLED:

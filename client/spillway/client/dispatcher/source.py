@@ -126,7 +126,7 @@ class Run(Protocol):
 
     @property
     def bytes(self) -> int:
-        """Size of the messages that are not settled."""
+        """About the size of the messages that are not settled."""
 
     @property
     def gap(self) -> Gap | None:
@@ -135,6 +135,9 @@ class Run(Protocol):
     @property
     def ended(self) -> bool:
         """Whether all messages are settled, or the lease was lost."""
+
+    def message_at(self, position: int) -> Message:
+        """Returns one of the `messages`. That costs less than all of them, which a batch does not need."""
 
     def seconds_left(self) -> float:
         """Returns how long the lease lasts, by the caller's clock; negative if it has ended."""
