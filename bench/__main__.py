@@ -155,7 +155,7 @@ WORKLOADS: dict[str, Callable[[Path, bool], Any]] = {
     "f": picks, "g": isolations, "h": all_changes, "i": transfers, "j": tracings,
     "k": slow_neighbour, "l": dispatches, "m": filtered, "n": several_processes, "o": large_clusters, "p": own_urls, "q": batches,
     "r": http_calls, "s": console}
-REPEATED = ("a", "b", "c", "n", "r", "peers")  # the workloads that --rounds applies to
+REPEATED = ("a", "b", "c", "n", "p", "q", "r", "peers")  # the workloads that --rounds applies to
 
 
 def main(argv: list[str]) -> int:
