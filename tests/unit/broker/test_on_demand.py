@@ -274,6 +274,22 @@ async def test_leases_stay_if_the_consumer_comes_back(world: World) -> None:
     await again.close()
 
 
+async def test_the_time_to_come_back_counts_from_the_last_stream(world: World) -> None:
+    """Consumers reopen their streams whenever leaders change. The time of an earlier stream must not run out in such a gap."""
+    first = Stream(world, release_after={"nanos": 100_000_000})
+    produce(world, "d")
+    await first.ready()
+    first.ask("d", 1)
+    (run,) = (await first.take()).runs
+    second = Stream(world, stream=2, streams_open=[1], release_after={"seconds": 3600})
+    await turns(world)
+    await first.close()
+    await second.close()
+    await asyncio.sleep(0.15)
+    await turns(world)
+    assert run.fencing_token in world.node.shards[run.shard].state.leases
+
+
 @pytest.mark.parametrize(("subscribe", "why"), [
     ({"local_only": False}, "subscribe.local_only"),
     ({"release_after": {"seconds": 7200}}, "subscribe.release_after"),

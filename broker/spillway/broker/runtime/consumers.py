@@ -100,6 +100,7 @@ class LeaseStreams:
 
     def __init__(self) -> None:
         self._sinks: dict[str, dict[int, Sink]] = {}  # session -> number of the stream -> where it gets its runs
+        self._absences: dict[str, asyncio.TimerHandle] = {}  # by session
 
     def begun(self, session: str, stream: int, open_: set[int], sink: Sink) -> None:
         """Notes a new stream. Closes earlier ones that are not among the open ones, as their consumer takes nothing more from them."""
@@ -117,6 +118,14 @@ class LeaseStreams:
             if not streams:
                 del self._sinks[session]
 
-    def has(self, session: str) -> bool:
-        """Returns whether a session has an open stream."""
-        return session in self._sinks
+    def unless_back(self, session: str, seconds: float, act: Callable[[str], None]) -> None:
+        """Calls `act` with a session if it has no open stream after some time. Replaces the timer of the session's earlier stream, which
+        could run out in the short gap between two later ones."""
+        def look() -> None:
+            del self._absences[session]
+            if session not in self._sinks:
+                act(session)
+
+        if (earlier := self._absences.get(session)) is not None:
+            earlier.cancel()
+        self._absences[session] = asyncio.get_running_loop().call_later(seconds, look)

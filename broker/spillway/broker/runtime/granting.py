@@ -229,7 +229,6 @@ class Granting:
                     shard.release_lease(token)
                     self._context.wake(shard.number)
 
-    def release_unless_back(self, session: str) -> None:
-        """Gives back all leases of a session that still has no open stream here. Call it once the consumer's time to return has passed."""
-        if not self.lease_streams.has(session):
-            self.release_lost(session, NO_STREAM, set(), set())
+    def release_all(self, session: str) -> None:
+        """Gives back all leases of a session."""
+        self.release_lost(session, NO_STREAM, set(), set())
