@@ -1,6 +1,7 @@
 """Tests the bodies of batches, how answers are read, and that random answers lose, double and reorder nothing."""
 from __future__ import annotations
 
+import asyncio
 import json
 import random
 from collections import defaultdict
@@ -105,6 +106,26 @@ async def test_live_events_go_first_and_do_not_wait_for_the_bulk_in_their_bundle
         await Batching(courier, settings).deliver(runs)
     assert seen == [(b'["live",1]', False), (b"[2,4]", True), (b"[3,5]", True), (b"[6]", True)]
     assert (live.broker.left("d"), len(live.broker.settlements), courier.counts.lost) == (0, 3, 0)
+
+
+async def test_the_bulk_is_given_back_if_a_live_lease_turns_out_to_be_lost_after_it_was_settled(monkeypatch):
+    """Otherwise nobody would settle it, and its leases would be extended for an hour."""
+    bulk, live = runs = bundle_of([b"1", b"2"], [b'"live"'])
+    bulk.lane, settings = "bulk", Batch(2, partial=True)
+
+    async def post(sender, body, headers):
+        if live.ended:
+            delivering.cancel()  # as `Dispatcher.lost` does
+            await asyncio.sleep(0)
+        return Answer(204)
+
+    monkeypatch.setattr(Sender, "post", post)
+    monkeypatch.setattr("spillway.client.dispatcher.batching.SLICE_SECONDS", 3600)
+    with connecting() as connections:
+        courier = Courier(Callers(local("http://127.0.0.1/", batch=settings), Shared(connections)), AttemptLog(live.broker))
+        delivering = asyncio.create_task(Batching(courier, settings).deliver(runs))
+        await asyncio.wait([delivering])
+    assert bulk.ended and live.broker.left("d") == 1
 
 
 REFUSALS = (*map(Answer, (429, 500, 503, 401)), Answer(0, failure=Failure.CONNECT), Answer(0, failure=Failure.TIMEOUT))

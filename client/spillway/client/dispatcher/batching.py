@@ -44,7 +44,7 @@ class Batching:
         """Sends the messages of a bundle, and settles each of its runs. If one lease is lost, the others are given back."""
         courier = self._courier
         caller = self._callers.of(runs[0].tenant, runs[0].endpoint)
-        batches = Batches(runs, self._settings)
+        batches, bundle = Batches(runs, self._settings), runs
         shortest = min(runs, key=lambda run: run.seconds_left())
         until = time.monotonic() + 2 * SLICE_SECONDS  # with room for requests that take longer than usual
         try:
@@ -63,7 +63,7 @@ class Batching:
                     runs = [one.run for one in batches.progress]
                     shortest = min(runs, key=lambda run: run.seconds_left())
         except asyncio.CancelledError:
-            if not courier.stopping and not any(run.ended for run in runs):
+            if not courier.stopping and not any(run.ended for run in bundle):  # the lost lease may be one that was settled early
                 raise
         except SpillwayError:
             pass  # a lease could not be extended
