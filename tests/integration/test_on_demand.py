@@ -46,3 +46,20 @@ async def test_a_demand_that_is_taken_back_at_once_is_answered(cluster: Callable
             leases.ask(node, "d", 3)
             leases.ask(node, "d", -1)
             assert {await program.told.get() for _ in range(3)} == {("unused", 1), ("came", 1)}
+
+
+async def test_a_demand_is_answered_if_its_lease_arrives_after_it_has_ended(cluster: Callable[..., Any]) -> None:
+    """That happens to a dispatcher that was frozen. Without an answer its slot would stay taken, and the last one would stop delivery."""
+    async with Client(cluster(1).addresses) as client:
+        await client.admin.create_destination(Destination("d"))
+        program = Program()
+        async with client.producer() as producer, client.on_demand(["*"], program, lease_seconds=1.0) as leases, asyncio.timeout(60):
+            await producer.send("d", b"x")
+            node, _ = await program.told.get()
+            frames, delivered = [], leases.delivered
+            leases.delivered = lambda stream, response, now: frames.append((stream, response))
+            leases.ask(node, "d", 1)
+            assert await program.told.get() == (node, 1)  # the lease has expired, so the message is ready again
+
+            delivered(*frames[0], asyncio.get_running_loop().time())
+            assert await program.told.get() == ("unused", 1)

@@ -444,10 +444,17 @@ class Consumer:
             return
 
         run.lost()
+        stream = holdings.live.get(run)
         if holdings.settled(run, run.count):
             self.replan()
-        if not holdings.end_doubt(run) and not settlement.awaited and not self._closed:
+        if holdings.end_doubt(run):
+            if stream is not None:
+                self._came_too_late(run, stream)
+        elif not settlement.awaited and not self._closed:
             self._report_stale(run, error)
+
+    def _came_too_late(self, run: LeasedRun, stream: LeaseStream) -> None:
+        """Tells a subclass of a run that was never handed out, because its lease had ended."""
 
     def _report_stale(self, run: LeasedRun, error: SpillwayError) -> None:
         if self.on_stale is None:

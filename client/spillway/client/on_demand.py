@@ -229,6 +229,13 @@ class OnDemandConsumer(Consumer):
                 self._listener.came(self._holdings.live[run].node, *bundle)
                 bundle.clear()
 
+    def _came_too_late(self, run: LeasedRun, stream: LeaseStream) -> None:
+        """Answers the demand for a lease or a whole bundle, or the program would keep its slot for ever."""
+        bundle = self._bundles.pop(run, [run])
+        if bundle and all(one.ended for one in bundle):
+            bundle.clear()
+            self._listener.unused(stream.node, run.destination, 1)
+
     def _check_leases(self) -> None:
         super()._check_leases()
         now = self._loop.time()
