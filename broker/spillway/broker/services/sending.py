@@ -10,7 +10,12 @@ from spillway.broker.services.produce import Intake
 from spillway.contract.hashing import shards_of
 from spillway.contract.ids import unique_id
 from spillway.contract.items import moved
-from spillway.v1.message_pb2 import ERROR_CODE_OUT_OF_SEQUENCE, ERROR_CODE_UNAVAILABLE
+from spillway.v1.message_pb2 import (
+    ERROR_CODE_OUT_OF_SEQUENCE,
+    ERROR_CODE_OVER_BUDGET,
+    ERROR_CODE_RESOURCE_EXHAUSTED,
+    ERROR_CODE_UNAVAILABLE,
+)
 from spillway.v1.queue_service_pb2 import ProduceRecord, ProduceRequest
 from spillway.v1.simple_service_pb2 import SendResponse
 
@@ -50,9 +55,10 @@ class Sending:
             for i, sequence in zip(left, call.results, strict=True):
                 sequences[i] = sequence
             duplicates.update(left[position] for position in call.duplicates)
-            unsure = {shards[left[position]] for position, code, _, _ in call.errors if code == ERROR_CODE_UNAVAILABLE}
+            errors = [_as_far_as_known(error, call.repeated) for error in sorted(call.errors)]
+            unsure = {shards[left[position]] for position, code, _, _ in errors if code == ERROR_CODE_UNAVAILABLE}
             again = []
-            for position, code, field, description in sorted(call.errors):
+            for position, code, field, description in errors:
                 i = left[position]
                 if code == ERROR_CODE_OUT_OF_SEQUENCE and rounds_left and shards[i] not in unsure:
                     again.append(i)
@@ -81,6 +87,14 @@ class Sending:
         for position in {error[0] for error in call.errors}:
             last[shards[position]] -= 1
         return call
+
+
+def _as_far_as_known(error: tuple[int, int, str, str], repeated: bool) -> tuple[int, int, str, str]:
+    """Returns an error as the caller should take it. A new leader that has no room refuses also what the last one has stored."""
+    position, code, _, description = error
+    if repeated and code in (ERROR_CODE_RESOURCE_EXHAUSTED, ERROR_CODE_OVER_BUDGET):
+        return position, ERROR_CODE_UNAVAILABLE, "", f"it may be stored, as its leader changed; the new one says: {description}"
+    return error
 
 
 def _numbers_are_known(call: Call) -> bool:
