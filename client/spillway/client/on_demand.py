@@ -202,7 +202,7 @@ class OnDemandConsumer(Consumer):
 
     @staticmethod
     def _size(run: pb.LeasedRun, count: int) -> int:
-        """There is no credit that must add up, and the size of the whole run is found five times faster."""
+        """Returns the size of the whole run, which is five times faster to get. No credit depends on it, so it need not be exact."""
         return run.ByteSize()
 
     def _arrived(self, runs: list[LeasedRun]) -> None:

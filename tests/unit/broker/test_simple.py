@@ -7,7 +7,7 @@ import grpc
 import pytest
 from node_world import Context, Refused, payloads
 from spillway.broker.runtime.calls import Call
-from spillway.broker.services.sending import _as_far_as_known, _numbers_are_known
+from spillway.broker.services.sending import _in_doubt_if_repeated, _numbers_are_known
 from spillway.broker.serving import simple_service
 from spillway.cluster.machine import Role
 from spillway.v1 import message_pb2 as codes
@@ -72,7 +72,7 @@ async def test_a_number_that_may_be_stored_is_never_used_again(code, repeated, k
     (codes.ERROR_CODE_OVER_BUDGET, True, codes.ERROR_CODE_UNAVAILABLE),
     (codes.ERROR_CODE_INVALID_ARGUMENT, True, codes.ERROR_CODE_INVALID_ARGUMENT)])
 def test_a_record_that_may_be_stored_is_not_called_refused(code, repeated, told):
-    assert _as_far_as_known((0, code, "", "why"), repeated)[1] == told
+    assert _in_doubt_if_repeated((0, code, "", "why"), repeated)[1] == told
 
 
 async def test_a_queue_gives_one_message_at_a_time_and_a_call_waits_for_the_next(leader, call):

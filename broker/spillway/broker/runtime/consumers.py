@@ -118,7 +118,7 @@ class LeaseStreams:
             if not streams:
                 del self._sinks[session]
 
-    def unless_back(self, session: str, seconds: float, act: Callable[[str], None]) -> None:
+    def call_if_absent(self, session: str, seconds: float, act: Callable[[str], None]) -> None:
         """Calls `act` with a session if it has no open stream after some time. Replaces the timer of the session's earlier stream, which
         could run out in the short gap between two later ones."""
         def look() -> None:

@@ -311,7 +311,7 @@ class QueueService:
                 self._sinks.pop(sink, None)
                 self._granting.lease_streams.ended(subscribe.session, subscribe.stream, sink)
                 if subscribe.session and release_after:
-                    self._granting.lease_streams.unless_back(subscribe.session, release_after / 1000, self._granting.release_all)
+                    self._granting.lease_streams.call_if_absent(subscribe.session, release_after / 1000, self._granting.release_all)
                 unsent.extend(sink.rest())
                 if unsent:
                     self._network.links.start(self._give_back(unsent))

@@ -55,7 +55,7 @@ class Sending:
             for i, sequence in zip(left, call.results, strict=True):
                 sequences[i] = sequence
             duplicates.update(left[position] for position in call.duplicates)
-            errors = [_as_far_as_known(error, call.repeated) for error in sorted(call.errors)]
+            errors = [_in_doubt_if_repeated(error, call.repeated) for error in sorted(call.errors)]
             unsure = {shards[left[position]] for position, code, _, _ in errors if code == ERROR_CODE_UNAVAILABLE}
             again = []
             for position, code, field, description in errors:
@@ -89,8 +89,8 @@ class Sending:
         return call
 
 
-def _as_far_as_known(error: tuple[int, int, str, str], repeated: bool) -> tuple[int, int, str, str]:
-    """Returns an error as the caller should take it. A new leader that has no room refuses also what the last one has stored."""
+def _in_doubt_if_repeated(error: tuple[int, int, str, str], repeated: bool) -> tuple[int, int, str, str]:
+    """Turns a refusal for lack of room into UNAVAILABLE if the record was sent twice, because the previous leader may have stored it."""
     position, code, _, description = error
     if repeated and code in (ERROR_CODE_RESOURCE_EXHAUSTED, ERROR_CODE_OVER_BUDGET):
         return position, ERROR_CODE_UNAVAILABLE, "", f"it may be stored, as its leader changed; the new one says: {description}"
