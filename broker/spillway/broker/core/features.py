@@ -26,8 +26,9 @@ LEVELS = {
                       "HTTP targets: the meta group's command 12, and rows of destinations of version 3; destinations are deleted: its "
                       "command 13; ids of producers come with their origin; nodes of several processes, more than 14 nodes, and "
                       "pooled reports; settings and attempts of tenants, kept messages, batches, logins and the bulk lane"),
+    5: Level("0.5.0", "HTTP targets that find their own concurrency; kept messages are shared between tenants"),
 }
-LEVEL_MIN, LEVEL_MAX = 1, 4  # at which this version can work
+LEVEL_MIN, LEVEL_MAX = 1, 5  # at which this version can work
 # The level from which on something may be written:
 MEMBERS = 2  # nodes that join, drain and leave
 TOKENS = 3
