@@ -15,6 +15,8 @@ from spillway.client.dispatcher.batch_answer import Unreadable, refusals_in
 from spillway.client.dispatcher.batching import Batching
 from spillway.client.dispatcher.callers import Callers, Shared
 from spillway.client.dispatcher.courier import Courier
+from spillway.client.dispatcher.network import HttpNetwork
+from spillway.client.dispatcher.outside import Outside
 from spillway.client.dispatcher.sender import Sender
 
 from tests.unit.dispatcher.broker_model import FakeBroker
@@ -102,7 +104,7 @@ async def test_live_events_go_first_and_do_not_wait_for_the_bulk_in_their_bundle
     monkeypatch.setattr(Sender, "post", post)
     monkeypatch.setattr("spillway.client.dispatcher.batching.SLICE_SECONDS", 3600)
     with connecting() as connections:
-        courier = Courier(Callers(local("http://127.0.0.1/", batch=settings), Shared(connections)), AttemptLog(live.broker))
+        courier = Courier(Callers(local("http://127.0.0.1/", batch=settings), Shared(Outside(HttpNetwork(connections)))), AttemptLog(live.broker))
         await Batching(courier, settings).deliver(runs)
     assert seen == [(b'["live",1]', False), (b"[2,4]", True), (b"[3,5]", True), (b"[6]", True)]
     assert (live.broker.left("d"), len(live.broker.settlements), courier.counts.lost) == (0, 3, 0)
@@ -122,7 +124,7 @@ async def test_the_bulk_is_given_back_if_a_live_lease_turns_out_to_be_lost_after
     monkeypatch.setattr(Sender, "post", post)
     monkeypatch.setattr("spillway.client.dispatcher.batching.SLICE_SECONDS", 3600)
     with connecting() as connections:
-        courier = Courier(Callers(local("http://127.0.0.1/", batch=settings), Shared(connections)), AttemptLog(live.broker))
+        courier = Courier(Callers(local("http://127.0.0.1/", batch=settings), Shared(Outside(HttpNetwork(connections)))), AttemptLog(live.broker))
         delivering = asyncio.create_task(Batching(courier, settings).deliver(runs))
         await asyncio.wait([delivering])
     assert bulk.ended and live.broker.left("d") == 1
@@ -176,7 +178,7 @@ async def test_random_answers_lose_double_and_reorder_nothing(form, monkeypatch)
             (receiver.poison.add if fate < 0.1 else expected[key].append)(number)
 
         with connecting() as connections:
-            callers = Callers(local("http://127.0.0.1/", batch=settings), Shared(connections))
+            callers = Callers(local("http://127.0.0.1/", batch=settings), Shared(Outside(HttpNetwork(connections))))
             batching = Batching(courier := Courier(callers, AttemptLog(broker)), settings)
             for _ in range(2000):
                 if ready := [queue for queue in broker.queues.values() if queue.messages]:

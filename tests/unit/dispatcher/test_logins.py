@@ -18,8 +18,10 @@ from spillway.client.dispatcher.answer import Answer, Failure
 from spillway.client.dispatcher.attempts import AttemptLog, Exchange
 from spillway.client.dispatcher.callers import SECRETS_SECONDS, Caller, Callers, Shared
 from spillway.client.dispatcher.courier import Courier
+from spillway.client.dispatcher.network import HttpNetwork
 from spillway.client.dispatcher.oauth import AGAIN_SECONDS, Tokens
 from spillway.client.dispatcher.outcome import DELIVERED
+from spillway.client.dispatcher.outside import Outside
 from spillway.client.dispatcher.proxy import Proxy
 from spillway.client.spans import Tracing
 from spillway.v1.http_pb2 import Endpoint
@@ -33,7 +35,7 @@ class Api:
 
     def __init__(self, connections, folder):
         self.now = 0.0
-        self.shared = Shared(connections, None, folder, lambda: self.now, Tokens(lambda: self.now))
+        self.shared = Shared(Outside(HttpNetwork(connections), lambda: self.now), folder, Tokens(lambda: self.now))
         self.logins, self.requests, self.revoked, self.made = [], [], set(), []
         self.refusal = None
         self.echoed = ()  # names of the headers that answers repeat

@@ -2,7 +2,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Sequence
 from dataclasses import replace
 from weakref import WeakSet
@@ -29,6 +28,7 @@ class Batching:
     def __init__(self, courier: Courier, settings: Batch) -> None:
         self._courier = courier
         self._callers = courier.callers
+        self._outside = courier.callers.shared.outside
         self._settings = settings
         self._partial = settings.partial or bool(settings.failed)
         self._partial_callers: WeakSet[Caller] = WeakSet()  # whose receivers refused single messages, whatever the settings say
@@ -46,7 +46,7 @@ class Batching:
         caller = self._callers.of(runs[0].tenant, runs[0].endpoint)
         batches, bundle = Batches(runs, self._settings), runs
         shortest = min(runs, key=lambda run: run.seconds_left())
-        until = time.monotonic() + 2 * SLICE_SECONDS  # with room for requests that take longer than usual
+        until = self._outside.monotonic() + 2 * SLICE_SECONDS  # with room for requests that take longer than usual
         try:
             while not courier.stopping and (items := batches.take(self._partial or caller in self._partial_callers)):
                 if (extension := courier.extend_if_short(shortest)) is not None:
@@ -55,7 +55,7 @@ class Batching:
                 if any(run.ended for run in runs):
                     break
                 await self._send(caller, batches, items)
-                if time.monotonic() > until and not batches.halving:
+                if self._outside.monotonic() > until and not batches.halving:
                     break
 
                 if finished := batches.remove_finished_live():
@@ -112,7 +112,7 @@ class Batching:
         text = _shown(refusal.text, answer, message_of(item).payload)
         if not refusal.status:
             return Outcome(Action.RETRY, reason=f"refused in a batch: {text}".removesuffix(": "))
-        outcome = decide(Answer(refusal.status, answer.headers, text=text), time.time(), self._callers.target.rules)
+        outcome = decide(Answer(refusal.status, answer.headers, text=text), self._outside.wall(), self._callers.target.rules)
         return replace(outcome, action=Action.RETRY) if outcome.action is Action.DOWN else outcome
 
 

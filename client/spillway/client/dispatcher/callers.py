@@ -2,32 +2,27 @@
 from __future__ import annotations
 
 import math
-import time
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from urllib.parse import urlsplit
-from weakref import WeakValueDictionary
 
 from spillway.client.admin_wire import endpoint_from_pb
 from spillway.client.dispatcher.answer import Answer, Failure
-from spillway.client.dispatcher.connecting import AddressCheck
-from spillway.client.dispatcher.connections import Connections, Pool
 from spillway.client.dispatcher.endpoint import credentials
 from spillway.client.dispatcher.oauth import LoginFailed, Tokens
+from spillway.client.dispatcher.outside import Outside, Sends
 from spillway.client.dispatcher.refusals import Place
 from spillway.client.dispatcher.secrets import resolved
-from spillway.client.dispatcher.sender import Sender
 from spillway.client.dispatcher.source import Target
 from spillway.client.endpoints import Certificates, Endpoint, OAuth2
-from spillway.contract.version import VERSION
 from spillway.v1 import http_pb2
 
 SECRETS_SECONDS = 2.0  # for which a secret is used before it is read again
 CALLERS_MAX = 16_384  # of tenants, in all destinations; the one that was unused longest is forgotten first
 HANGING_MESSAGES = 3  # different ones that time out in a row; with fewer, the messages may be to blame
-USER_AGENT = f"spillway/{VERSION}"
 _UNAUTHORIZED = 401
 _NOTHING_OWN = Endpoint()
 _NO_MESSAGES: frozenset[Place] = frozenset()
@@ -37,16 +32,10 @@ _NO_MESSAGES: frozenset[Place] = frozenset()
 class Shared:
     """Holds what the callers of all destinations share."""
 
-    connections: Connections
-    address_check: AddressCheck | None = None
+    outside: Outside
     secrets_dir: Path | None = None
-    clock: Callable[[], float] = time.monotonic
     tokens: Tokens = field(default_factory=Tokens)
     recent: OrderedDict[tuple[Callers, str, bytes], Caller] = field(default_factory=OrderedDict)
-
-    def sender(self, target: Target) -> Sender:
-        """Makes a sender. Raises ValueError."""
-        return Sender(target, self.connections, USER_AGENT, self.address_check)
 
 
 class Callers:
@@ -57,7 +46,7 @@ class Callers:
         self.target = target
         self.shared = shared
         self.inherited = Endpoint(target.url, dict(target.headers), target.signing_secrets, target.oauth2, target.tls, target.secrets)
-        self._pools: WeakValueDictionary[object, Pool] = WeakValueDictionary()
+        self.senders = shared.outside.network.senders()
         self._common = Caller(self, _NOTHING_OWN)
         if not target.secrets and not target.url_per_tenant:
             self._common.prepare()
@@ -73,16 +62,9 @@ class Callers:
             recent.popitem(last=False)
         return caller
 
-    def sender(self, target: Target) -> Sender:
-        """Makes a sender that shares connections with the others to the same server. Raises ValueError."""
-        sender = self.shared.sender(target)
-        sender.idle_pool = self._pools.setdefault((sender.endpoint.origin, target.tls), sender.idle_pool)
-        return sender
-
     def close(self) -> None:
         """Closes idle connections now, and the others when their requests are done."""
-        for pool in list(self._pools.values()):
-            self.shared.connections.close(pool)
+        self.senders.close()
 
 
 class Caller:
@@ -95,38 +77,40 @@ class Caller:
         self.own = own
         self.target = callers.target  # with the tenant's fields and all secrets, after `prepare`
         self._timed_out = _NO_MESSAGES  # since the last answer
-        self._sender: Sender | None = None
+        self._sender: Sends | None = None
         self._fresh_until = -math.inf
 
-    def prepare(self) -> Sender:
+    def prepare(self) -> Sends:
         """Returns the sender, which is a new one if a secret has changed. Raises ValueError."""
         callers, shared = self.callers, self.callers.shared
-        if self._sender is None or shared.clock() >= self._fresh_until:
+        if self._sender is None or shared.outside.monotonic() >= self._fresh_until:
             target = _merged(callers.target, resolved(callers.inherited, shared.secrets_dir), resolved(self.own, shared.secrets_dir))
             if target.url != (self.own.url or callers.target.url):
                 target = replace(target, url_has_secret=True)
             if self._sender is None or target != self.target:
-                self._sender, self.target = callers.sender(target), target
-            self._fresh_until = shared.clock() + SECRETS_SECONDS if self.own.secrets or callers.inherited.secrets else math.inf
+                self._sender, self.target = callers.senders.of(target), target
+            self._fresh_until = shared.outside.monotonic() + SECRETS_SECONDS if self.own.secrets or callers.inherited.secrets else math.inf
         return self._sender
 
     async def post(self, payload: bytes, headers: Mapping[str, str]) -> Answer:
-        """Sends a request; see Sender.post."""
+        """Sends a request; see Sends.post."""
         try:
             sender = self.prepare()
             return await (sender.post(payload, headers) if self.target.oauth2 is None else self._post_with_token(sender, payload, headers))
         except (ValueError, LoginFailed) as error:
             return Answer(0, failure=Failure.LOGIN, detail=str(error))
 
-    async def _post_with_token(self, sender: Sender, payload: bytes, headers: Mapping[str, str]) -> Answer:
+    async def _post_with_token(self, sender: Sends, payload: bytes, headers: Mapping[str, str]) -> Answer:
         """Sends a request. If the receiver refuses a token that was not fetched just now, sends it once more with a new one."""
         target, shared = self.target, self.callers.shared
         login, token = target.oauth2, shared.tokens.of(target)
         assert login is not None
         others = {name: value for name, value in headers.items() if name.lower() != "authorization"}
 
-        def to_server() -> Sender:
-            return shared.sender(Target(target.destination, login.token_url, target.timeout, 1, tls=self._token_tls(login),
+        @contextmanager
+        def to_server() -> Iterator[Sends]:
+            with closing(shared.outside.network.senders()) as senders:
+                yield senders.of(Target(target.destination, login.token_url, target.timeout, 1, tls=self._token_tls(login),
                                         allow_private_addresses=target.allow_private_addresses))
 
         before = token.value

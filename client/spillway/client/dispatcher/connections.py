@@ -73,7 +73,7 @@ class Connections:
         self.resolver = resolver
         self.ticks = Ticks()
         self._outbox = Outbox()
-        self._limit = limit
+        self.limit = limit
         self._clock = clock
         self._busy = 0
         self._idle: OrderedDict[Connection, Pool] = OrderedDict()  # the one unused longest first
@@ -82,12 +82,12 @@ class Connections:
         self._sweeping = False
 
     def __repr__(self) -> str:
-        return f"<Connections: {self._busy} in use, {len(self._idle)} idle, {self._limit} at most>"
+        return f"<Connections: {self._busy} in use, {len(self._idle)} idle, {self.limit} at most>"
 
     # Who may send
 
     def _may_enter(self, pool: Pool) -> bool:
-        return pool.busy < pool.busy_max and pool.busy * FREE_EACH < self._limit - self._busy
+        return pool.busy < pool.busy_max and pool.busy * FREE_EACH < self.limit - self._busy
 
     async def enter(self, pool: Pool) -> None:
         """Waits until one more request of this pool may be under way. Call `leave` when it is done."""
@@ -148,7 +148,7 @@ class Connections:
 
     def new(self, origin: Origin) -> Connection:
         """Returns a connection that is yet to be made, for a request that was let in by `enter`. Closes idle ones to make room for it."""
-        while self._idle and self._busy + len(self._idle) > self._limit:
+        while self._idle and self._busy + len(self._idle) > self.limit:
             self._drop(next(iter(self._idle)))
         self._made += 1
         return Connection(origin, self._clock() - self._made % (AGE_SECONDS_MAX - AGE_SECONDS_MIN), self._outbox, self._lost)

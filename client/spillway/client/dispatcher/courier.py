@@ -15,8 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -57,14 +56,11 @@ class Courier:
     under way.
     """
 
-    def __init__(self, callers: Callers, attempts: AttemptLog, wall: Callable[[], float] = time.time,
-                 monotonic: Callable[[], float] = time.monotonic, tracing: Tracing | None = None) -> None:
+    def __init__(self, callers: Callers, attempts: AttemptLog, tracing: Tracing | None = None) -> None:
         """
         Args:
             callers: send to the destination's target.
             attempts: is told of every request.
-            wall: returns seconds since 1970.
-            monotonic: returns seconds that only grow.
             tracing: makes spans of deliveries whose message is sampled.
         """
         self.target = callers.target
@@ -78,8 +74,8 @@ class Courier:
         self.stopping = False  # sends nothing more
         self.callers = callers
         self.attempts = attempts
-        self._wall = wall
-        self._monotonic = monotonic
+        self._wall = callers.shared.outside.wall
+        self._monotonic = callers.shared.outside.monotonic
         self._tracing = tracing
         self.request_seconds = SLICE_SECONDS  # what a request takes, as a moving average
         self._open = False  # the latest request found the endpoint down

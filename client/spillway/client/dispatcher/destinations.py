@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -34,14 +33,14 @@ READ_SECONDS_MIN, READ_SECONDS_MAX = 0.5, 10.0  # before a failed reading is rep
 class ActiveDestination:
     """Tells how a destination is delivered, and what was last reported of it."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, now: float) -> None:
         self.name = name
         self.etag = ""  # of the version in use; empty until it was read
         self.courier: Courier | None = None  # None until it has had a target that can be used
         self.batching: Batching | None = None  # None: each request has one message
         self.concurrency_max = 0  # requests that it may have at a time; 0 while it is not delivered
         self.unusable = ""  # why its target cannot be used
-        self.busy_at = time.monotonic()  # when a lease last came, or a node first had something
+        self.busy_at = now  # when a lease last came, or a node first had something
         self.reading: asyncio.Task[None] | None = None
         self.read_again = False  # it has changed since the reading began
 
@@ -81,7 +80,7 @@ class Destinations:
         """Returns a destination, which becomes active if it was not."""
         one = self.active.get(name)
         if one is None:
-            one = self.active[name] = ActiveDestination(name)
+            one = self.active[name] = ActiveDestination(name, self._shared.outside.monotonic())
         return one
 
     def couriers(self) -> list[tuple[str, Courier]]:
@@ -179,7 +178,7 @@ class Destinations:
     def forget_idle(self, forget: Callable[[str], bool]) -> None:
         """Forgets destinations that have had nothing for a while. `forget` is asked for each; if it returns False, the destination
         stays."""
-        before = time.monotonic() - IDLE_SECONDS
+        before = self._shared.outside.monotonic() - IDLE_SECONDS
         for one in list(self.active.values()):
             in_flight = one.courier is not None and one.courier.in_flight
             if one.busy_at < before and one.reading is None and not in_flight and forget(one.name):

@@ -3,9 +3,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -13,19 +11,19 @@ from typing import TYPE_CHECKING
 from spillway.client.dispatcher.attempts import REPORT_SECONDS
 from spillway.client.dispatcher.callers import Shared
 from spillway.client.dispatcher.connecting import AddressCheck
-from spillway.client.dispatcher.connections import Connections, raise_file_limit
 from spillway.client.dispatcher.counts import Counts
 from spillway.client.dispatcher.courier import LEASE_SECONDS, Courier
 from spillway.client.dispatcher.destinations import ActiveDestination, Destinations
+from spillway.client.dispatcher.network import open_network
+from spillway.client.dispatcher.oauth import Tokens
+from spillway.client.dispatcher.outside import Outside
 from spillway.client.dispatcher.pace import STEP_SECONDS, Pace
 from spillway.client.dispatcher.patterns import matcher
 from spillway.client.dispatcher.proxy import Proxy
 from spillway.client.dispatcher.reports import SUMMARY_SECONDS, Reporter
-from spillway.client.dispatcher.resolver import Resolver
 from spillway.client.dispatcher.slots import Slots
 from spillway.client.dispatcher.source import Broker, Leases, Run
 from spillway.client.dispatcher.stand_in import StandIn
-from spillway.client.dispatcher.turns import Turns
 
 if TYPE_CHECKING:
     from spillway.client.spans import Tracing
@@ -39,7 +37,6 @@ GRACE_SECONDS = 15.0  # Kubernetes gives 30 s before SIGKILL, and the last settl
 SETTLE_SECONDS_MAX = 5.0  # for runs to settle after their requests were given up
 LAST_REPORT_SECONDS = 1.0  # for the last attempts to be reported
 SUBSCRIBE_SECONDS = 1.0  # before another try, after the broker refused
-RESOLVER_THREADS = 64  # as many name servers may hang at a time without holding up anybody else
 
 
 class Dispatcher:
@@ -48,7 +45,8 @@ class Dispatcher:
     def __init__(self, broker: Broker, patterns: Sequence[str] = (), grace_seconds: float = GRACE_SECONDS,
                  address_check: AddressCheck | None = None, tracing: Tracing | None = None,
                  watch_seconds: float = WATCH_SECONDS, summary_seconds: float = SUMMARY_SECONDS,
-                 requests_max: int = REQUESTS_MAX, proxy: Proxy | None = None, secrets_dir: Path | None = None) -> None:
+                 requests_max: int = REQUESTS_MAX, proxy: Proxy | None = None, secrets_dir: Path | None = None,
+                 outside: Outside | None = None) -> None:
         """
         Args:
             broker: gives targets and leases.
@@ -61,22 +59,22 @@ class Dispatcher:
             requests_max: requests under way at a time, for all destinations.
             proxy: all requests go through it.
             secrets_dir: has the files that targets refer to.
+            outside: replaces the network and the clocks; then `address_check` and `proxy` do not apply.
         """
         self._broker = broker
         self._patterns = tuple(patterns) or ("*",)
         self._grace_seconds = grace_seconds
         self._watch_seconds = watch_seconds
 
-        self._executor = ThreadPoolExecutor(RESOLVER_THREADS, "resolve")
-        connections_max = raise_file_limit()
-        connections = Connections(connections_max, Resolver(self._executor), proxy=proxy)
-        self.destinations = Destinations(broker, Shared(connections, address_check, secrets_dir), self._changed, tracing)
+        outside = self._outside = outside or Outside(open_network(address_check, proxy))
+        requests_max = min(requests_max, outside.network.requests_max)
+        self.destinations = Destinations(broker, Shared(outside, secrets_dir, Tokens(outside.monotonic)), self._changed, tracing)
         self._stand_in = StandIn(broker, matcher(patterns), self.destinations, self.deliver)
-        self._reporter = Reporter(self.destinations, summary_seconds)
+        self._reporter = Reporter(self.destinations, outside, summary_seconds)
 
-        self._slots = Slots(min(requests_max, connections_max))
-        self._pace = Pace(min(requests_max, connections_max))
-        self._turns = Turns()  # each from the first event that calls for a plan to the plan
+        self._slots = Slots(requests_max)
+        self._pace = Pace(requests_max)
+        self._turns = outside.turns()  # each from the first event that calls for a plan to the plan
 
         self._leases: Leases | None = None
         self._runs: dict[Run, asyncio.Task[None]] = {}
@@ -127,7 +125,7 @@ class Dispatcher:
             self._leases = None
             await self._stand_in.stop()
             self.destinations.close()
-            self._executor.shutdown(wait=False, cancel_futures=True)
+            self._outside.network.close()
             self._reporter.summary()
             log.info("stopped")
 
@@ -205,7 +203,7 @@ class Dispatcher:
         """Delivers a run in the background, and returns that task; None if it gives the run back. `node` is the one that was asked for
         the run; leave it out for a run that has no slot. `followers` are the other runs of its bundle."""
         destination = self.destinations.get(run.destination)
-        destination.busy_at = time.monotonic()
+        destination.busy_at = self._outside.monotonic()
         courier, runs = destination.courier, (run, *followers)
         if courier is None or courier.stopping or self.stopping:
             for one in runs:
@@ -255,7 +253,7 @@ class Dispatcher:
         """Asks nodes for leases, as many as there are slots for."""
         seconds = self._turns.end()
         if seconds is not None:
-            self._pace.turn(seconds, self._slots.full(self._pace.window), time.monotonic())
+            self._pace.turn(seconds, self._slots.full(self._pace.window), self._outside.monotonic())
         if self._leases is None or self.stopping:
             return
 

@@ -8,11 +8,12 @@ import time
 from base64 import b64encode
 from collections import OrderedDict
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from urllib.parse import quote_plus, urlencode, urlsplit
 
 import msgspec
 from spillway.client.dispatcher.excerpt import excerpt, pieces
-from spillway.client.dispatcher.sender import Sender
+from spillway.client.dispatcher.outside import Sends
 from spillway.client.dispatcher.source import Target
 from spillway.client.endpoints import OAuth2
 
@@ -42,7 +43,7 @@ class Token:
         self._renew_at = self._ends_at = -math.inf
         self._failure = ""
 
-    async def get(self, login: OAuth2, sender: Callable[[], Sender]) -> str:
+    async def get(self, login: OAuth2, sender: Callable[[], AbstractContextManager[Sends]]) -> str:
         """Returns a valid token. `sender` makes one for the token URL. Raises LoginFailed."""
         now = self._clock()
         if now < self._ends_at and (now < self._renew_at or self._lock.locked()):
@@ -85,7 +86,7 @@ class Tokens:
         return token
 
 
-async def _fetch(login: OAuth2, sender: Sender) -> tuple[str, float]:
+async def _fetch(login: OAuth2, sender: Sends) -> tuple[str, float]:
     """Returns a new token, and for how many seconds it is valid. Raises LoginFailed."""
     form = {"grant_type": "client_credentials", **login.parameters}
     headers = {"Content-Type": "application/x-www-form-urlencoded", "Accept": "application/json"}

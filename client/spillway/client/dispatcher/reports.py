@@ -5,13 +5,13 @@ Reports hold names, counts, statuses and reasons, but never payloads, headers or
 from __future__ import annotations
 
 import logging
-import time
 from dataclasses import asdict
 from datetime import UTC, datetime
 
 from spillway.client.dispatcher.counts import Counts
 from spillway.client.dispatcher.courier import CLOSED, Courier
 from spillway.client.dispatcher.destinations import ActiveDestination, Destinations
+from spillway.client.dispatcher.outside import Outside
 
 log = logging.getLogger("spillway.dispatcher")
 
@@ -40,19 +40,20 @@ def state_of(recent: Counts) -> str | None:
 class Reporter:
     """Logs what has changed since it last did, and describes what is going on now."""
 
-    def __init__(self, destinations: Destinations, summary_seconds: float) -> None:
+    def __init__(self, destinations: Destinations, outside: Outside, summary_seconds: float) -> None:
         self.unreported: set[ActiveDestination] = set()
         """Destinations that were sent something since the last report."""
         self._destinations = destinations
+        self._outside = outside
         self._summary_seconds = summary_seconds
-        self._summary_due = time.monotonic() + summary_seconds
+        self._summary_due = self._outside.monotonic() + summary_seconds
         self._summarised = Counts()  # as of the last summary
-        self._begun = time.monotonic()
+        self._begun = self._outside.monotonic()
         self._reachable = True  # as last reported
 
     def report(self, reachable: bool) -> None:
         """Logs what has changed, and a summary if one is due. `reachable` tells whether a node of the broker can be reached."""
-        if reachable != self._reachable and (reachable or time.monotonic() - self._begun > CONNECT_SECONDS):
+        if reachable != self._reachable and (reachable or self._outside.monotonic() - self._begun > CONNECT_SECONDS):
             self._reachable = reachable
             if reachable:
                 log.info("the broker can be reached again")
@@ -64,7 +65,7 @@ class Reporter:
             if destination.courier is not None:
                 _report(destination, destination.courier)
 
-        if time.monotonic() >= self._summary_due:
+        if self._outside.monotonic() >= self._summary_due:
             self._summary_due += self._summary_seconds
             self.summary()
 
@@ -83,7 +84,7 @@ class Reporter:
         """Returns what is going on now, ready for JSON; `docs/dispatcher.md` describes the fields."""
         destinations = sorted(self._destinations.active.items())
         return {
-            "time": _moment(time.time()),
+            "time": _moment(self._outside.wall()),
             "stopping": stopping,
             "broker_reachable": reachable,
             "counts": asdict(self._destinations.counts()),

@@ -1,0 +1,62 @@
+"""Reaches receivers over real connections."""
+from __future__ import annotations
+
+from concurrent.futures import Executor, ThreadPoolExecutor
+from weakref import WeakValueDictionary
+
+from spillway.client.dispatcher.connecting import AddressCheck
+from spillway.client.dispatcher.connections import Connections, Pool, raise_file_limit
+from spillway.client.dispatcher.proxy import Proxy
+from spillway.client.dispatcher.resolver import Resolver
+from spillway.client.dispatcher.sender import Sender
+from spillway.client.dispatcher.source import Target
+from spillway.contract.version import VERSION
+
+RESOLVER_THREADS = 64  # as many name servers may hang at a time without holding up anybody else
+USER_AGENT = f"spillway/{VERSION}"
+
+
+class HttpNetwork:
+    """Fulfils `Network` with HTTP/1.1."""
+
+    def __init__(self, connections: Connections, address_check: AddressCheck | None = None,
+                 threads: Executor | None = None) -> None:
+        """`threads` are those of the connections' resolver, if they are to end with the network."""
+        self.connections = connections
+        self.address_check = address_check
+        self.requests_max = connections.limit
+        self._threads = threads
+
+    def senders(self) -> HttpSenders:
+        """See Network."""
+        return HttpSenders(self)
+
+    def close(self) -> None:
+        """See Network."""
+        if self._threads is not None:
+            self._threads.shutdown(wait=False, cancel_futures=True)
+
+
+class HttpSenders:
+    """Fulfils `Senders`. Those to the same server, with the same certificates, share their idle connections."""
+
+    def __init__(self, network: HttpNetwork) -> None:
+        self._network = network
+        self._pools: WeakValueDictionary[object, Pool] = WeakValueDictionary()
+
+    def of(self, target: Target) -> Sender:
+        """See Senders."""
+        sender = Sender(target, self._network.connections, USER_AGENT, self._network.address_check)
+        sender.idle_pool = self._pools.setdefault((sender.endpoint.origin, target.tls), sender.idle_pool)
+        return sender
+
+    def close(self) -> None:
+        """See Senders."""
+        for pool in list(self._pools.values()):
+            self._network.connections.close(pool)
+
+
+def open_network(address_check: AddressCheck | None, proxy: Proxy | None) -> HttpNetwork:
+    """Returns a network with as many connections as this process may have."""
+    threads = ThreadPoolExecutor(RESOLVER_THREADS, "resolve")
+    return HttpNetwork(Connections(raise_file_limit(), Resolver(threads), proxy=proxy), address_check, threads)
