@@ -142,7 +142,12 @@ def destination_to_pb(destination: Destination | str) -> pb.Destination:
     _policy_to_pb("destination.policy", "DeliveryPolicy", destination.policy, out.policy)
     if (http := destination.http) is not None:
         _endpoint_to_pb("destination.http", http, out.http)
-        out.http.concurrency_max = count("destination.http.concurrency_max", http.concurrency_max)
+        if http.concurrency_max == "auto":
+            out.http.concurrency_auto = True
+        elif isinstance(http.concurrency_max, str):
+            raise InvalidArgument("destination.http.concurrency_max", f'{http.concurrency_max!r} is not a whole number or "auto"')
+        else:
+            out.http.concurrency_max = count("destination.http.concurrency_max", http.concurrency_max)
         out.http.allow_private_addresses = http.allow_private_addresses
         out.http.redirects_max = count("destination.http.redirects_max", http.redirects_max)
         out.http.content_type = http.content_type
@@ -200,8 +205,8 @@ def destination_from_pb(found: pb.Destination, warnings: Iterable[str] = ()) -> 
         names = {number: name for name, number in STATUS_OUTCOMES.items()}
         own = endpoint_from_pb(found.http)
         http = HttpTarget(
-            own.url, _seconds_of(found.http, "timeout"), found.http.concurrency_max or None, own.headers,
-            own.signing_secrets, found.http.allow_private_addresses, found.http.redirects_max or None,
+            own.url, _seconds_of(found.http, "timeout"), "auto" if found.http.concurrency_auto else found.http.concurrency_max or None,
+            own.headers, own.signing_secrets, found.http.allow_private_addresses, found.http.redirects_max or None,
             {status: names.get(outcome, str(outcome)) for status, outcome in sorted(found.http.statuses.items())},
             found.http.content_type, found.http.method or "POST", own.oauth2, own.tls, own.secrets, _batch_from_pb(found.http),
             found.http.url_per_tenant)

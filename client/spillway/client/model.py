@@ -5,7 +5,7 @@ import enum
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from spillway.client.endpoints import Batch, Certificates, Endpoint, OAuth2
 from spillway.client.errors import InvalidArgument
@@ -64,7 +64,8 @@ class HttpTarget:
 
     url: str = ""  # http:// or https://; empty only with `url_per_tenant`
     timeout: float | None = None  # seconds per request; 100 ms to 10 min, default 10 s
-    concurrency_max: int | None = None  # how many requests a dispatcher makes at a time; 1 to 1024, default 16
+    # How many requests a dispatcher makes at a time; 1 to 8192, default 16. "auto" adapts it to the receiver's latency and failures.
+    concurrency_max: int | Literal["auto"] | None = None
     headers: Mapping[str, str] = field(default_factory=dict, hash=False, repr=False)  # sent with every request; up to 64, 8 KiB in all
     # Each is "whsec_" and the base64 of 24 to 64 bytes. Requests are signed with each of up to 4. `list_destinations` leaves them out.
     signing_secrets: tuple[str, ...] = field(default=(), repr=False)

@@ -6,11 +6,11 @@ from typing import Any
 
 from spillway.client.model import Destination, HttpTarget
 from spillway.client.policy import CLASSES, DeliveryPolicy, NackPolicy
-from spillway.contract.limits import BATCH_BYTES, BATCH_MESSAGES
+from spillway.contract.limits import BATCH_BYTES, BATCH_MESSAGES, CONCURRENCY
 from spillway.contract.policy import FIELDS, NACK_POLICY, TENANTS
 
 FILLED_MAX = 1000  # policies that are remembered; in a large file, many destinations have the same one
-DEFAULT_HTTP = HttpTarget("", 10.0, 16)
+DEFAULT_HTTP = HttpTarget("", 10.0, CONCURRENCY)
 _FILLED: dict[str, DeliveryPolicy] = {}
 
 

@@ -107,10 +107,14 @@ def _number(path: str, value: Any) -> float:
         raise InvalidArgument(path, str(error)) from None
 
 
-def _whole(path: str, value: Any) -> int:
+def _concurrency(path: str, value: Any) -> int | str:
+    return "auto" if value == "auto" else _whole(path, value, 'a whole number or "auto"')
+
+
+def _whole(path: str, value: Any, wanted: str = "a whole number") -> int:
     if isinstance(value, float) and value.is_integer():
         return int(value)  # some programs write every number in JSON as a float
-    found: int = _typed(int, "a whole number")(path, value)
+    found: int = _typed(int, wanted)(path, value)
     return found
 
 
@@ -204,7 +208,7 @@ _ENDPOINT: dict[str, Parse] = {
                                "credentials_in_body": _flag}, ("token_url", "client_id")),
     "tls": _struct(Certificates, {"certificate": _text, "key": _text, "ca": _text})}
 _HTTP: dict[str, Parse] = {
-    **_ENDPOINT, "timeout": _duration, "concurrency_max": _whole, "allow_private_addresses": _flag, "redirects_max": _whole,
+    **_ENDPOINT, "timeout": _duration, "concurrency_max": _concurrency, "allow_private_addresses": _flag, "redirects_max": _whole,
     "statuses": _statuses, "content_type": _text, "method": lambda path, value: _text(path, value).upper(), "url_per_tenant": _flag,
     "batch": _struct(Batch, {"messages_max": _whole, "bytes_max": _size, "wait": _duration, "lines": _flag, "wrapper": _text,
                              "envelope": _flag, "partial": _flag, "failed": _text, "failed_item": _text})}

@@ -853,12 +853,15 @@ class HttpTarget(_message.Message):
     SECRETS_FIELD_NUMBER: _builtins.int
     BATCH_FIELD_NUMBER: _builtins.int
     URL_PER_TENANT_FIELD_NUMBER: _builtins.int
+    CONCURRENCY_AUTO_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """The URL that messages are sent to: http:// or https://, up to 2048 bytes. Empty with
     `url_per_tenant`.
     """
     concurrency_max: _builtins.int
-    """Most requests at a time from each dispatcher; 1 to 1024, default 16."""
+    """Most requests at a time from each dispatcher; 1 to 8192, default 16. Over HTTP, "auto" is
+    short for `concurrency_auto`.
+    """
     allow_private_addresses: _builtins.bool
     """Allows loopback, private and link-local addresses, too. Otherwise only public ones are called."""
     redirects_max: _builtins.int
@@ -874,6 +877,11 @@ class HttpTarget(_message.Message):
     url_per_tenant: _builtins.bool
     """The destination has no URL. Each tenant has its own, and waits until it does.
     `concurrency_max` then counts for each tenant.
+    """
+    concurrency_auto: _builtins.bool
+    """The number of requests at a time adapts to the receiver's latency and failures, up to 8192.
+    `concurrency_max` must then be 0 or 16, and is returned as 16: dispatchers before 0.5.0 use it.
+    UNAVAILABLE while a node of the cluster is older than 0.5.0.
     """
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
@@ -937,10 +945,11 @@ class HttpTarget(_message.Message):
         secrets: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         batch: _http_pb2.Batch | None = ...,
         url_per_tenant: _builtins.bool = ...,
+        concurrency_auto: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "oauth2", b"oauth2", "timeout", b"timeout", "tls", b"tls"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_private_addresses", b"allow_private_addresses", "batch", b"batch", "concurrency_max", b"concurrency_max", "content_type", b"content_type", "headers", b"headers", "method", b"method", "oauth2", b"oauth2", "redirects_max", b"redirects_max", "secrets", b"secrets", "signing_secrets", b"signing_secrets", "statuses", b"statuses", "timeout", b"timeout", "tls", b"tls", "url", b"url", "url_per_tenant", b"url_per_tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_private_addresses", b"allow_private_addresses", "batch", b"batch", "concurrency_auto", b"concurrency_auto", "concurrency_max", b"concurrency_max", "content_type", b"content_type", "headers", b"headers", "method", b"method", "oauth2", b"oauth2", "redirects_max", b"redirects_max", "secrets", b"secrets", "signing_secrets", b"signing_secrets", "statuses", b"statuses", "timeout", b"timeout", "tls", b"tls", "url", b"url", "url_per_tenant", b"url_per_tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

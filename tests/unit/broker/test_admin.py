@@ -127,7 +127,8 @@ def header(name: str, value: str = "v", url: str = "http://host/") -> dict[str, 
     (http("http://host/" + "x" * 2048), "http.url", "more than 2048 bytes"),
     (http(timeout=ms(99)), "http.timeout", "it must be 0.1 s to 600 s"),
     (http(timeout=Duration(seconds=601)), "http.timeout", "is 601 s"),
-    (http(concurrency_max=1025), "http.concurrency_max", "is 1025; at most 1024"),
+    (http(concurrency_max=8193), "http.concurrency_max", "is 8193; at most 8192"),
+    (http(concurrency_max=32, concurrency_auto=True), "http.concurrency_max", "is 32, and cannot be combined with concurrency_auto"),
     (policy(ordering=3), "policy.ordering", "is 3; it must be 1 to 2"),
     (policy(ordering=-1), "policy.ordering", "is -1; it must be 1 to 2"),
     (policy(dead_letter_policy=3), "policy.dead_letter_policy", "is 3; it must be 1 to 2"),
@@ -322,7 +323,7 @@ tokens = st.from_regex(r"[!#$%&'*+.^_`|~0-9a-z-]{1,20}", fullmatch=True).filter(
     lambda n: n not in RESERVED_HEADERS and not n.startswith(("spillway-", "webhook-")) and n != "authorization")
 values = st.from_regex(r"([!-~]([ -~]{0,20}[!-~])?)?", fullmatch=True)
 targets = st.builds(
-    HttpTarget, url=st.just("https://h/p?q=ü"), timeout=durations(100, 600_000), concurrency_max=st.integers(1, 1024),
+    HttpTarget, url=st.just("https://h/p?q=ü"), timeout=durations(100, 600_000), concurrency_max=st.integers(1, 8192),
     headers=st.dictionaries(tokens, values, max_size=5), allow_private_addresses=st.booleans(), redirects_max=st.integers(0, 5),
     signing_secrets=st.lists(st.binary(min_size=24, max_size=64).map(lambda b: "whsec_" + base64.b64encode(b).decode()),
                              max_size=4, unique=True),
@@ -388,7 +389,7 @@ def test_what_is_taken_reads_back_the_same(given_policy: DeliveryPolicy, target:
            dedup_window=Duration(seconds=7 * DAY), tenants={f"{i:0255}": pb.TenantPolicy(weight=100) for i in range(1000)}),
     policy(nack_policy=NACK_POLICY_BLOCK_UNTIL, age_max=ms(1)),
     http("http://h", timeout=ms(100), concurrency_max=1),
-    http("https://[::1]:65535/p?q=ü#f", timeout=Duration(seconds=600), concurrency_max=1024, redirects_max=5,
+    http("https://[::1]:65535/p?q=ü#f", timeout=Duration(seconds=600), concurrency_max=8192, redirects_max=5,
          headers={"a": "x" * 8191}, signing_secrets=[secret(24 + i * 10) for i in range(4)]),
     http("http://h/" + "x" * 2039, headers={f"x{i}": "" for i in range(64)}, signing_secrets=[secret(64), secret(24)]),
 ], ids=["low", "high", "age", "low http", "high http", "many headers"])

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from spillway.broker.core import directory as d
-from spillway.broker.core.features import LEVEL_MAX, MEMBERS, TARGETS, Range
+from spillway.broker.core.features import AUTO_CONCURRENCY, LEVEL_MAX, MEMBERS, TARGETS, Range
 from spillway.broker.core.policy import Policy
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.levels import Levels
@@ -105,6 +105,17 @@ async def test_what_older_nodes_would_drop_of_a_destination_waits_for_them(field
     runtime.check_level(d.destination("a", Policy(), d.HttpTarget("http://a/")))
     await raised(runtime, TARGETS)
     runtime.check_level(d.destination("a", Policy(), d.HttpTarget("http://a/", **fields)))
+
+
+async def test_auto_concurrency_waits_for_older_nodes() -> None:
+    """An older node would read "auto" as a limit of 0, so it waits for its level. A larger number does not."""
+    runtime, auto = meta(Rows()), d.destination("a", Policy(), d.HttpTarget("http://a/", concurrency_max=0))
+    await raised(runtime, TARGETS)
+    runtime.check_level(d.destination("a", Policy(), d.HttpTarget("http://a/", concurrency_max=8192)))
+    with pytest.raises(Unavailable, match=f"this needs {AUTO_CONCURRENCY}: upgrade every node"):
+        runtime.check_level(auto)
+    await raised(runtime, AUTO_CONCURRENCY)
+    runtime.check_level(auto)
 
 
 def levels(peers: dict[str, Range | None], members: dict[str, int] | None = None, level: int = 1) -> tuple[Levels, list[int]]:

@@ -41,6 +41,7 @@ TARGETS = 4  # statuses, content types, batches and logins of HTTP targets
 NOTES = 4  # settings and attempts of tenants
 LANES = 4
 SINGLE_LETTERS = 4  # older leaders would purge or redrive all dead letters instead of one
+AUTO_CONCURRENCY = 5  # of HTTP targets
 
 
 class Range(NamedTuple):

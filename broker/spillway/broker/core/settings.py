@@ -43,6 +43,7 @@ class Tenancy(NamedTuple):
 
     traits: int = 0
     requests_max: int = 0  # at a time for each tenant, if only tenants have URLs; else 0
+    requests_auto: bool = False  # with `requests_max`: concurrency_max is "auto", and `requests_max` is the default
 
 
 UNIFORM = Tenancy()

@@ -16,6 +16,7 @@ from spillway.broker.core.settings import UNIFORM, URLS, Tenancy
 from spillway.broker.errors import AlreadyExists, EtagMismatch, NotFound, RequestError, Unavailable
 from spillway.cluster.machine import Role
 from spillway.cluster.state_store import GroupRows
+from spillway.contract.limits import CONCURRENCY
 
 PENDING_MAX = 1024  # changes waiting for the log
 COMMANDS_PER_ENTRY_MAX = 64
@@ -78,7 +79,7 @@ class MetaRuntime:
         """Returns how the tenants of a destination differ."""
         known = self.directory.destinations.get(destination.decode())
         if known is not None and known.http is not None and known.http.url_per_tenant:
-            return Tenancy(known.traits | URLS, known.http.concurrency_max)
+            return Tenancy(known.traits | URLS, known.http.concurrency_max or CONCURRENCY, known.http.concurrency_auto)
         return Tenancy(known.traits) if known is not None and known.traits else UNIFORM
 
     def ttl_destinations(self) -> list[bytes]:
@@ -227,6 +228,8 @@ class MetaRuntime:
     def check_level(self, destination: Destination) -> None:
         """Raises Unavailable if a node may be too old for a field of the destination: it would silently drop that field."""
         self.require(level_of(destination.policy))
+        if destination.http is not None and destination.http.concurrency_auto:
+            self.require(features.AUTO_CONCURRENCY)
         if destination.http is not None and not destination.http.is_v2:
             self.require(features.TARGETS)
 

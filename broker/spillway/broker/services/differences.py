@@ -20,11 +20,19 @@ def differences(before: Message, after: Message) -> list[str]:
 
 def _differing(before: Message, after: Message, prefix: str) -> Iterator[tuple[str, Any, Any]]:
     """Yields (path, old value or None, new value or None) for each value that differs."""
-    old, new = ({field.name: value for field, value in message.ListFields()} for message in (before, after))
+    old, new = _values(before), _values(after)
     for name in dict.fromkeys((*old, *new)):
         was, is_ = old.get(name), new.get(name)
         if was != is_ and not (not prefix and name in _LEFT_OUT):
             yield from _of_value(prefix + name, was, is_)
+
+
+def _values(message: Message) -> dict[str, Any]:
+    """Returns the fields that are set, as users write them."""
+    found = {field.name: value for field, value in message.ListFields()}
+    if found.pop("concurrency_auto", False):
+        found["concurrency_max"] = "auto"
+    return found
 
 
 def _of_value(path: str, was: Any, is_: Any) -> Iterator[tuple[str, Any, Any]]:

@@ -10,7 +10,7 @@ from spillway.broker.errors import RequestError
 from spillway.broker.services.endpoints import check_endpoint, hide_secrets, unreachable, unresolved
 from spillway.broker.services.http_batch import parse_batch
 from spillway.broker.services.values import count, duration, entry
-from spillway.contract.limits import CONCURRENCY_MAX
+from spillway.contract.limits import CONCURRENCY, CONCURRENCY_MAX
 from spillway.v1 import admin_service_pb2 as pb
 
 CONTENT_TYPE_BYTES_MAX = 255
@@ -25,8 +25,7 @@ def parse_http(field: str, http: pb.HttpTarget) -> d.HttpTarget:
         raise RequestError(f"{field}.url", "must be empty with url_per_tenant")
     check_endpoint(field, http, needs_url=not http.url_per_tenant)
     timeout = duration(field, http, "timeout", 100, 600_000, default.timeout_ms)
-    concurrency = count(f"{field}.concurrency_max", http.concurrency_max, CONCURRENCY_MAX)
-    return d.HttpTarget(http.url, timeout, concurrency or default.concurrency_max, dict(sorted(http.headers.items())),
+    return d.HttpTarget(http.url, timeout, _parse_concurrency(f"{field}.concurrency_max", http), dict(sorted(http.headers.items())),
                         tuple(http.signing_secrets), http.allow_private_addresses, count(f"{field}.redirects_max", http.redirects_max, 5),
                         _parse_statuses(f"{field}.statuses", http.statuses),
                         _parse_content_type(f"{field}.content_type", http.content_type), http.url_per_tenant, _parse_delivery(field, http))
@@ -35,7 +34,8 @@ def parse_http(field: str, http: pb.HttpTarget) -> d.HttpTarget:
 def http_proto(http: d.HttpTarget, secrets: bool) -> pb.HttpTarget:
     """Returns a stored target as the protocol's message, with or without its secrets."""
     message = pb.HttpTarget(
-        url=http.url, concurrency_max=http.concurrency_max, headers=http.headers, signing_secrets=http.signing_secrets,
+        url=http.url, concurrency_max=http.concurrency_max or CONCURRENCY, concurrency_auto=http.concurrency_auto,
+        headers=http.headers, signing_secrets=http.signing_secrets,
         allow_private_addresses=http.allow_private_addresses, redirects_max=http.redirects_max,
         statuses=http.statuses,  # type: ignore[arg-type]
         content_type=http.content_type, url_per_tenant=http.url_per_tenant)
@@ -54,6 +54,15 @@ def warnings(field: str, http: d.HttpTarget | None) -> list[str]:
     if not pb.HttpTarget.FromString(http.delivery).secrets:
         found += unresolved(f"{field}.secrets", (http.url, *http.headers.values()))
     return found
+
+
+def _parse_concurrency(field: str, http: pb.HttpTarget) -> int:
+    """Returns concurrency_max as it is stored: 0 for "auto". Raises RequestError."""
+    if not http.concurrency_auto:
+        return count(field, http.concurrency_max, CONCURRENCY_MAX) or CONCURRENCY
+    if http.concurrency_max not in (0, CONCURRENCY):  # a caller may send back what it has read
+        raise RequestError(field, f"is {http.concurrency_max}, and cannot be combined with concurrency_auto; leave out one of them")
+    return 0
 
 
 def _parse_delivery(field: str, http: pb.HttpTarget) -> bytes:

@@ -127,8 +127,8 @@ def apply(
     url: Annotated[str | None, typer.Option(help="Send the messages to this URL; '' stops that.")] = None,
     timeout: Annotated[float | None, typer.Option(parser=seconds, metavar="DURATION", help=(
         "Give up on a request after this time (100 ms to 10 min)."))] = None,
-    concurrency_max: Annotated[int | None, typer.Option(metavar="N", help=(
-        "Send at most this many requests at a time from each dispatcher (1 to 1,024)."))] = None,
+    concurrency_max: Annotated[str | None, typer.Option(metavar="N|auto", help=(
+        "Send at most this many requests at a time from each dispatcher (1 to 8,192); auto adapts it to the receiver."))] = None,
     allow_private: Annotated[bool | None, typer.Option("--allow-private/--no-allow-private", help=(
         "Also call loopback, private and link-local addresses."))] = None,
     status: Annotated[list[str] | None, typer.Option(metavar="STATUS=OUTCOME", help=(
@@ -144,7 +144,7 @@ def apply(
     """Creates or changes a destination. Options that are not given keep their value.
 
     With --file, destinations become exactly what the file says: keys that are not in it take their defaults."""
-    http: dict[str, Any] = {"timeout": timeout, "concurrency_max": concurrency_max, "allow_private_addresses": allow_private,
+    http: dict[str, Any] = {"timeout": timeout, "concurrency_max": _concurrency(concurrency_max), "allow_private_addresses": allow_private,
                             "statuses": _statuses(status) if status else None, "content_type": content_type,
                             "method": method and method.upper(), "url_per_tenant": url_per_tenant or None}
     http = {field: value for field, value in http.items() if value is not None}
@@ -201,6 +201,15 @@ def _changed_target(target: HttpTarget | None, url: str | None, http: Given) -> 
 
 _OPTIONS = {"timeout": "--timeout", "concurrency_max": "--concurrency-max", "allow_private_addresses": "--allow-private",
             "statuses": "--status", "content_type": "--content-type", "method": "--method"}
+
+
+def _concurrency(option: str | None) -> int | str | None:
+    if option is None or option == "auto":
+        return option
+    try:
+        return int(option)
+    except ValueError:
+        raise typer.BadParameter(f"{option!r} is not a whole number or auto", param_hint="--concurrency-max") from None
 
 
 def _statuses(options: list[str]) -> dict[str, str]:

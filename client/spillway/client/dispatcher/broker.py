@@ -11,11 +11,10 @@ from spillway.client.dispatcher.source import Leases, Run, Target
 from spillway.client.errors import Unavailable
 from spillway.client.model import Destination
 from spillway.client.on_demand import Listener
-from spillway.contract.limits import OTHER_DESTINATIONS_MAX
+from spillway.contract.limits import CONCURRENCY, CONCURRENCY_MAX, OTHER_DESTINATIONS_MAX
 from spillway.v1.history_pb2 import RecordAttemptsRequest
 
 TIMEOUT_SECONDS = 10.0  # if a target names none; the broker has the same default
-CONCURRENCY_MAX = 16  # likewise
 READ_SECONDS_MAX = 3.0
 READ_TOGETHER_MAX = OTHER_DESTINATIONS_MAX + 1  # destinations in one call
 CREDIT_BYTES = 4 << 20  # of messages that the stand-in holds for one destination
@@ -95,7 +94,8 @@ def _target(destination: Destination) -> Target | None:
         destination=destination.name,
         url=http.url,
         timeout=http.timeout or TIMEOUT_SECONDS,
-        concurrency_max=http.concurrency_max or CONCURRENCY_MAX,
+        concurrency_max=CONCURRENCY_MAX if http.concurrency_max == "auto" else http.concurrency_max or CONCURRENCY,
+        concurrency_auto=http.concurrency_max == "auto",
         headers=tuple(sorted(http.headers.items())),
         signing_secrets=tuple(http.signing_secrets),
         allow_private_addresses=http.allow_private_addresses,

@@ -38,6 +38,7 @@ class Target:
     secrets: Mapping[str, str] = field(default_factory=dict, hash=False)  # name -> reference
     batch: Batch | None = None
     url_per_tenant: bool = False
+    concurrency_auto: bool = False  # the number of requests at a time adapts to the receiver; `concurrency_max` is then only its ceiling
     url_has_secret: bool = False  # one was put in by reference
 
 

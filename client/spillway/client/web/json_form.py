@@ -20,6 +20,7 @@ from spillway.client.web.refusals import invalid
 from spillway.client.web.shapes import misfit
 
 DURATION, TIMESTAMP, EVENT = "google.protobuf.Duration", "google.protobuf.Timestamp", "spillway.v1.Message"
+CONCURRENCY = "spillway.v1.HttpTarget.concurrency_max"  # may be "auto", as in policy files
 ITEMS_MAX = 10_000  # of a list or a map; nodes take no more
 _WANTED = {FieldDescriptor.CPPTYPE_STRING: "a string", FieldDescriptor.CPPTYPE_BOOL: "true or false",
            FieldDescriptor.CPPTYPE_DOUBLE: "a number", FieldDescriptor.CPPTYPE_MESSAGE: 'a time such as "2030-01-31T08:00:00Z"'}
@@ -64,7 +65,9 @@ def set_field(message: Any, name: str, value: Any, path: str) -> None:
         raise invalid(path, f"is not a field; there are: {', '.join(fields) or 'no fields'}")
     if value is None:
         return
-    if field.is_repeated:
+    if field.full_name == CONCURRENCY and value == "auto":
+        message.concurrency_auto = True
+    elif field.is_repeated:
         _set_many(message, field, value, path)
     elif field.message_type is not None and field.message_type.full_name not in (DURATION, TIMESTAMP):
         _fill(getattr(message, field.name), value, path)
@@ -95,6 +98,8 @@ def _set_plain(message: Any, field: Any, value: Any, path: str, wanted: str) -> 
 def _wanted(field: Any) -> str:
     if field.message_type is not None and field.message_type.full_name == DURATION:
         return "a shorter duration"
+    if field.full_name == CONCURRENCY:
+        return 'a whole number that is neither negative nor too large, or "auto"'
     return _WANTED.get(field.cpp_type, "a whole number that is neither negative nor too large")
 
 

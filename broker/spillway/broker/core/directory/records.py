@@ -22,7 +22,7 @@ class HttpTargetV2(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_
 
     url: str
     timeout_ms: Time = 10_000
-    concurrency_max: Count = 16
+    concurrency_max: Count = 16  # 0 stands for "auto", from feature level 5 on
     headers: dict[str, str] = {}
     signing_secrets: tuple[str, ...] = ()
     allow_private_addresses: bool = False
@@ -36,6 +36,11 @@ class HttpTarget(HttpTargetV2, array_like=True, frozen=True, forbid_unknown_fiel
     content_type: str = ""  # of messages that name none; "": it depends on their payload
     url_per_tenant: bool = False
     delivery: bytes = b""  # a serialized spillway.v1.HttpTarget with the fields that only dispatchers use: method, logins and batches
+
+    @property
+    def concurrency_auto(self) -> bool:
+        """Whether the number of requests at a time adapts to the receiver."""
+        return not self.concurrency_max
 
     @property
     def is_v2(self) -> bool:

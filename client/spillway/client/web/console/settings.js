@@ -7,6 +7,7 @@ import { visible } from "./words.js";
 const SECRET = /^http\.(headers|signing_secrets|tls|oauth2\.(client_secret|parameters))/;
 
 function flat(value, path) {
+  if (value?.concurrency_auto) return flat({ ...value, concurrency_max: "auto", concurrency_auto: false }, path);
   if (typeof value === "object") return Object.entries(value).flatMap(([key, one]) => flat(one, path ? `${path}.${key}` : key));
   if (!value || value === "0" || path === "name" || path === "etag") return [];
   if (SECRET.test(path)) return [[path, "(hidden)"]];
