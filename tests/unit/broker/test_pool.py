@@ -5,9 +5,9 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
+from spillway.broker.core.limit_parts import pooled_part, weight_of
 from spillway.broker.core.tallies import Tally
 from spillway.broker.runtime import pool
-from spillway.broker.runtime.peer_reports import pooled_part, weight_of
 from spillway.contract.processes import Process, node_of, process_id
 from spillway.peer.v1.share_service_pb2 import PoolRequest
 

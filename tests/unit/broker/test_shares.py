@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from node_world import Problem, World, payloads
+from spillway.broker.core.limit_parts import DEMAND_MIN, part_of_limit
 from spillway.broker.core.policy import Limit, Policy, Retention
 from spillway.broker.runtime import gates, peer_reports
-from spillway.broker.runtime.peer_reports import part_of_limit
 from spillway.peer.v1.share_service_pb2 import SharedScope, ShareRequest
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_DOWN
 
@@ -45,7 +45,7 @@ def test_parts_of_a_limit_add_up_to_no_more_than_it(demands: list[float]) -> Non
     assert sum(working) <= 1 + 1e-9 and all(0 < part <= 1 for part in parts)
     if working:
         assert sum(working) == pytest.approx(1)
-        assert min(working) >= peer_reports.DEMAND_MIN / (1 + peer_reports.DEMAND_MIN * len(working)) - 1e-9
+        assert min(working) >= DEMAND_MIN / (1 + DEMAND_MIN * len(working)) - 1e-9
 
 
 async def test_a_gate_that_another_node_keeps_closed_is_closed_here(world: World) -> None:

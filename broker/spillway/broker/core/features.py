@@ -26,7 +26,8 @@ LEVELS = {
                       "HTTP targets: the meta group's command 12, and rows of destinations of version 3; destinations are deleted: its "
                       "command 13; ids of producers come with their origin; nodes of several processes, more than 14 nodes, and "
                       "pooled reports; settings and attempts of tenants, kept messages, batches, logins and the bulk lane"),
-    5: Level("0.5.0", "HTTP targets that find their own concurrency; kept messages are shared between tenants"),
+    5: Level("0.5.0", "HTTP targets that find their own concurrency; kept messages are shared between tenants; the limit of a "
+                      "tenant is divided by its own demand"),
 }
 LEVEL_MIN, LEVEL_MAX = 1, 5  # at which this version can work
 # The level from which on something may be written:
@@ -40,6 +41,7 @@ LARGE = 4  # clusters of more than 14 nodes, and pooled reports
 TARGETS = 4  # statuses, content types, batches and logins of HTTP targets
 NOTES = 4  # settings and attempts of tenants
 LANES = 4
+TENANT_LIMITS = 5  # reports of the demand of single tenants
 SINGLE_LETTERS = 4  # older leaders would purge or redrive all dead letters instead of one
 AUTO_CONCURRENCY = 5  # of HTTP targets
 

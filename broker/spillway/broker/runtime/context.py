@@ -43,6 +43,8 @@ class Context:
     lull: Lull = field(default_factory=Lull)
     tenancy: Callable[[bytes], Tenancy] = NO_SETTINGS.tenancy
     """Returns how the tenants of a destination differ."""
+    feature: Callable[[int], bool] = lambda level: True
+    """Returns whether the cluster is at a feature level."""
 
     def now_ms(self) -> int:
         """Returns milliseconds since 1970: the time that goes into log entries."""

@@ -85,7 +85,7 @@ class Node:
 
         # What shards share
         self.context = context = Context(config, clock or SystemClock(), chance, meta.policy, host.wake, host.fatal,
-                                         lull=Lull(lambda: host.idle), tenancy=meta.tenancy)
+                                         lull=Lull(lambda: host.idle), tenancy=meta.tenancy, feature=meta.feature)
         news = asyncio.Event()  # set when other nodes should hear something soon
         self.scheduler = scheduler = Scheduler(context.policy)
         self.timers = Timers()

@@ -14,8 +14,9 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 import grpc
-from spillway.broker.core import tallies
-from spillway.broker.core.policy import UNLIMITED, Adaptive
+from spillway.broker.core import features, tallies
+from spillway.broker.core.limit_parts import NOBODY, TenantParts, part_of_limit, pooled_part, weight_of
+from spillway.broker.core.policy import UNLIMITED, Adaptive, Policy
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.settings import LIMITS
 from spillway.broker.core.tallies import Tallies, Tally
@@ -32,9 +33,7 @@ SHARE_SECONDS, SHARE_SECONDS_MAX = 0.25, 1.0
 PAGE = 500  # destinations looked at before others get a turn
 FORGET_MS = 3_000  # without news of a node
 ASKED_MAX = 4_096  # tenants whose bytes the others are asked for
-DEMAND_MIN = 0.05  # fraction of all demand that a node with any is taken to have at least, so that it can start
 HUB_SECONDS_MAX = 5.0  # between rounds at the hub, which adds up the reports of all nodes
-_NOBODY = Tally()
 
 
 class _Report:
@@ -66,6 +65,7 @@ class PeerReports:
         """`news`: is set when the others should hear something soon. `pooled`: returns whether all nodes use the pool."""
         self.pool = pool
         self._pooled = pooled
+        self._tenants = TenantParts()
         self._others: Tallies = {}  # all other processes together, by the pool
         self._context = context
         self._holdings = holdings
@@ -115,13 +115,19 @@ class PeerReports:
     async def tally(self) -> Tallies:
         """Returns what this process tells the others now. Lets others have a turn now and then."""
         own: Tallies = {}
+        demands: dict[bytes, dict[bytes, int]] = {}
+        processes = len(self._members.processes)
         for i, (name, policy) in enumerate(self._holdings.shared()):
             if i % PAGE == PAGE - 1:
                 await asyncio.sleep(0)
             size, demand = self._holdings.size(name) if policy.retention.bytes_max else 0, math.ceil(self._scheduler.demand(name))
             if size or demand:
-                weight = demand and weight_of(demand, self._others.get(name, _NOBODY), len(self._members.processes))
+                weight = demand and weight_of(demand, self._others.get(name, NOBODY), processes)
                 own[name] = Tally(size, 0, demand, weight)
+            if self._divides_by_tenant(name, policy):
+                demands[name] = self._scheduler.tenant_demands(name, self._tenants.elsewhere.get(name, ()), self._context.now_ms())
+                if len(demands[name]) > PAGE:
+                    await asyncio.sleep(0)
 
         for i, scope in enumerate([scope for scope, told in self._others.items() if told.asked and scope.count(b"\0") == 1]):
             if i % PAGE == PAGE - 1:
@@ -131,6 +137,7 @@ class PeerReports:
 
         now = self._context.now_ms()
         self._questions = {scope: question for scope, question in self._questions.items() if now - question.wanted_ms < FORGET_MS}
+        tallies.add(own, self._tenants.tell(demands, processes, now))
         tallies.add(own, dict.fromkeys(self._questions, Tally(asked=1)))
         tallies.add(own, {scope: Tally(oldest_ms=oldest) for scope, oldest in self._holdings.oldest.items()})
         tallies.add(own, {scope: Tally(closed=1, until_ms=until) for scope, until in self._gates.closed_for_others()})
@@ -183,16 +190,24 @@ class PeerReports:
         for i, (name, policy) in enumerate(self._holdings.shared()):
             if i % PAGE == PAGE - 1:
                 await asyncio.sleep(0)
-            if policy.limit == UNLIMITED and policy.tenant_limit == UNLIMITED and policy.adaptive == Adaptive() and not any(
-                    t.limit for t in policy.tenants.values()) and not self._context.tenancy(name).traits & LIMITS:
+            if policy.limit == UNLIMITED and policy.adaptive == Adaptive() and not self._limits_tenants(name, policy):
                 continue
             own = self._scheduler.demand(name)
             if self._pooled():
-                part = pooled_part(own, self._others.get(name, _NOBODY), len(self._members.processes))
+                part = pooled_part(own, self._others.get(name, NOBODY), len(self._members.processes))
             else:
                 others = [report[name].demand for report in self._current(now) if name in report]
                 part = part_of_limit(own, [d for d in others if d > 0], len(self._members))
-            self._scheduler.set_limit_fraction(name, part)
+            tenants = self._tenants.fractions(name, len(self._members.processes), now) if self._divides_by_tenant(name, policy) else None
+            self._scheduler.set_limit_fraction(name, part, tenants)
+
+    def _limits_tenants(self, name: bytes, policy: Policy) -> bool:
+        return policy.tenant_limit != UNLIMITED or any(t.limit for t in policy.tenants.values()) or bool(
+            self._context.tenancy(name).traits & LIMITS)
+
+    def _divides_by_tenant(self, name: bytes, policy: Policy) -> bool:
+        """Older nodes divide the limits of tenants like that of their destination. Beside them all must, or the parts would not add up."""
+        return len(self._members.processes) > 1 and self._context.feature(features.TENANT_LIMITS) and self._limits_tenants(name, policy)
 
     async def run(self) -> None:
         """Tells the others, again and again."""
@@ -206,6 +221,7 @@ class PeerReports:
             least, most = SHARE_SECONDS / 5, SHARE_SECONDS_MAX
             if self._pooled():
                 self._others = await self.pool.exchange(await self.tally())
+                self._tenants.hear(self._others)
                 least, most = max(least, self.pool.rest_seconds), most if self.pool.upstream() else HUB_SECONDS_MAX
             else:
                 self._tell_all(await self.report(), begin)
@@ -249,25 +265,3 @@ def _tally_of(told: SharedScope) -> Tally:
     demand = math.ceil(told.demand) if 0 < told.demand < math.inf else 0
     return Tally(told.message_bytes, told.oldest_unix_ms, demand, closed=int(told.parked_until_unix_ms > 0),
                  until_ms=told.parked_until_unix_ms, opened=int(told.opened))
-
-
-def weight_of(own: float, others: Tally, processes: int) -> int:
-    """Returns what a process's demand counts for: at least a little, so that it can start. In a large cluster that little is less, or
-    processes with hardly any work would get most of a limit."""
-    return math.ceil(max(own, min(DEMAND_MIN, 0.5 / processes) * (own + others.demand)))
-
-
-def pooled_part(own: float, others: Tally, processes: int) -> float:
-    """Returns what `part_of_limit` does, from the sums of the other processes."""
-    weight = weight_of(own, others, processes)
-    return weight / (weight + others.weight) if weight else 1 / processes
-
-
-def part_of_limit(own: float, others: list[float], nodes: int) -> float:
-    """Returns a node's part of a limit: by demand, and at least a little for every node that has any, so that all can start. The parts of
-    nodes that know the same demands add up to at most 1."""
-    if own <= 0:
-        return 1 / nodes if not others else DEMAND_MIN / (1 + DEMAND_MIN * len(others))
-    total = own + sum(others)
-    least = DEMAND_MIN * total
-    return max(own, least) / (max(own, least) + sum(max(d, least) for d in others))

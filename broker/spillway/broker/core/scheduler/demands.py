@@ -62,7 +62,7 @@ class Demands(Index):
         if not count or not destination.heap or destination.gate not in PASSABLE:
             return 0
         if destination.limited:
-            if self._is_full(destination, destination.limit_fraction):
+            if self._is_full(destination):
                 return 0
             if destination.slots:
                 count = min(count, destination.slots - destination.held)

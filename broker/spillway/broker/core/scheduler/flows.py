@@ -21,6 +21,16 @@ USE_MS: Final = 1000  # the time over which the credit in use is averaged
 USE_FADE_MS = 7000  # after this time, credit that is no longer used counts half
 
 
+class TenantFractions(NamedTuple):
+    """Holds this node's parts of the limits of a destination's tenants, each above 0 and at most 1."""
+
+    usual: float
+    special: dict[bytes, float]  # by tenant
+
+
+WHOLE = TenantFractions(1.0, {})
+
+
 class FlowAccount:
     """Counts what one flow gets: a start tag, and the leases that are out. Their time counts while it passes."""
 
@@ -41,8 +51,8 @@ class FlowAccount:
 class Tenant(FlowAccount):
     """A tenant inside a destination."""
 
-    __slots__ = ("asleep_until", "blocked", "bucket", "destination", "gate", "hold", "leases_max", "limited", "name", "prober",
-                 "queued", "ready", "settings", "slots", "waits_until", "weight")
+    __slots__ = ("asleep_until", "blocked", "bucket", "destination", "gate", "hold", "leases_max", "limit_fraction", "limited", "name",
+                 "pressed", "prober", "queued", "ready", "settings", "slots", "waits_until", "weight")
 
     def __init__(self, name: bytes, destination: Destination, hold: int, now_ms: int) -> None:
         super().__init__()
@@ -60,6 +70,8 @@ class Tenant(FlowAccount):
         self.bucket: Bucket | None = None
         self.leases_max = 0
         self.slots = 0  # leases that may be out at a time on this node; 0: no limit
+        self.limit_fraction = destination.fraction_of(name)  # this node's part of its limits
+        self.pressed = False  # that part has been too small, and the tenant has not been idle since
         self.limited = False  # whether limits must be checked before it is picked
         self.settings: Settings = UNSET
         self.waits_until = 0  # ms until which its batch may fill; FOR_EVER while its settings are unknown or stop it
@@ -74,7 +86,7 @@ class Tenant(FlowAccount):
         own = policy.tenants.get(name, _ORDINARY)
         self.weight = self.settings.weight or own.weight
         limit = self.settings.limit or tenant_limit(policy, name)
-        self.bucket = _bucket(self.bucket, limit, self.destination.limit_fraction, now_ms)
+        self.bucket = _bucket(self.bucket, limit, self.limit_fraction, now_ms)
         self.leases_max = limit.leases_max
         self.look()
         self.limited = limit != UNLIMITED or self.hold != 0 or self.slots > 0
@@ -88,7 +100,7 @@ class Tenant(FlowAccount):
 
     def look(self) -> None:
         """Updates how many leases may be out on this node."""
-        self.slots = slots(self.leases_max, self.destination.limit_fraction)
+        self.slots = slots(self.leases_max, self.limit_fraction)
         if most := self.destination.tenancy.requests_max:
             self.slots = min(self.slots or most, most)
 
@@ -101,7 +113,7 @@ class Destination:
 
     __slots__ = ("asleep_until", "blocked", "bucket", "congestion", "gate", "heap", "held", "hold", "light", "light_ms",
                  "limit_fraction", "limited", "name", "policy", "prober", "ready", "slots", "source", "special", "subscriptions",
-                 "tenancy", "tenants", "usual_ms", "virtual", "weight", "weights")
+                 "tenancy", "tenant_fractions", "tenants", "usual_ms", "virtual", "weight", "weights")
 
     def __init__(self, name: bytes, policy: Policy, hold: int, limit_fraction: float, now_ms: int, source: SettingsSource) -> None:
         self.name = name
@@ -128,6 +140,7 @@ class Destination:
         self.bucket: Bucket | None = None
 
         self.limit_fraction = limit_fraction  # this node's part of the destination's limits
+        self.tenant_fractions = WHOLE
         self.congestion = Congestion()
         self.follow(policy, now_ms)
 
@@ -140,6 +153,10 @@ class Destination:
         self.congestion.follow(self._adaptive())
         self.special = bool(policy.tenants) or policy.tenant_limit != UNLIMITED or self.tenancy != UNIFORM
         self.look()
+
+    def fraction_of(self, tenant: bytes) -> float:
+        """Returns this node's part of a tenant's limits."""
+        return self.tenant_fractions.special.get(tenant, self.tenant_fractions.usual)
 
     def _adaptive(self) -> Adaptive:
         # Whether the node can take what it sends to itself says nothing about an endpoint.

@@ -6,18 +6,20 @@ it back. So it costs O(log n) once, whatever waits behind it. `scheduler` decide
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
 
 from spillway.broker.core.gates import CLOSED, FOR_EVER, HALF_OPEN, OPEN, PASSABLE, PROBING
 from spillway.broker.core.policy import Policy
-from spillway.broker.core.scheduler.flows import Consumer, Destination, FlowAccount, Subscription, Tenant
+from spillway.broker.core.scheduler.flows import WHOLE, Consumer, Destination, FlowAccount, Subscription, Tenant, TenantFractions
 from spillway.broker.core.scheduler.names import Lanes
 from spillway.broker.core.settings import NO_SETTINGS
 from spillway.contract.hashing import BULK
 
 _PLAIN = Policy()
+_UNDIVIDED = 1.0, WHOLE
+PRESSED_MS = 5_000  # a tenant keeps a part of its own of its limit for this long after its last lease
 LINGER_MS = 60_000  # an empty flow is remembered for this long after one of its leases came back
 LINGERING_MAX = 32  # flows of a destination, or of a subscription, that are remembered so; among more, some always have something
 
@@ -44,7 +46,7 @@ class Index:
     def __init__(self, policy_of: Callable[[bytes], Policy] = lambda name: _PLAIN) -> None:
         self._policy_of = policy_of  # returns a destination's policy by its name
         self._holds: dict[bytes, int] = {}  # operators' gates: scope -> closed until
-        self._limit_fractions: dict[bytes, float] = {}  # destination -> this node's part of its limits, if that is not 1
+        self._limit_fractions: dict[bytes, tuple[float, TenantFractions]] = {}  # destination -> this node's parts of limits, if not 1
         self._sleepers: list[tuple[int, int, Destination | Tenant]] = []  # (due ms, order, who)
         self.destinations: dict[bytes, Destination] = {}
         self.subscriptions: dict[frozenset[str], Subscription] = {}
@@ -77,8 +79,10 @@ class Index:
     def _destination(self, name: bytes) -> Destination:
         destination = self.destinations.get(name)
         if destination is None:
+            fraction, tenants = self._limit_fractions.get(name, _UNDIVIDED)
             destination = self.destinations[name] = Destination(
-                name, self._policy_of(name), self._holds.get(name, 0), self._limit_fractions.get(name, 1.0), self._now_ms, self.settings)
+                name, self._policy_of(name), self._holds.get(name, 0), fraction, self._now_ms, self.settings)
+            destination.tenant_fractions = tenants
             destination.subscriptions = [s for s in self.subscriptions.values() if s.matches(name)]
         return destination
 
@@ -220,28 +224,35 @@ class Index:
             tenant.destination.weights += tenant.weight - before
             self._unblock(tenant)
 
-    def set_limit_fraction(self, name: bytes, fraction: float) -> None:
-        """Sets this node's part of the limits of a destination and its tenants: above 0, at most 1."""
+    def set_limit_fraction(self, name: bytes, fraction: float, tenants: TenantFractions | None = None) -> None:
+        """Sets this node's part of the limits of a destination, above 0 and at most 1. Without `tenants` it holds for their limits, too."""
         assert 0 < fraction <= 1, fraction
-        if self._limit_fractions.get(name, 1.0) == fraction:
+        fractions = fraction, tenants or TenantFractions(fraction, {})
+        if self._limit_fractions.get(name, _UNDIVIDED) == fractions:
             return
-        if fraction == 1.0:
+        if fractions == _UNDIVIDED:
             del self._limit_fractions[name]
         else:
-            self._limit_fractions[name] = fraction
+            self._limit_fractions[name] = fractions
+
         destination = self.destinations.get(name)
-        if destination is not None:
-            for who in (destination, *(destination.tenants.values() if destination.special else ())):
-                if who.bucket is not None:
-                    who.bucket.available(self._now_ms, destination.limit_fraction)  # so that tokens come with the old part until now
-            destination.limit_fraction = fraction
-            destination.look()
-            self._unblock(destination)
-            if destination.special:
-                for tenant in destination.tenants.values():
-                    tenant.look()
-                    if tenant.blocked:
-                        self._unblock(tenant)
+        if destination is None:
+            return
+        self._divide(destination, fraction)
+        if destination.tenant_fractions != fractions[1]:
+            destination.tenant_fractions = fractions[1]
+            for tenant in destination.tenants.values():
+                self._divide(tenant, destination.fraction_of(tenant.name))
+
+    def _divide(self, who: Destination | Tenant, fraction: float) -> None:
+        if fraction == who.limit_fraction:
+            return
+        if who.bucket is not None:
+            who.bucket.available(self._now_ms, who.limit_fraction)  # so that tokens come with the old part until now
+        who.limit_fraction = fraction
+        who.look()
+        if who.blocked:
+            self._unblock(who)
 
     def hold(self, scope: bytes, until_ms: int) -> None:
         """Closes the operators' gate of a destination (`name`) or tenant (`name NUL tenant`) until a time. FOR_EVER closes it until it is
@@ -286,16 +297,18 @@ class Index:
             self._order += 1
             heappush(self._sleepers, (until, self._order, who))
 
-    def _is_full(self, who: Destination | Tenant, fraction: float) -> bool:
+    def _is_full(self, who: Destination | Tenant) -> bool:
         """Returns whether a hold or a limit stops a destination or a tenant. Then it is out of the index until something wakes it."""
         until = self._held_until(who) if who.hold else 0
         if not until:
             if 0 < who.slots <= who.held:
                 until = FOR_EVER  # the end of a lease wakes it
-            elif who.bucket is not None and not who.bucket.available(self._now_ms, fraction):
-                until = who.bucket.ready_ms(fraction)
+            elif who.bucket is not None and not who.bucket.available(self._now_ms, who.limit_fraction):
+                until = who.bucket.ready_ms(who.limit_fraction)
             else:
                 return False
+            if isinstance(who, Tenant):
+                who.pressed = True
         who.blocked = True
         if until != FOR_EVER:
             self._sleep(who, until)
@@ -376,9 +389,42 @@ class Index:
     # What it looks like
 
     def demand(self, name: bytes) -> float:
-        """Returns how many leases of a destination could be out on this node now if there were no limits."""
+        """Returns how many leases of a destination could be out on this node now if it had no limits. What waits for a gate, a hold or a
+        limit of its tenant does not count."""
         destination = self.destinations.get(name)
-        return 0.0 if destination is None else float(destination.held + destination.ready)
+        if destination is None:
+            return 0.0
+        total = 0.0
+        for tenant in destination.tenants.values():
+            ready = float(self._leasable(tenant))
+            if tenant.slots:
+                ready = min(ready, float(max(0, tenant.slots - tenant.held)))
+            if tenant.bucket is not None:
+                ready = min(ready, max(1.0, tenant.bucket.rate * 1000 * tenant.limit_fraction))
+            total += ready
+        return destination.held + total
+
+    def tenant_demands(self, name: bytes, wanted: Container[bytes], now_ms: int) -> dict[bytes, int]:
+        """Returns how many leases could be out on this node now if they had no limits, for those tenants of a destination whose part of
+        their limit has been too small, and for the `wanted` ones. Leaves out tenants that have been idle for a while."""
+        found: dict[bytes, int] = {}
+        destination = self.destinations.get(name)
+        if destination is None:
+            return found
+        for tenant in destination.tenants.values():
+            if (tenant.pressed or tenant.name in wanted) and (tenant.bucket is not None or tenant.leases_max):
+                demand = tenant.held + self._leasable(tenant)
+                if demand or now_ms - tenant.voted_ms < PRESSED_MS:
+                    found[tenant.name] = demand
+                else:
+                    tenant.pressed = False
+        return found
+
+    def _leasable(self, tenant: Tenant) -> int:
+        """Returns how many queues of a tenant no gate, hold or setting stops."""
+        if tenant.gate not in PASSABLE or tenant.waits_until == FOR_EVER or (tenant.hold and self._held_until(tenant)):
+            return 0
+        return min(1, len(tenant.ready)) if tenant.gate == HALF_OPEN else len(tenant.ready)
 
     def leases_limit(self, name: bytes) -> int:
         """Returns how many leases of a destination may be out at a time on this node; 0: no limit."""
@@ -412,8 +458,8 @@ class Index:
             who, ready, adaptive = tenant, len(tenant.ready), 0
 
         bucket = who.bucket
-        dry = bucket is not None and not bucket.available(self._now_ms, destination.limit_fraction)
-        return Waiting(ready, who.held, hold, who.gate, bucket.ready_ms(destination.limit_fraction) if dry and bucket is not None else 0,
+        dry = bucket is not None and not bucket.available(self._now_ms, who.limit_fraction)
+        return Waiting(ready, who.held, hold, who.gate, bucket.ready_ms(who.limit_fraction) if dry and bucket is not None else 0,
                        who.slots, 0 < who.slots <= who.held, adaptive, consumers, credit)
 
     # Upkeep
@@ -454,7 +500,9 @@ class Index:
         for tenant in list(destination.tenants.values()):
             if not tenant.ready and not tenant.held and tenant.gate == OPEN and (
                     tenant.start <= destination.virtual or not destination.heap) and (
-                    tenant.bucket is None or tenant.bucket.is_full(now, destination.limit_fraction)):
+                    tenant.bucket is None or tenant.bucket.is_full(now, tenant.limit_fraction)):
+                if tenant.pressed and tenant.name in destination.tenant_fractions.special and now - tenant.voted_ms < PRESSED_MS:
+                    continue  # or it would begin again with an equal part
                 if lingering < LINGERING_MAX and tenant.proven and now - tenant.voted_ms < LINGER_MS:
                     lingering += 1
                     continue

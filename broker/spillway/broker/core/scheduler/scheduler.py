@@ -105,7 +105,7 @@ class Scheduler(Demands):
             gate = destination.gate
             if gate == HALF_OPEN and subscription.probes_enough():
                 subscription.probers[destination] = None
-            elif gate in PASSABLE and not (destination.limited and self._is_full(destination, destination.limit_fraction)):
+            elif gate in PASSABLE and not (destination.limited and self._is_full(destination)):
                 account = subscription.accounts[destination]
                 start = account.start
                 overdue = account.held * now_ms - account.due_sum
@@ -155,7 +155,7 @@ class Scheduler(Demands):
         while heap:
             tag, _, tenant = heap[0]
             gate = tenant.gate
-            if tenant.ready and gate in PASSABLE and not (tenant.limited and self._is_full(tenant, destination.limit_fraction)) and not (
+            if tenant.ready and gate in PASSABLE and not (tenant.limited and self._is_full(tenant)) and not (
                     tenant.waits_until and self._waits(tenant)):
                 start = tenant.start
                 overdue = tenant.held * now - tenant.due_sum

@@ -1,0 +1,92 @@
+"""Divides limits between the processes that share a destination, by the work that each has. Pure.
+
+A destination's limit is divided by its demand, and a tenant's limit by the demand of that tenant alone. Most tenants stay far below their
+limits. Nobody reports on them, and each process has an equal part of their limits. A process reports a tenant when that part is too small,
+and then every other process with work for the tenant does so, too.
+"""
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from heapq import nsmallest
+
+from spillway.broker.core.scheduler.flows import TenantFractions
+from spillway.broker.core.tallies import Tallies, Tally
+
+DEMAND_MIN = 0.05  # fraction of all demand that a node with any is taken to have at least, so that it can start
+TENANTS_MAX = 65_536  # that all processes together report; about 40 bytes each
+LEASE_DEMAND = 20  # of a tenant's lease or waiting queue. A process that only had some a moment ago reports 1
+HEARD_MS = 1_000  # by then the others have answered a report. Processes that took a whole limit sooner would multiply it
+NOBODY = Tally()
+
+
+class TenantParts:
+    """Divides the limits of tenants, for one process. A round is `tell`, `hear`, `fractions`."""
+
+    def __init__(self) -> None:
+        self._own: dict[bytes, dict[bytes, tuple[int, int]]] = {}  # destination -> tenant -> (weight, reported since ms)
+        self.elsewhere: dict[bytes, dict[bytes, Tally]] = {}
+        """What the other processes report, by destination and tenant."""
+
+    def hear(self, others: Tallies) -> None:
+        """Takes the total of all other processes."""
+        found: defaultdict[bytes, dict[bytes, Tally]] = defaultdict(dict)
+        for scope, told in others.items():
+            if told.demand:
+                name, separator, tenant = scope.partition(b"\0")
+                if separator:
+                    found[name][tenant] = told
+        self.elsewhere = dict(found)
+
+    def tell(self, demands: dict[bytes, dict[bytes, int]], processes: int, now_ms: int) -> Tallies:
+        """Returns what to report of these demands, which are by destination and tenant. Of too many, those with the most queues are
+        left out: many queues are spread over all processes, so equal parts suit them."""
+        chosen = [(demand, name, tenant) for name, tenants in demands.items() for tenant, demand in tenants.items()]
+        if len(chosen) > TENANTS_MAX // processes:
+            chosen = nsmallest(TENANTS_MAX // processes, chosen)
+
+        before, self._own = self._own, {name: {} for name in demands}
+        report: Tallies = {}
+        for leases, name, tenant in chosen:
+            demand = max(1, leases * LEASE_DEMAND)
+            weight = weight_of(demand, self.elsewhere.get(name, {}).get(tenant, NOBODY), processes)
+            _, since_ms = before.get(name, {}).get(tenant, (0, now_ms))
+            self._own[name][tenant] = weight, since_ms
+            report[b"%b\0%b" % (name, tenant)] = Tally(0, 0, demand, weight)
+        return report
+
+    def fractions(self, name: bytes, processes: int, now_ms: int) -> TenantFractions:
+        """Returns this process's parts of the limits of a destination's tenants."""
+        others, equal = self.elsewhere.get(name, {}), 1 / processes
+        special = dict.fromkeys(others, _least(processes))
+        for tenant, (weight, since_ms) in self._own.get(name, {}).items():
+            part = weight / (weight + others.get(tenant, NOBODY).weight)
+            special[tenant] = part if now_ms - since_ms >= HEARD_MS else min(part, equal)
+        return TenantFractions(equal, special)
+
+
+def _least(processes: int) -> float:
+    """Returns the part with which a process can start. In a large cluster it is less, or processes with hardly any work would get most of a
+    limit."""
+    return min(DEMAND_MIN, 0.5 / processes)
+
+
+def weight_of(own: float, others: Tally, processes: int) -> int:
+    """Returns what a process's demand counts for: at least a little, so that it can start."""
+    return math.ceil(max(own, _least(processes) * (own + others.demand)))
+
+
+def pooled_part(own: float, others: Tally, processes: int) -> float:
+    """Returns what `part_of_limit` does, from the sums of the other processes."""
+    weight = weight_of(own, others, processes)
+    return weight / (weight + others.weight) if weight else 1 / processes
+
+
+def part_of_limit(own: float, others: list[float], nodes: int) -> float:
+    """Returns a node's part of a limit: by demand, and at least a little for every node that has any, so that all can start. The parts of
+    nodes that know the same demands add up to at most 1."""
+    if own <= 0:
+        return 1 / nodes if not others else DEMAND_MIN / (1 + DEMAND_MIN * len(others))
+    total = own + sum(others)
+    least = DEMAND_MIN * total
+    return max(own, least) / (max(own, least) + sum(max(d, least) for d in others))
