@@ -21,6 +21,7 @@ from spillway.broker.runtime.events import Events
 from spillway.broker.runtime.node import Node
 from spillway.broker.security import clients_tls, peers_tls, protection
 from spillway.broker.services.access import Authenticate, Authorize, Sessions
+from spillway.broker.services.admission import Admission
 from spillway.broker.services.audit import Audit
 from spillway.broker.services.incidents import IncidentService
 from spillway.broker.services.jwt import Keys
@@ -156,6 +157,7 @@ class App:
         node.meta.tokens_changed = self._sessions.recheck
 
         self.server = grpc.aio.server(options=CLIENT_OPTIONS, interceptors=[
+            Admission(node.freshness, config.auth == "tokens"),
             Authenticate(authenticator, self._sessions, Quotas(limits), audit), ParseErrors(), Authorize(audit)])
         named = [PeerNames(node.members)] if self.peer_tls else []
         self.peer_server = grpc.aio.server(options=PEER_OPTIONS, interceptors=[ParseErrors(), *named])
@@ -187,7 +189,7 @@ class App:
         meta, own = self.host.groups.get(META_GROUP), self.config.node_id
         member = not self.process.first or (meta is not None and own in meta.configuration)
         return unready_of(serves=self._serves, stopping=self.node.shards.stopping, member=member, recovering=self.host.recovering,
-                          led=self.led)
+                          led=self.led and not self.node.freshness.doubt.why)
 
     def turned(self) -> float | None:
         """See probes.Subject."""

@@ -23,6 +23,7 @@ from spillway.broker.runtime.node import Node
 from spillway.broker.runtime.shard import ShardRuntime
 from spillway.broker.services import produce
 from spillway.broker.services import queue as queue_module
+from spillway.broker.services.admission import Admission
 from spillway.broker.services.process import ProcessService
 from spillway.broker.services.settings import SettingsService
 from spillway.broker.services.share import ShareService
@@ -324,6 +325,7 @@ class SimNode:
         address = processes.address_of(f"{self.node_id}:1", self.part.number)
         self.queue = queue_service(node)
         server, peers = Server(world.rpc, self.process, address), Server(world.rpc, self.process, f"p-{address}")
+        server.intercept = Admission(node.freshness, tokens=True).guarded
         server.add_generic_rpc_handlers((self.queue.handler(),))
         add_SimpleServiceServicer_to_server(simple_service(node, self.queue), server)
         admin_service(node).add_to(server)

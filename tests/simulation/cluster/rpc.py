@@ -314,7 +314,7 @@ class Call:
     def _begin(self) -> None:
         assert self.link is not None
         server = self.link.server
-        handler = server.handler(self.method, self.metadata)
+        handler = server.intercept(server.handler(self.method, self.metadata), self.method, self.metadata)
         if handler is None:
             self._finish(grpc.StatusCode.UNIMPLEMENTED, f"there is no {self.method}")
             return
@@ -473,6 +473,7 @@ class Server:
         self.address = address
         self._generic: list[Any] = []
         self._methods: dict[str, Any] = {}
+        self.intercept: Callable[[Any, str, Any], Any] = lambda handler, method, metadata: handler
         network.servers[address] = self
 
     def add_generic_rpc_handlers(self, handlers: Any) -> None:

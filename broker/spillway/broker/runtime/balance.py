@@ -66,7 +66,7 @@ class Balance:
         now = self._clock.monotonic()
         self._presence.look(now)
         self._members.follow()
-        if self._shards.stopping:
+        if self._shards.stopping or self._shards.outdated:
             return
         revision, looked_at = self._looked
         if not self._lull.idle() or revision != self._meta.directory.nodes_revision or now - looked_at >= IDLE_SECONDS:

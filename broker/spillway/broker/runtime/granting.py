@@ -70,7 +70,7 @@ class Granting:
         if self._pacing.stage(filling, now, self._behind):
             self._shards.take_turn()
         self._proposing = {shard.number: shard for shard in filling}
-        if not self._shards.stopping:
+        if not self._shards.stopping and not self._shards.outdated:
             if filling and self._somebody_waits():
                 for shard in filling:
                     shard.foresee()

@@ -21,6 +21,7 @@ from spillway.broker.runtime.checkpoints import Checkpoints
 from spillway.broker.runtime.context import Context
 from spillway.broker.runtime.crowding import Crowding
 from spillway.broker.runtime.disk import Disk
+from spillway.broker.runtime.freshness import Freshness
 from spillway.broker.runtime.gates import Gates
 from spillway.broker.runtime.granting import Granting
 from spillway.broker.runtime.holdings import Holdings
@@ -116,7 +117,8 @@ class Node:
 
         # The cluster
         self.status = NodeStatus(config, own_levels, meta, host, self.disk, self.load, links, members)
-        self.siblings = Siblings(config.shards, meta, host, members, leaders, links, self.topology, self.crowding)
+        self.freshness = Freshness(context, host, members, shards)
+        self.siblings = Siblings(config.shards, meta, host, members, leaders, links, self.topology, self.crowding, self.freshness)
         presence = Presence(config.node_id, host, config.replace_after_seconds)
         self.placement = Placement(context, founded, meta, host, members, presence, shards, self.status,
                                    lambda shard, founders: self.add_replica(shard, founders))
@@ -176,8 +178,9 @@ class Node:
     def start(self) -> None:
         """Starts everything but the host, which runs by itself."""
         self.disk.look()
+        self.freshness.start()
         for one in (self.upkeep.tick(), self.upkeep.run(), self.holdings.watch_ages(self.context.lull), self.reports.run(),
-                    self.balance.run(), self.settings.run()):
+                    self.balance.run(), self.settings.run(), self.freshness.run()):
             self._go(one)
 
     def _go(self, work: Coroutine[Any, Any, None]) -> None:

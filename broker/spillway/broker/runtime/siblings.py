@@ -1,8 +1,8 @@
 """Keeps the processes of one node informed of each other, over one stream from each to the first.
 
 The first process has the node's replica of the meta group, and passes on the directory and who the nodes are. Every other one knows the
-leaders of its own shards in the whole cluster, and the first passes those on, too. While the first is down, the others go on with what
-they know. A stream carries nothing while nothing changes.
+leaders of its own shards in the whole cluster, and the first passes those on, too. It also sends a heartbeat, without which the others
+stop trusting what they know (see `freshness`). In a cluster of one node, a stream carries nothing while nothing changes.
 """
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ import grpc
 from spillway.broker.config import Peer
 from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.crowding import Crowding
+from spillway.broker.runtime.freshness import Freshness
 from spillway.broker.runtime.leaders import Leaders, Seen
 from spillway.broker.runtime.links import Links, raise_own_cancellation
 from spillway.broker.runtime.members import Members
@@ -46,6 +47,7 @@ class _Stream:
         self.leaders: dict[int, Seen] = {}
         self.sizes: dict[bytes, int] | None = None
         self.nodes: object = None
+        self.led: bool | None = None  # as the last heartbeat said; None if the next one is due
 
     def end(self, *_: object) -> None:
         self.ended = True
@@ -74,15 +76,17 @@ class _Stream:
                 if not self.entries:
                     await self.news.wait()
         finally:
-            if not reader.cancel() and not reader.cancelled():
-                reader.result()
+            # If this task is cancelled, or a write fails, that must not be replaced by the reader's error.
+            failed = None if reader.cancel() or reader.cancelled() else reader.exception()
+        if failed is not None:
+            raise failed
 
 
 class Siblings:
     """Serves the streams in the first process, and follows in any other."""
 
     def __init__(self, shards: int, meta: MetaRuntime, host: RaftHost, members: Members, leaders: Leaders, links: Links,
-                 topology: Topology, crowding: Crowding) -> None:
+                 topology: Topology, crowding: Crowding, freshness: Freshness) -> None:
         self._meta = meta
         self._host = host
         self._members = members
@@ -90,6 +94,7 @@ class Siblings:
         self._links = links
         self._topology = topology
         self._crowding = crowding
+        self._freshness = freshness
         self._process = members.process
         self._groups = [group for group in range(shards + 1) if self._process.first or self._process.has(group)]
 
@@ -101,6 +106,8 @@ class Siblings:
 
         topology.on_change = crowding.on_change = self._stir
         meta.applied = self._applied
+        if self._process.first:
+            freshness.on_look = self._beat
 
     def _stir(self) -> None:
         for stream in self._streams.values():
@@ -140,6 +147,12 @@ class Siblings:
                     self._leaders.told.pop(group, None)
                 self._learn(())
 
+    def _beat(self) -> None:
+        for stream in self._streams.values():
+            if len(self._members) > 1 or stream.led != self._freshness.led:
+                stream.led = None
+                stream.news.set()
+
     async def _send_rows(self, write: Write) -> None:
         index, message, size = self._meta.applied_index, pb.FollowResponse(), 0
         for key, value in self._meta.rows.scan(*DIRECTORY_ROWS):  # as of now, whatever is applied meanwhile
@@ -168,6 +181,8 @@ class Siblings:
             message.entries.add(index=index, command=command)
             size += len(command)
         stream.behind_bytes -= size
+        if stream.led is None and not stream.entries:
+            stream.led = message.led = self._freshness.led
 
         if stream.nodes is not members.processes:
             stream.nodes = members.processes
@@ -204,7 +219,8 @@ class Siblings:
             except (grpc.aio.AioRpcError, grpc.aio.UsageError, grpc.aio.InternalError, asyncio.InvalidStateError, Unavailable) as error:
                 log.debug("the stream to the node's first process ended: %s", error)
             except asyncio.CancelledError:
-                raise_own_cancellation()
+                pass
+            raise_own_cancellation()  # gRPC may turn it into an error of the call
             await asyncio.sleep(AGAIN_SECONDS)
 
     async def _follow_once(self) -> None:
@@ -242,6 +258,8 @@ class Siblings:
                 self._learn(response.leaders)
             if response.HasField("sizes"):
                 self._crowding.elsewhere = _sizes_in(response.sizes)
+            if response.HasField("led"):
+                self._freshness.heard(response.led)
 
 
 def _sizes_in(sizes: pb.Sizes) -> dict[bytes, int]:

@@ -71,6 +71,11 @@ _PAIRS: dict[str, Callable[[Any], Iterable[Pair]]] = {
 """What each call needs an admin scope for. A call that is missing here needs one for everything."""
 
 
+def only_reads(method: str) -> bool:
+    """Returns whether a call shows no payloads, and changes no messages and no settings."""
+    return method in _READS
+
+
 def visible(destination: str) -> bool:
     """Returns whether the caller may see a destination, or a route's source, in a list."""
     grants = current().grants

@@ -203,6 +203,11 @@ class Authenticator:
         return ""
 
 
+def bears_stored_token(metadata: Any) -> bool:
+    """Returns whether a call's metadata has a token of the kind that the meta group keeps, valid or not."""
+    return any(key == "authorization" and value.partition(" ")[2].strip().startswith(PREFIX) for key, value in metadata or ())
+
+
 def subject_of(context: Any) -> str:
     """Returns the subject of a client's certificate; "" without one."""
     found = context.auth_context()

@@ -149,6 +149,13 @@ class RaftGroup:
         return not self.installing and min(self.engine.commit, self.journal.synced) > self.engine.applied
 
     @property
+    def caught_up(self) -> bool:
+        """Whether this replica has applied all that its leader has called committed. A new leader knows how much that is only once an
+        entry of its own term is committed."""
+        engine = self.engine
+        return self.serving or (0 < self.membership.leader_commit <= engine.applied and self.journal.term_at(engine.applied) == engine.term)
+
+    @property
     def transferring(self) -> bool:
         """Whether proposals pause because the leadership is being handed over."""
         return self._transfer is not None

@@ -177,7 +177,7 @@ class RaftHost:
 
         self._claims = Claims()
         self._hands_over = False
-        self._leaving: set[str] = set()  # peers that are about to stop
+        self._leaving: set[str] = set()  # peers that are about to stop, or step aside
         self._claims_due = False
         self._claims_frame = b""  # as last announced
         self._vouched: dict[int, int] = {}  # group -> term, of what the node's other processes lead
@@ -303,7 +303,7 @@ class RaftHost:
 
     @property
     def present(self) -> Set[str]:
-        """Node ids of the connected peers, without those that are about to stop."""
+        """Node ids of the connected peers, without those that are about to stop or step aside."""
         return self._present
 
     @property
@@ -319,6 +319,24 @@ class RaftHost:
         """Tells whether `node_id` is this node or a connected one. Check it before you trust `leader_of`: a follower that cannot win an
         election goes on naming a leader that is gone."""
         return node_id == self.node_id or node_id in self._connected
+
+    def is_led(self, group: int) -> bool:
+        """Tells whether this process has a replica of a group that leads it, or whose leader is connected and still claims to lead."""
+        replica = self.groups.get(group)
+        if replica is None or replica.leader is None:
+            return False
+        return replica.serving or self._claims.stands(self._peer_of(replica.leader, group), group, replica.engine.term)
+
+    def step_aside(self, aside: bool) -> bool:
+        """Tells peers whether to keep leaderships away from this process. If so, also tries once to hand over those that it has, and
+        returns whether there are any."""
+        if aside != self._hands_over:
+            self._hands_over, self._claims_due = aside, True
+            self._enqueue("", 0, lambda: None)
+        led = [n for n, g in self.groups.items() if g.serving and not g.alone] if aside else []
+        for number in led:
+            self.transfer(number)
+        return bool(led)
 
     def transfer(self, group: int, to: str | None = None) -> bool:
         """Hands the leadership of a group to a follower. Proposals pause meanwhile. Returns False if that is not possible now."""
@@ -800,16 +818,7 @@ class RaftHost:
         who leads."""
         loop = asyncio.get_running_loop()
         until = loop.time() + seconds
-        self._hands_over = self._claims_due = True
-        if self._event is not None:
-            self._event.set()
-
-        while self._epochs and not self._stopping and loop.time() < until:
-            led = [n for n, g in self.groups.items() if g.serving and not g.alone]
-            if not led:
-                break
-            for number in led:
-                self.transfer(number)
+        while self._epochs and not self._stopping and loop.time() < until and self.step_aside(True):
             await asyncio.sleep(0.02)
 
     async def stop(self, seconds: float = STOP_SECONDS) -> None:

@@ -72,8 +72,13 @@ class FollowResponse(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     LEADERS_FIELD_NUMBER: _builtins.int
     SIZES_FIELD_NUMBER: _builtins.int
+    LED_FIELD_NUMBER: _builtins.int
     rows_index: _builtins.int
     """If not 0, all rows have come. They replace the directory, and are as of this entry."""
+    led: _builtins.bool
+    """If set, this is a heartbeat: all entries have been sent. Says whether the node keeps up with a
+    leader of the meta group.
+    """
     @_builtins.property
     def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___DirectoryRow]:
         """Some rows of the directory, as they are stored."""
@@ -103,12 +108,15 @@ class FollowResponse(_message.Message):
         nodes: _abc.Iterable[Global___KnownNode] | None = ...,
         leaders: _abc.Iterable[Global___GroupLeader] | None = ...,
         sizes: Global___Sizes | None = ...,
+        led: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["sizes", b"sizes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_led", b"_led", "led", b"led", "sizes", b"sizes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "leaders", b"leaders", "nodes", b"nodes", "rows", b"rows", "rows_index", b"rows_index", "sizes", b"sizes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_led", b"_led", "entries", b"entries", "leaders", b"leaders", "led", b"led", "nodes", b"nodes", "rows", b"rows", "rows_index", b"rows_index", "sizes", b"sizes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__led: _TypeAlias = _typing.Literal["led"]  # noqa: Y015
+    _WhichOneofArgType__led: _TypeAlias = _typing.Literal["_led", b"_led"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__led) -> _WhichOneofReturnType__led | None: ...
 
 Global___FollowResponse: _TypeAlias = FollowResponse  # noqa: Y015
 

@@ -53,7 +53,8 @@ class ProcessServiceServicer:
 
     def Follow(self, request_iterator, context):
         """Lets a process follow the node's first one, which has the replica of the meta group. The first
-        request says who calls. After that, both sides send only what has changed.
+        request says who calls. After that, both sides send only what has changed, and the first process a
+        heartbeat.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

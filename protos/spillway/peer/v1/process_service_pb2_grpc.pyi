@@ -35,7 +35,8 @@ class ProcessServiceStub:
     def __new__(cls, channel: _aio.Channel) -> ProcessServiceAsyncStub: ...
     Follow: _grpc.StreamStreamMultiCallable[_process_service_pb2.FollowRequest, _process_service_pb2.FollowResponse]
     """Lets a process follow the node's first one, which has the replica of the meta group. The first
-    request says who calls. After that, both sides send only what has changed.
+    request says who calls. After that, both sides send only what has changed, and the first process a
+    heartbeat.
     """
     Scrape: _grpc.UnaryUnaryMultiCallable[_process_service_pb2.ScrapeRequest, _process_service_pb2.ScrapeResponse]
     """Returns the metrics of the process that is called."""
@@ -47,7 +48,8 @@ class ProcessServiceAsyncStub(ProcessServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Follow: _aio.StreamStreamMultiCallable[_process_service_pb2.FollowRequest, _process_service_pb2.FollowResponse]  # type: ignore[assignment]
     """Lets a process follow the node's first one, which has the replica of the meta group. The first
-    request says who calls. After that, both sides send only what has changed.
+    request says who calls. After that, both sides send only what has changed, and the first process a
+    heartbeat.
     """
     Scrape: _aio.UnaryUnaryMultiCallable[_process_service_pb2.ScrapeRequest, _process_service_pb2.ScrapeResponse]  # type: ignore[assignment]
     """Returns the metrics of the process that is called."""
@@ -62,7 +64,8 @@ class ProcessServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_process_service_pb2.FollowResponse], _abc.AsyncIterator[_process_service_pb2.FollowResponse]]:
         """Lets a process follow the node's first one, which has the replica of the meta group. The first
-        request says who calls. After that, both sides send only what has changed.
+        request says who calls. After that, both sides send only what has changed, and the first process a
+        heartbeat.
         """
 
     @_abc_1.abstractmethod

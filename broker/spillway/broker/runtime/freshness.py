@@ -1,0 +1,129 @@
+"""Knows whether this process's directory may be out of date, and keeps the process from acting on old pauses, policies and tokens.
+
+    the process                                          refuses         grants leases   hands over its shards
+    has not caught up since it started                   everybody       no              after LEADERLESS_SECONDS
+    lacks the meta group's leader, LEADERLESS_SECONDS    stored tokens   yes             yes
+    has not heard its first process, SILENT_SECONDS      stored tokens   no              no
+    has not heard its first process, GONE_SECONDS        everybody       no              yes
+
+A node without the meta group's leader goes on granting: there may be none anywhere, and shards work without one. Shards are handed only to
+processes that do not hand over themselves.
+"""
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import NamedTuple
+
+from spillway.broker.runtime.context import Context
+from spillway.broker.runtime.members import Members
+from spillway.broker.runtime.shards import Shards
+from spillway.cluster.raft.host import IDLE_SECONDS, RaftHost
+from spillway.contract.backup import META_GROUP
+
+log = logging.getLogger(__name__)
+
+LOOK_SECONDS, START_LOOK_SECONDS = 0.25, 0.02
+SILENT_SECONDS = 2.0  # other nodes give up on a silent process after 1.5 s, so one that is merely busy is heard sooner
+GONE_SECONDS = 4.0  # a process that died is back sooner, and changes of leader would only disturb
+LEADERLESS_SECONDS = 3.0  # longer than an election
+
+STARTING = "this node has not caught up with the meta group since it started; ask another node"
+LEADERLESS = "this node has no contact with the meta group's leader, so it cannot tell whether a token is revoked; ask another node"
+SILENT = "this process has no news from its node's first process; ask another node"
+
+
+class Doubt(NamedTuple):
+    """Says why the directory may be out of date, and what follows from that. Without a reason, nothing does."""
+
+    why: str = ""
+    refuses_all: bool = False
+    grants: bool = True
+    hands_over: bool = False
+
+
+def doubt_of(caught_up: bool, leaderless_seconds: float, silent_seconds: float) -> Doubt:
+    """Returns the row of the module's table that applies."""
+    leaderless = leaderless_seconds >= LEADERLESS_SECONDS
+    if silent_seconds >= GONE_SECONDS:
+        return Doubt(SILENT, refuses_all=True, grants=False, hands_over=True)
+    if not caught_up:
+        return Doubt(STARTING, refuses_all=True, grants=False, hands_over=leaderless)
+    if silent_seconds >= SILENT_SECONDS:
+        return Doubt(SILENT, grants=False, hands_over=leaderless)
+    return Doubt(LEADERLESS, hands_over=True) if leaderless else Doubt()
+
+
+class Freshness:
+    """Watches where the directory comes from: the meta group's leader, and in all but the first process, that process."""
+
+    def __init__(self, context: Context, host: RaftHost, members: Members, shards: Shards) -> None:
+        self._context = context
+        self._host = host
+        self._members = members
+        self._shards = shards
+        self.doubt = doubt_of(False, 0.0, 0.0)
+        self.caught_up = asyncio.Event()
+        """Is set once the directory has had all that was committed. After a start it has only what was saved, which may be nothing."""
+        self.led = False
+        """Whether the node's replica of the meta group keeps up with a leader."""
+        self.on_doubt: Callable[[], None] = lambda: None
+        """Called when `doubt` has changed."""
+        self.on_look: Callable[[], None] = lambda: None
+        """Called regularly, about once a second in an idle process."""
+        self._leaderless_seconds = self._silent_seconds = 0.0
+        self._looked_at = self._heard_at = context.clock.monotonic()
+
+    def start(self) -> None:
+        """Call it before the host runs."""
+        self._looked_at = self._context.clock.monotonic()
+        self._shards.outdated = not self.doubt.grants
+
+    async def run(self) -> None:
+        """Looks again and again."""
+        while True:
+            if self.led and self._silent_seconds <= IDLE_SECONDS + LOOK_SECONDS:
+                await self._context.lull.pause(LOOK_SECONDS)
+            else:
+                await asyncio.sleep(LOOK_SECONDS if self.caught_up.is_set() or self.doubt.hands_over else START_LOOK_SECONDS)
+            self._look()
+            self.on_look()
+
+    def heard(self, led: bool) -> None:
+        """Notes that the first process has passed on all it knows, and its `led`."""
+        self.led, self._silent_seconds, self._heard_at = led, 0.0, self._context.clock.monotonic()
+        self._decide()
+
+    def _look(self) -> None:
+        host, now = self._host, self._context.clock.monotonic()
+        # Time in which this process stood still does not count: what the others said meanwhile waits in its sockets.
+        passed, self._looked_at = min(now - self._looked_at, IDLE_SECONDS), now
+        if host.process.first:
+            turns = host.turned is not None and now - host.turned < SILENT_SECONDS  # a disk that hangs stops turns, and not the loop
+            self.led = turns and host.is_led(META_GROUP) and (self.led or host.groups[META_GROUP].caught_up)
+
+        # A node that is alone misses nothing: without it, nothing changes.
+        if len(self._members) > 1 or not self.caught_up.is_set():
+            self._leaderless_seconds += passed
+        if len(self._members) > 1 and not host.process.first:
+            self._silent_seconds += min(passed, now - self._heard_at)
+        self._decide()
+        if not self._shards.stopping:
+            host.step_aside(self.doubt.hands_over)
+
+    def _decide(self) -> None:
+        if self.led:
+            self._leaderless_seconds = 0.0
+            self.caught_up.set()
+        doubt = doubt_of(self.caught_up.is_set(), self._leaderless_seconds, self._silent_seconds)
+        if doubt == self.doubt:
+            return
+
+        if doubt.why not in ("", STARTING) and not self._shards.stopping:
+            log.warning("refusing %s: %s", "all clients" if doubt.refuses_all else "stored tokens", doubt.why.partition(";")[0])
+        elif not doubt.why and self.doubt.why != STARTING:
+            log.info("serving all clients again")
+        self.doubt, self._shards.outdated = doubt, not doubt.grants
+        self._shards.take_turn()
+        self.on_doubt()
