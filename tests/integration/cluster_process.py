@@ -5,6 +5,8 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import grpc
@@ -12,7 +14,7 @@ from spillway.v1 import cluster_service_pb2 as pb
 from spillway.v1.cluster_service_pb2_grpc import ClusterServiceStub
 
 from demo.ports import free_ports
-from tests.integration import forked
+from tests.integration import forked, signals
 
 START_SECONDS = 30.0
 SHARDS = 6  # for clusters that give no number: each of three nodes leads two, and starts in half the time that sixteen shards take
@@ -38,10 +40,23 @@ class NodeProcess:
         self.process = forked.start(self.argv, self.env, self.log)
 
     def kill(self, sig: int = signal.SIGKILL) -> int:
-        """Sends a signal and waits for the process to end. Returns the exit code."""
+        """Sends a signal and waits for all processes of the node to end. Returns the exit code."""
         assert self.process is not None
+        children = signals.children_of(self.process.pid) if self.running else []
         self.process.send_signal(sig)
-        return self.process.wait(START_SECONDS)
+        code = self.process.wait(START_SECONDS)
+        signals.wait_ended(children)
+        return code
+
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Stops a node of one process with SIGSTOP, for the whole `with` block."""
+        assert self.process is not None
+        signals.freeze(self.process.pid)
+        try:
+            yield
+        finally:
+            self.process.send_signal(signal.SIGCONT)
 
     def stop(self) -> int:
         """Stops the node as planned, with SIGTERM."""

@@ -29,6 +29,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from demo.ports import free_ports
+from tests.integration import signals
 
 ROOT = Path(__file__).resolve().parents[2]
 COMMAND_SECONDS = 240.0  # an installation is one command
@@ -194,7 +195,7 @@ def _end(pid: int, sig: signal.Signals) -> None:
         os.kill(pid, sig)
         while _alive(pid):
             if time.monotonic() > deadline:
-                os.kill(pid, signal.SIGKILL)
+                signals.kill(pid)
                 return
             time.sleep(0.02)
     except (ProcessLookupError, FileNotFoundError):  # FileNotFoundError: the process ended while it was looked at

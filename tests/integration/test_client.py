@@ -2,7 +2,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 from collections import defaultdict
 from collections.abc import Callable
 from typing import Any
@@ -220,12 +219,8 @@ def test_a_frozen_node_is_worked_around(cluster: Cluster) -> None:
             await client.wait_ready(10)
             async with asyncio.timeout(60), client.producer() as producer:
                 await producer.send_many([Record("d", b"0", key=str(k)) for k in range(16)])
-                frozen = nodes.nodes["n1"]
-                frozen.process.send_signal(signal.SIGSTOP)
-                try:
+                with nodes.nodes["n1"].frozen():
                     await producer.send_many([Record("d", b"1", key=str(k)) for k in range(16)], timeout=30)
-                finally:
-                    frozen.process.send_signal(signal.SIGCONT)
             got = await receive(client, "d", {str(k): 2 for k in range(16)})
             assert all(numbers == [0, 1] for numbers in got.values())
 

@@ -3,7 +3,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import signal
 import time
 from collections.abc import Callable
 from typing import Any
@@ -208,14 +207,12 @@ def test_plain_clients_are_served_while_a_leader_hangs(cluster: Make) -> None:
     """A leader that is stopped by SIGSTOP keeps its connections open and says nothing. Other nodes pass requests on to the next leader, so
     plain clients wait neither for its credit nor for its answers."""
     running = cluster(3)
-    frozen, other = running.nodes["n1"], running.nodes["n2"]
+    leader, other = running.nodes["n1"], running.nodes["n2"]
     keys = [str(k) for k in range(16)]  # enough for most shards
     with grpc.insecure_channel(other.address) as channel:
         for key in keys:
             put(channel, "d", 0, 1, key)
-        assert frozen.process is not None
-        frozen.process.send_signal(signal.SIGSTOP)
-        try:
+        with leader.frozen():
             for key in keys:
                 put(channel, "d", 1, 1, key)
             got: dict[str, list[bytes]] = {key: [] for key in keys}
@@ -223,8 +220,6 @@ def test_plain_clients_are_served_while_a_leader_hangs(cluster: Make) -> None:
                 run = lease(channel, "d")
                 got[run.key] += [m.message.payload for m in run.messages]
                 ack(channel, run)
-        finally:
-            frozen.process.send_signal(signal.SIGCONT)
     assert all(payloads == [b"0", b"1"] for payloads in got.values())
 
 

@@ -17,6 +17,7 @@ from spillway.client.dispatcher.broker import ClientBroker
 from spillway.client.dispatcher.dispatcher import Dispatcher
 from standardwebhooks import Webhook
 
+from tests.integration import signals
 from tests.integration.http_receiver import SECONDS_MAX, Receiver
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -215,7 +216,7 @@ async def test_a_killed_program_holds_up_nothing(client: Client, receiver: Recei
     program = await children.start("dispatcher", *spillway("dispatch"), "--address", next(iter(client.topology.nodes.values())))
     await receiver.until(lambda: len(receiver.requests) == 2)
     async with dispatching(client):
-        os.kill(program.process.pid, signal.SIGKILL)
+        signals.kill(program.process.pid)
         died = True
         await settled(client, "crm")
     assert receiver.bodies("a") == receiver.bodies("b") == ["0", *numbers(5)]

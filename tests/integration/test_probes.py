@@ -1,7 +1,6 @@
 """Tests the probes of real processes."""
 from __future__ import annotations
 
-import signal
 import socket
 import subprocess
 import sys
@@ -44,10 +43,8 @@ def test_a_node_alone(cluster: Make) -> None:
     (port,) = free_ports(1)
     node = cluster(1, ["--probe-listen", f"127.0.0.1:{port}"]).nodes["n1"]
     until_they_say(port, "SERVING", "SERVING", "SERVING")
-    assert node.process is not None
-    node.process.send_signal(signal.SIGSTOP)
-    assert check(port, "liveness", seconds=2.0) in ("DEADLINE_EXCEEDED", "UNAVAILABLE")
-    node.process.send_signal(signal.SIGCONT)
+    with node.frozen():
+        assert check(port, "liveness", seconds=2.0) in ("DEADLINE_EXCEEDED", "UNAVAILABLE")
     until_they_say(port, "SERVING", "SERVING", "SERVING")
     assert node.stop() == 0
     assert check(port, "liveness") == "UNAVAILABLE"

@@ -3,7 +3,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import shutil
 import signal
 import urllib.request
@@ -15,6 +14,7 @@ from spillway.client import Client, Record, TokenScope
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, Settlement
 
 from demo.ports import free_ports
+from tests.integration import signals
 from tests.integration.certificates import SecureCluster
 from tests.integration.plain_client import lease, produce, record, settle
 from tests.integration.traffic import settled, traffic, until
@@ -73,7 +73,7 @@ async def test_a_process_that_dies_is_started_again_without_the_others(cluster) 
     async with Client(node.address) as client, traffic(client):
         for victim in ("n1/2", "n1"):
             before = await pids(client)
-            os.kill(before[victim], signal.SIGKILL)
+            await asyncio.to_thread(signals.kill, before[victim])
             await well(client, "n1")
             assert [name for name, pid in (await pids(client)).items() if pid != before[name]] == [victim]
 

@@ -16,6 +16,7 @@ import trustme
 
 from tests.helm.chart import Values, find, render
 from tests.helm.test_chart import SIGNED
+from tests.integration import signals
 from tests.pods.container import ROOT, Image, build, missing
 from tests.pods.kubelet import Kubelet, Pod, kubelet, until
 
@@ -274,7 +275,7 @@ def test_probes_and_the_stop_hook_while_others_are_away(cluster: Kubelet) -> Non
     again = cluster.start(second.name)
     cluster.await_ready(again)
     cluster.await_ready(first)
-    again.container.signal(signal.SIGSTOP)
+    signals.freeze(again.container.pid)
     assert cluster.probe(again, "livenessProbe") in ("DEADLINE_EXCEEDED", "UNAVAILABLE")
     again.container.signal(signal.SIGCONT)
     cluster.await_ready(again, cluster.start(third.name))

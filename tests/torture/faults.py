@@ -1,7 +1,6 @@
 """Defines faults of processes. Each is planned from a seed, and is over when `strike` returns."""
 from __future__ import annotations
 
-import signal
 import time
 from dataclasses import dataclass
 from random import Random
@@ -94,10 +93,8 @@ class Freeze:
     def strike(self, world: World) -> None:
         """See Fault."""
         victim, shards = world.victim(self.pick)
-        with world.fault(self.kind, shards, node=victim):
-            world.nodes.signal(victim, signal.SIGSTOP)
+        with world.fault(self.kind, shards, node=victim), world.nodes.nodes[victim].frozen():
             time.sleep(FREEZE_SECONDS)
-            world.nodes.signal(victim, signal.SIGCONT)
         world.recover()
 
 

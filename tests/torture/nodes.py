@@ -13,6 +13,7 @@ import grpc
 from spillway.v1 import cluster_service_pb2 as pb
 from spillway.v1.cluster_service_pb2_grpc import ClusterServiceStub
 
+from tests.integration import signals
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
 from tests.torture.network import ROOT, Network
 
@@ -82,21 +83,15 @@ class Nodes(ClusterProcesses):
         """Returns the nodes whose process runs, including frozen ones."""
         return [node for node in self.nodes.values() if node.running]
 
-    def signal(self, node_id: str, number: signal.Signals) -> None:
-        """Sends a signal, and does not wait."""
-        process = self.nodes[node_id].process
-        assert process is not None
-        process.send_signal(number)
-
     def kill_at_once(self, ids: list[str]) -> None:
         """Kills several nodes with SIGKILL, without a pause in between."""
-        for node_id in ids:
-            if self.nodes[node_id].running:
-                self.signal(node_id, signal.SIGKILL)
-        for node_id in ids:
-            process = self.nodes[node_id].process
-            assert process is not None
+        processes = [node.process for node in map(self.nodes.__getitem__, ids) if node.process is not None and node.running]
+        children = [child for process in processes for child in signals.children_of(process.pid)]
+        for process in processes:
+            process.kill()
+        for process in processes:
             process.wait(WAIT_SECONDS)
+        signals.wait_ended(children)
 
     def seen_by(self, node: Node) -> pb.Topology | None:
         """Returns the topology as a node sees it, if it answers."""
