@@ -1,4 +1,4 @@
-"""Tests what `helm upgrade` does to an installation of the last release's chart."""
+"""Tests what `helm upgrade` does to an installation of a released chart."""
 from __future__ import annotations
 
 import shutil
@@ -15,25 +15,26 @@ from tests.upgrade.release import RELEASES, ROOT, write_source
 MAY_CHANGE = {"minReadySeconds", "ordinals", "persistentVolumeClaimRetentionPolicy", "replicas", "revisionHistoryLimit", "template",
               "updateStrategy"}
 """All parts of a StatefulSet's spec that Kubernetes allows an update to change."""
+each_release = pytest.fixture(scope="module", params=RELEASES[1:], ids=lambda known: known.version)  # the first one has no chart
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory: pytest.TempPathFactory) -> Iterator[helm_python.Chart]:
-    """Provides the last release's chart, from this repository's history."""
+@each_release
+def released(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[helm_python.Chart]:
+    """Provides a release's chart, from this repository's history."""
     directory = tmp_path_factory.mktemp("released")
-    write_source(RELEASES[-1].commit, directory, str(PATH.relative_to(ROOT)))
+    write_source(request.param.commit, directory, str(PATH.relative_to(ROOT)))
     with helm_python.Chart.load(directory / PATH.relative_to(ROOT)) as loaded:
         yield loaded
 
 
-@pytest.fixture(scope="module")
-def reusing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[helm_python.Chart]:
-    """Provides today's chart with the last release's defaults, as `helm upgrade --reuse-values` renders it."""
+@each_release
+def reusing(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[helm_python.Chart]:
+    """Provides today's chart with a release's defaults, as `helm upgrade --reuse-values` renders it."""
     copy = tmp_path_factory.mktemp("reusing") / "spillway"
     shutil.copytree(PATH, copy)
-    old = subprocess.run(["git", "show", f"{RELEASES[-1].commit}:{PATH.relative_to(ROOT) / 'values.yaml'}"], cwd=ROOT, capture_output=True,
+    old = subprocess.run(["git", "show", f"{request.param.commit}:{PATH.relative_to(ROOT) / 'values.yaml'}"], cwd=ROOT, capture_output=True,
                          check=True).stdout
-    assert old != (PATH / "values.yaml").read_bytes()
+    assert old != (PATH / "values.yaml").read_bytes() or request.param == RELEASES[-1]
     (copy / "values.yaml").write_bytes(old)
     with helm_python.Chart.load(copy) as loaded:
         yield loaded

@@ -1,14 +1,13 @@
-"""Takes a cluster of the last release to forty processes, under load."""
+"""Takes a cluster of release 0.3.0 to forty processes, under load."""
 from __future__ import annotations
 
 import asyncio
-import os
-import signal
 from pathlib import Path
 
 import pytest
 from spillway.client import Client
 
+from tests.integration import signals
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.traffic import settled, traffic, until
 from tests.upgrade.conftest import PARAMETERS
@@ -18,7 +17,7 @@ EACH = 10
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("previous", PARAMETERS[-1:], indirect=True)
+@pytest.mark.parametrize("previous", PARAMETERS[1:2], indirect=True)  # the last one without processes
 async def test_four_nodes_become_forty_processes(previous: Release, tmp_path: Path) -> None:
     """A node keeps to one process while an older one is in its cluster, and has all from its next start on. Forty processes survive the
     death of some, and of a whole node. No send fails, and every message arrives once and in order."""
@@ -51,7 +50,7 @@ async def test_four_nodes_become_forty_processes(previous: Release, tmp_path: Pa
             found = await client.cluster.status()
             assert sum(len(node.processes) for node in found.nodes) == 40
             for number, node in enumerate(found.nodes):
-                os.kill(node.processes[number].pid, signal.SIGKILL)
+                await asyncio.to_thread(signals.kill, node.processes[number].pid)
             for node in nodes:
                 await runs(node.node_id, EACH)
 

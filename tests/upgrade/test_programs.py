@@ -14,21 +14,29 @@ from spillway.client.policy_file import load_destinations, load_routes
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.doc_page import blocks
-from tests.upgrade.release import RELEASES, ROOT, write_source
+from tests.upgrade.release import RELEASES, ROOT, Known, write_source
 
-RELEASE = RELEASES[-1]  # earlier releases have the same examples
-EXAMPLES = {"fan_out.py", "ordered_consumer.py", "produce.py", "redrive.py", "webhooks.py"}
-PROGRAMS = {"bridge.py", "guide.py", "raw.py"}  # from the documentation
+FIRST = {"fan_out.py", "ordered_consumer.py", "produce.py", "redrive.py", "webhooks.py", "bridge.py", "guide.py", "raw.py"}
+PROGRAMS = {"0.3.0": FIRST, "0.4.0": FIRST | {"customer_data.py", "pools.py", "app.py"}}  # earlier releases have those of 0.3.0
+ARGUMENTS = {"customer_data.py": ["--imported", "5000"]}
+ENDLESS = "receiver.py"  # uses nothing of Spillway
 ADDRESS = "127.0.0.1:7070"  # where these programs look for a node
 
 
+@pytest.fixture(params=[known for known in RELEASES if known.version in PROGRAMS], ids=lambda known: known.version)
+def release(request: pytest.FixtureRequest) -> Known:
+    """Provides each release with programs of its own."""
+    return request.param
+
+
 @pytest.fixture
-def released(tmp_path: Path) -> Path:
+def released(release: Known, tmp_path: Path) -> Path:
     """Writes the release's examples and documentation to a directory. The programs of its pages become files in `programs`."""
     try:
-        write_source(RELEASE.commit, tmp_path, "examples", "docs")
+        write_source(release.commit, tmp_path, "examples", "docs")
     except LookupError as error:
         pytest.skip(f"OLD PROGRAMS ARE NOT TESTED: {error}")
+    (tmp_path / "examples" / ENDLESS).unlink(missing_ok=True)
     (tmp_path / "programs").mkdir()
     for page in (tmp_path / "docs").glob("*.md"):
         for block in blocks(page):
@@ -56,17 +64,17 @@ def failures(programs: Iterable[Path], address: str, environment: Mapping[str, s
         text = program.read_text()
         assert ADDRESS in text, f"{program.name} does not say where its node is"
         program.write_text(text.replace(ADDRESS, address))
-        done = subprocess.run([sys.executable, str(program)], env={**os.environ, **(environment or {})}, capture_output=True, text=True,
-                              timeout=60)
+        done = subprocess.run([sys.executable, str(program), *ARGUMENTS.get(program.name, ())], env={**os.environ, **(environment or {})},
+                              capture_output=True, text=True, timeout=60)
         if done.returncode:
             found[program.name] = done.stderr
     return found
 
 
-def test_programs_of_a_release_run(released: Path, address: str) -> None:
+def test_programs_of_a_release_run(release: Known, released: Path, address: str) -> None:
     """The release's examples, and the programs in its documentation, still run. They check what they get, and end by themselves."""
     examples, programs = (sorted((released / folder).glob("*.py")) for folder in ("examples", "programs"))
-    assert ({one.name for one in examples}, {one.name for one in programs}) == (EXAMPLES, PROGRAMS)
+    assert {one.name for one in (*examples, *programs)} == PROGRAMS[release.version]
     assert failures([*examples, *programs], address) == {}
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 import grpc
 import pytest
-from spillway.broker.core.features import LEVEL_MAX, LEVELS, MEMBERS
+from spillway.broker.core.features import LEVEL_MAX, LEVELS, MEMBERS, TARGETS
 from spillway.client import Client, ClusterStatus, Destination, HttpTarget, Record, Unavailable
 from spillway.client.admin_wire import destination_to_pb
 from spillway.client.dispatcher.broker import ClientBroker
@@ -32,6 +32,7 @@ IDS = ("n1", "n2", "n3")
 MESSAGES = 200  # must arrive in each state of a cluster
 HOOK = Destination("hook", http=HttpTarget("https://example.com/", 5.0, 3, {"X-A": "b"}, allow_private_addresses=True, redirects_max=1))
 RULED = dataclasses.replace(HOOK, http=dataclasses.replace(HOOK.http, statuses={"404": "dead_letter"}))
+AUTO = dataclasses.replace(HOOK, http=dataclasses.replace(HOOK.http, concurrency_max="auto"))
 
 
 async def flows(flow: Traffic) -> None:
@@ -86,8 +87,10 @@ async def test_a_cluster_is_upgraded_node_by_node(previous: Release, cluster: Ma
         async with Client(processes.addresses) as client, traffic(client) as flow:
             await flows(flow)
             assert (await client.admin.create_destination(HOOK)).http == HOOK.http
-            (told,) = (await client.admin.update_destination(RULED)).warnings
-            assert told.startswith("destination.http.statuses: the node is too old for it")
+            too_new, field, level = (RULED, "statuses", TARGETS) if previous.level < TARGETS else (AUTO, "concurrency", 5)
+            (told,) = (await client.admin.update_destination(too_new)).warnings
+            assert told.startswith(f"destination.http.{field}") and "the node is too old for it" in told
+            await client.admin.update_destination(HOOK)
             for node_id in IDS:
                 node = processes.nodes[node_id]
                 node.env = {}
@@ -113,10 +116,10 @@ async def test_a_cluster_is_upgraded_node_by_node(previous: Release, cluster: Ma
                             return await client.admin.get_destination("hook") == changed
                         await until("the node knows what it changed through an older one", known)
                     # Asks this node directly. The client would ask the old node next, and only warn as above.
-                    refusal = f"at feature level {previous.level}, and this needs 4: upgrade every node"
+                    refusal = f"at feature level {previous.level}, and this needs {level}: upgrade every node"
                     with grpc.insecure_channel(node.address) as channel, pytest.raises(grpc.RpcError, match=refusal):
                         AdminServiceStub(channel).UpdateDestination(
-                            UpdateDestinationRequest(destination=destination_to_pb(RULED)), timeout=5)
+                            UpdateDestinationRequest(destination=destination_to_pb(too_new)), timeout=5)
 
             async def raised() -> bool:
                 return (await client.cluster.status()).feature_level == LEVEL_MAX
@@ -195,7 +198,7 @@ async def test_an_upgrade_is_taken_back(previous: Release, cluster: Make) -> Non
             await flows(flow)
 
 
-@pytest.mark.parametrize("previous", PARAMETERS[-1:], indirect=True)  # for a dispatcher all nodes before 0.4 are alike
+@pytest.mark.parametrize("previous", PARAMETERS[1:], indirect=True)  # for a dispatcher all nodes before 0.4 are alike
 async def test_a_dispatcher_stands_beside_both(previous: Release, cluster: Make) -> None:
     """A dispatcher of this version delivers everything once and in order while the cluster is upgraded: from nodes of the earlier release,
     from both versions together, and from upgraded nodes."""
