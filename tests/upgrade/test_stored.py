@@ -90,7 +90,8 @@ async def test_what_the_last_release_stored_opens_whole(previous: Release, tmp_p
             await until("tenant a has its messages", delivered)
             before = await stored(client)
             assert all(before)
-        await asyncio.to_thread(subprocess.run, [*SPILLWAY, "backup", backup, "-a", node.address], env=os.environ | previous.env, check=True)
+        await asyncio.to_thread(subprocess.run, [*SPILLWAY, "backup", backup, "-a", node.address],
+                                env=os.environ | previous.env, check=True)
         await asyncio.to_thread(node.kill)
 
         await asyncio.to_thread(subprocess.run, [*SPILLWAY, "restore", backup, "--data-dir", str(tmp_path / "restored")], check=True)

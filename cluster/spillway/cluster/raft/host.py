@@ -818,7 +818,9 @@ class RaftHost:
         who leads."""
         loop = asyncio.get_running_loop()
         until = loop.time() + seconds
-        while self._epochs and not self._stopping and loop.time() < until and self.step_aside(True):
+        while self._epochs and not self._stopping and loop.time() < until:
+            if not self.step_aside(True):
+                break
             await asyncio.sleep(0.02)
 
     async def stop(self, seconds: float = STOP_SECONDS) -> None:
