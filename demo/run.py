@@ -143,7 +143,7 @@ class Demo:
         for name in self.kinds:
             await client.admin.create_destination(Destination(
                 name, DeliveryPolicy(backoff_base=0.1, backoff_cap=2.0),
-                HttpTarget(self.urls[name], TIMEOUT_SECONDS, allow_private_addresses=True)))
+                HttpTarget(self.urls[name], TIMEOUT_SECONDS, "auto", allow_private_addresses=True)))
 
     # Course
 

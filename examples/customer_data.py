@@ -48,9 +48,9 @@ async def integrations(request: web.BaseRequest) -> web.Response:
 async def configure(client: Client, url: str) -> None:
     """Makes a destination for each integration, gives each customer its settings there, and routes all events to the three."""
     batch = Batch(messages_max=200, wait=0.05, wrapper='{"batch": ${events}}', failed="body.errors")
-    targets = {"example-analytics": HttpTarget(f"{url}/analytics", batch=batch, allow_private_addresses=True),
-               "example-crm": HttpTarget(f"{url}/crm", method="PUT", allow_private_addresses=True),
-               "example-hooks": HttpTarget(url_per_tenant=True, allow_private_addresses=True)}
+    targets = {"example-analytics": HttpTarget(f"{url}/analytics", concurrency_max="auto", batch=batch, allow_private_addresses=True),
+               "example-crm": HttpTarget(f"{url}/crm", concurrency_max="auto", method="PUT", allow_private_addresses=True),
+               "example-hooks": HttpTarget(url_per_tenant=True, concurrency_max="auto", allow_private_addresses=True)}
     for name, http in targets.items():
         await client.admin.update_destination(Destination(name, DeliveryPolicy(backoff_base=0.05), http), create=True)
     await client.admin.update_tenants("example-analytics", [Tenant(c, Endpoint(headers={"X-Api-Key": f"key-{c}"})) for c in CUSTOMERS])

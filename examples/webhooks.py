@@ -61,7 +61,7 @@ async def main(address: str) -> None:
     async with Client(address) as client:
         await client.admin.update_destination(Destination(
             "example-webhooks", DeliveryPolicy(backoff_base=0.1, backoff_cap=1.0),
-            HttpTarget(f"http://127.0.0.1:{port}/events", signing_secrets=(SECRET,), headers={"X-Team": "billing"},
+            HttpTarget(f"http://127.0.0.1:{port}/events", concurrency_max="auto", signing_secrets=(SECRET,), headers={"X-Team": "billing"},
                        allow_private_addresses=True)), create=True)  # without it, a URL on this machine is refused
         async with client.producer() as producer:
             await producer.send_many(Record("example-webhooks", b"%d" % n, "acme", f"customer-{c}")

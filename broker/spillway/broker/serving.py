@@ -19,6 +19,7 @@ from spillway.broker.services.messages import Messages
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.overview import Overview
 from spillway.broker.services.produce import Intake
+from spillway.broker.services.progress import Progress
 from spillway.broker.services.queue import QueueService
 from spillway.broker.services.queues import Queues
 from spillway.broker.services.receivers import Receivers
@@ -60,8 +61,9 @@ def simple_service(node: Node, queue: QueueService, audit: Audit | None = None) 
 def explain_of(node: Node, peer: bool = False) -> Explain:
     """Returns the part that explains why messages do not move."""
     leader, shards = _leaders(node, peer)
-    causes = Causes(node.meta, node.shards, node.scheduler, node.gates)
-    return Explain(leader, shards, causes, node.scheduler, node.members, node.status, node.context.now_ms)
+    progress = Progress(node.shards, node.scheduler, node.gates, node.context.now_ms)
+    causes = Causes(node.meta, node.shards, node.scheduler, node.gates, progress, node.context.config.shards)
+    return Explain(leader, shards, causes, progress, node.members, node.status, node.context.now_ms)
 
 
 def admin_service(node: Node, peer: bool = False) -> AdminService:

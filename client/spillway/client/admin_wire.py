@@ -46,6 +46,7 @@ from spillway.client.model import (
 )
 from spillway.client.policy import CLASSES, NackPolicy
 from spillway.contract.policy import BYTES, COUNT, COUNT_MAX, FIELDS, NACK_POLICY, NUMBER, SECONDS, SWITCH, TENANTS, Field, given, put
+from spillway.contract.reasons import is_throttling
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import history_pb2, http_pb2, token_pb2
 from spillway.v1.queue_service_pb2 import Outcome
@@ -353,7 +354,10 @@ def failure_from_pb(found: Any) -> Failure | None:
     if not found.HasField("last_failure"):
         return None
     failure = found.last_failure
-    return Failure(moment(failure.fail_time), _known(FailureKind, failure.outcome), failure.reason)
+    kind = _known(FailureKind, failure.outcome)
+    if kind is FailureKind.THROTTLED and not is_throttling(failure.reason):
+        kind = FailureKind.PARKED
+    return Failure(moment(failure.fail_time), kind, failure.reason)
 
 
 def waiting_from_pb(one: pb.WaitingQueue) -> WaitingQueue:
@@ -404,7 +408,7 @@ def explanation_from_pb(one: pb.ExplainResponse) -> Explanation:
     """Translates an explanation."""
     return Explanation(one.sentence, _known(StallCause, one.cause), _moment_of(one, "until_time"), one.messages,
                        _moment_of(one, "drain_time"), one.remedy, failure_from_pb(one),
-                       tuple(Problem(p.what, p.remedy, p.urgent) for p in one.problems))
+                       tuple(Problem(p.what, p.remedy, p.urgent) for p in one.problems), one.slots_full)
 
 
 def peeked_from_pb(one: pb.PeekedMessage) -> PeekedMessage:

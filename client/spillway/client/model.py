@@ -179,9 +179,10 @@ class FailureKind(enum.Enum):
 
     EXPIRED = 0  # the lease expired before the consumer settled the message
     RETRY = 2
-    THROTTLED = 3
+    THROTTLED = 3  # HTTP 429, or a consumer said so
     DOWN = 4
     REJECT = 5
+    PARKED = -3  # a dispatcher parked the tenant for another reason, such as HTTP 401 or a timeout; the protocol says THROTTLED
 
 
 @dataclass(frozen=True, slots=True)
@@ -232,7 +233,7 @@ class StallCause(enum.Enum):
     PAUSED = 3  # an operator paused it
     PARKED = 4  # an operator parked it, or THROTTLED or DOWN did
     LEASED = 5  # a consumer has its first message
-    BACKOFF = 6  # its first message failed, and waits to be tried again
+    BACKOFF = 6  # its first message failed, and waits to be tried again; or its last deliveries failed
     DELAYED = 7  # its first message may not be delivered yet
     LIMIT = 8  # a rate or concurrency limit is used up
     NO_CONSUMER = 9  # nobody subscribes
@@ -248,10 +249,11 @@ class Explanation:
     cause: StallCause
     until_time: datetime | None  # when the cause ends by itself; None: unknown or never
     messages: int  # how many wait or are leased
-    drain_time: datetime | None  # when they will all be delivered, at the present rate; None: unknown
+    drain_time: datetime | None  # when they will all be delivered, at their own recent pace; None: unknown
     remedy: str = ""  # what to do, with commands to type; "": nothing
     last_failure: Failure | None = None
     problems: tuple[Problem, ...] = ()  # what else is wrong and matters here, such as a full disk
+    slots_full: bool = False  # whether messages wait behind a fixed `concurrency_max`, or a limit that failures have lowered
 
 
 @dataclass(frozen=True, slots=True)

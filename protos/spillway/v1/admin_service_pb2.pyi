@@ -322,7 +322,7 @@ class _StallCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StallCause
     STALL_CAUSE_UNSPECIFIED: _StallCause.ValueType  # 0
     """Never sent."""
     STALL_CAUSE_NONE: _StallCause.ValueType  # 1
-    """It is moving: messages are being delivered, or will be soon."""
+    """Nothing holds it up: messages are being delivered, or wait for their turn."""
     STALL_CAUSE_EMPTY: _StallCause.ValueType  # 2
     """It has no messages."""
     STALL_CAUSE_PAUSED: _StallCause.ValueType  # 3
@@ -332,7 +332,7 @@ class _StallCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StallCause
     STALL_CAUSE_LEASED: _StallCause.ValueType  # 5
     """Its first message is leased."""
     STALL_CAUSE_BACKOFF: _StallCause.ValueType  # 6
-    """Its first message failed and waits for the end of its backoff."""
+    """Its first message failed and waits for the end of its backoff, or its last deliveries failed."""
     STALL_CAUSE_DELAYED: _StallCause.ValueType  # 7
     """Its first message has a delay that has not ended."""
     STALL_CAUSE_LIMIT: _StallCause.ValueType  # 8
@@ -350,7 +350,7 @@ class StallCause(_StallCause, metaclass=_StallCauseEnumTypeWrapper):
 STALL_CAUSE_UNSPECIFIED: StallCause.ValueType  # 0
 """Never sent."""
 STALL_CAUSE_NONE: StallCause.ValueType  # 1
-"""It is moving: messages are being delivered, or will be soon."""
+"""Nothing holds it up: messages are being delivered, or wait for their turn."""
 STALL_CAUSE_EMPTY: StallCause.ValueType  # 2
 """It has no messages."""
 STALL_CAUSE_PAUSED: StallCause.ValueType  # 3
@@ -360,7 +360,7 @@ STALL_CAUSE_PARKED: StallCause.ValueType  # 4
 STALL_CAUSE_LEASED: StallCause.ValueType  # 5
 """Its first message is leased."""
 STALL_CAUSE_BACKOFF: StallCause.ValueType  # 6
-"""Its first message failed and waits for the end of its backoff."""
+"""Its first message failed and waits for the end of its backoff, or its last deliveries failed."""
 STALL_CAUSE_DELAYED: StallCause.ValueType  # 7
 """Its first message has a delay that has not ended."""
 STALL_CAUSE_LIMIT: StallCause.ValueType  # 8
@@ -1529,7 +1529,7 @@ class Failure(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     outcome: _queue_service_pb2.Outcome.ValueType
     """What the consumer said: RETRY, THROTTLED, DOWN or REJECT. Unspecified if it said nothing and
-    its lease expired.
+    its lease expired. A dispatcher says THROTTLED whenever it parks a tenant; the reason tells why.
     """
     reason: _builtins.str
     """The consumer's reason, on one line, up to 256 characters. May be empty."""
@@ -3139,6 +3139,7 @@ class ExplainResponse(_message.Message):
     LAST_FAILURE_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
     QUEUES_STUCK_FIELD_NUMBER: _builtins.int
+    SLOTS_FULL_FIELD_NUMBER: _builtins.int
     sentence: _builtins.str
     """One sentence for people, with names and times."""
     cause: Global___StallCause.ValueType
@@ -3151,14 +3152,18 @@ class ExplainResponse(_message.Message):
     """What to do about the cause, with commands to type; empty if nothing has to be done."""
     queues_stuck: _builtins.int
     """For a destination: as in DestinationStats."""
+    slots_full: _builtins.bool
+    """Messages wait because as many requests are in flight as a fixed `concurrency_max` allows, or a
+    limit that failures have lowered.
+    """
     @_builtins.property
     def until_time(self) -> _timestamp_pb2.Timestamp:
         """When the cause ends by itself; unset if that is unknown or never."""
 
     @_builtins.property
     def drain_time(self) -> _timestamp_pb2.Timestamp:
-        """When all of them will have been delivered, at the pace of the last half minute; unset if
-        unknown.
+        """When all of them will have been delivered, at their own pace of the last half minute. Unset if
+        nothing of them was delivered lately, or if some are failing, parked, paused or delayed.
         """
 
     @_builtins.property
@@ -3182,10 +3187,11 @@ class ExplainResponse(_message.Message):
         last_failure: Global___Failure | None = ...,
         problems: _abc.Iterable[_cluster_service_pb2.Problem] | None = ...,
         queues_stuck: _builtins.int = ...,
+        slots_full: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["drain_time", b"drain_time", "last_failure", b"last_failure", "until_time", b"until_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "drain_time", b"drain_time", "last_failure", b"last_failure", "messages", b"messages", "problems", b"problems", "queues_stuck", b"queues_stuck", "remedy", b"remedy", "sentence", b"sentence", "until_time", b"until_time", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "drain_time", b"drain_time", "last_failure", b"last_failure", "messages", b"messages", "problems", b"problems", "queues_stuck", b"queues_stuck", "remedy", b"remedy", "sentence", b"sentence", "slots_full", b"slots_full", "until_time", b"until_time", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -88,7 +88,7 @@ def test_explain_prints_the_sentence(run: Run, state: AdminState) -> None:
     assert asked(state, pb.ExplainRequest)[-1] == pb.ExplainRequest(destination="d", tenant="t", key="k")
     found = json.loads(run("explain", "d", "-o", "json")[1])
     assert found == {"sentence": "It is parked.", "cause": "parked", "until_time": "2023-11-14T22:13:20+00:00", "messages": 3,
-                     "drain_time": None, "remedy": "", "last_failure": None, "problems": []}
+                     "drain_time": None, "remedy": "", "last_failure": None, "problems": [], "slots_full": False}
     state.explanation.remedy = "spillway unpark d"
     state.explanation.last_failure.CopyFrom(pb.Failure(fail_time=STAMP, outcome=4, reason="HTTP 503"))
     state.explanation.problems.add(what="the disk is full", remedy="free some")

@@ -68,6 +68,17 @@ def test_without_a_delivery_nothing_is_well() -> None:
     assert watcher.incidents.incidents == {}
 
 
+def test_a_tenant_recovers_only_by_a_delivery_of_its_own() -> None:
+    """Deliveries of its neighbours do not count. One delivery of its own does, even if the nodes forget it before the calm is over."""
+    watcher = Watcher()
+    watcher.look(down(b"d\0t"), minutes=7)
+    watcher.look(Standing(b"d", acked=100), minutes=10)
+    assert [kind for _, kind, _ in watcher.told] == ["failing"]
+    watcher.look(Standing(b"d\0t", delivered_ms=watcher.now), complete=False)
+    watcher.look()
+    assert [kind for _, kind, _ in watcher.told] == ["failing", "recovered"]
+
+
 def test_what_is_missing_is_not_over() -> None:
     """While a shard has no leader, failures elsewhere are told, but no incident ends."""
     watcher = Watcher()

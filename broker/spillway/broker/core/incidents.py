@@ -44,12 +44,14 @@ class Standing(NamedTuple):
     acked: int = 0  # messages acknowledged so far
     dead: int = 0  # dead letters that are there
     dead_lettered: int = 0  # dead letters that there ever were
+    # Of tenants only:
+    delivered_ms: int = 0  # when a message was last acknowledged; 0: not lately
 
     def joined(self, other: Standing) -> Standing:
         """Returns how the scope fares in the shards of both."""
         since = min(filter(None, (self.since_ms, other.since_ms)), default=0)
         return Standing(self.scope, self.fails or other.fails, since, self.acked + other.acked, self.dead + other.dead,
-                        self.dead_lettered + other.dead_lettered)
+                        self.dead_lettered + other.dead_lettered, max(self.delivered_ms, other.delivered_ms))
 
 
 class Incident(NamedTuple):
@@ -61,6 +63,7 @@ class Incident(NamedTuple):
     due: int  # notices that were due so far
     told: int  # the last notice that was told; 0: none
     acked: int  # messages of the destination that had been acknowledged at `seen_ms`
+    delivered: bool = False  # of a tenant: one of its messages was acknowledged after `seen_ms`
 
 
 class Losses(NamedTuple):
@@ -123,7 +126,11 @@ class Incidents:
                 if due > known.told:
                     notices.append(Notice(Kind.STILL_FAILING if known.told else Kind.FAILING, scope, known.since_ms, due))
                 due = max(due, self._step(now - known.since_ms))
-            self.incidents[scope] = known._replace(seen_ms=now, due=due, acked=_acked(standings, scope) if complete else known.acked)
+            self.incidents[scope] = known._replace(seen_ms=now, due=due, acked=_acked(standings, scope) if complete else known.acked,
+                                                   delivered=False)
+        for scope, incident in self.incidents.items():
+            if scope not in failing and scope in standings and standings[scope].delivered_ms >= incident.seen_ms:
+                self.incidents[scope] = incident._replace(delivered=True)
         if complete:
             notices += self._over(standings, failing, now)
             notices += self._lost(standings, now)
@@ -169,18 +176,19 @@ class Incidents:
 
     def _over(self, standings: Mapping[bytes, Standing], failing: Mapping[bytes, int], now: int) -> list[Notice]:
         """Returns the last notices of incidents that have ended, and forgets those that need none. A scope has recovered only if something
-        was delivered since."""
+        of its own was delivered since."""
         notices = []
         for scope, incident in list(self.incidents.items()):
             calm = now - incident.seen_ms
             if scope in failing:
                 continue
+            delivered = _acked(standings, scope) > incident.acked if scope == _destination(scope) else incident.delivered
             if not incident.told:
                 if incident.due:  # another node may have told it; nobody should hear of an end without its beginning
                     notices.append(Notice(Kind.FAILING, scope, incident.since_ms, incident.due))
                 else:
                     del self.incidents[scope]
-            elif calm >= self._after_ms // CALM and _acked(standings, scope) > incident.acked:
+            elif calm >= self._after_ms // CALM and delivered:
                 notices.append(Notice(Kind.RECOVERED, scope, incident.since_ms, 0))
             elif calm > FORGET_MS:
                 del self.incidents[scope]

@@ -24,8 +24,9 @@ class Tenant:
 class Counters:
     """Counts what one destination has and had in a shard; see rows.StatsRow."""
 
-    __slots__ = ("acked", "cold", "dead", "dead_lettered", "deduplicated", "dirty", "discarded", "enqueued", "expired", "leased",
-                 "leases", "messages", "meter", "name", "overflowed", "purged", "queues", "redriven", "retried", "size", "ttl_expired")
+    __slots__ = ("acked", "acked_ms", "cold", "dead", "dead_lettered", "deduplicated", "dirty", "discarded", "enqueued", "expired",
+                 "leased", "leases", "messages", "meter", "name", "overflowed", "purged", "queues", "redriven", "retried", "size",
+                 "ttl_expired")
 
     def __init__(self, name: bytes) -> None:
         self.name = name
@@ -34,6 +35,7 @@ class Counters:
         self.leases = 0  # live ones. Neither this nor `leased` (messages) is stored: both are counted when leases are loaded
         self.enqueued = self.acked = self.dead_lettered = self.retried = self.expired = 0
         self.size = self.ttl_expired = self.purged = self.redriven = self.discarded = self.deduplicated = self.overflowed = 0
+        self.acked_ms = 0  # when a consumer last acknowledged a message; for people, and not stored
         self.dirty = False  # differ from their row
         self.meter: Meter | None = None  # while this node leads the shard, if somebody wants metrics
 

@@ -29,10 +29,11 @@ from spillway.broker.runtime.links import Links
 from spillway.broker.runtime.members import Members
 from spillway.broker.runtime.meta import MetaRuntime
 from spillway.broker.runtime.shards import Shards
+from spillway.contract.reasons import is_throttling
 from spillway.peer.v1 import incident_service_pb2 as pb
-from spillway.v1.admin_service_pb2 import ExplainResponse
+from spillway.v1.admin_service_pb2 import ExplainResponse, Failure
 from spillway.v1.message_pb2 import Message
-from spillway.v1.queue_service_pb2 import Outcome, ProduceRecord, ProduceRequest
+from spillway.v1.queue_service_pb2 import OUTCOME_THROTTLED, Outcome, ProduceRecord, ProduceRequest
 
 log = logging.getLogger(__name__)
 
@@ -137,7 +138,8 @@ class Events:
         now = self._context.now_ms()  # another node's clock may be ahead, and no time may lie in the future
         self._incidents.restore(
             min(memory.looks, LOOKS_MAX),
-            (Incident(one.scope, min(one.since_ms, now), min(one.seen_ms, now), one.due, one.told, one.acked) for one in memory.incidents),
+            (Incident(one.scope, min(one.since_ms, now), min(one.seen_ms, now), one.due, one.told, one.acked, one.delivered)
+             for one in memory.incidents),
             (Losses(one.destination, one.told, min(one.told_ms, now), min(one.new_ms, now), one.steps) for one in memory.losses))
         return True
 
@@ -167,9 +169,13 @@ class Events:
                     await asyncio.sleep(0)
                 for scope, since in runtime.stuck.tenants(name, QUEUES_LOOKED_AT_MAX).items():
                     _fails(found, scope, since)
-        for scope in list(self._gates.failed):
+        for scope in self._gates.failing():
             failure = self._shards.last_failure(scope)
             _fails(found, scope, 0 if failure is None else failure.at_ms)
+        now = self._context.now_ms()
+        for scope in (incident.scope for incident in request.memory.incidents):
+            if scope not in found and (delivered_ms := self._shards.delivered_ms(scope, now)):
+                found[scope] = Standing(scope, delivered_ms=delivered_ms)
 
         response.standings.extend(pb.Standing(**one._asdict()) for one in found.values())
         return response
@@ -220,7 +226,7 @@ def event(notice: Notice, explained: ExplainResponse, now: int) -> dict[str, Any
         "since": _moment(notice.since_ms),
         "last_failure": {
             "time": _moment(failure.fail_time.ToMilliseconds()),
-            "outcome": Outcome.Name(failure.outcome).removeprefix("OUTCOME_").lower() if failure.outcome else "expired",
+            "outcome": _outcome(failure),
             "reason": failure.reason,
         } if explained.HasField("last_failure") else None,
         "messages": explained.messages,
@@ -229,6 +235,12 @@ def event(notice: Notice, explained: ExplainResponse, now: int) -> dict[str, Any
         "explanation": told(explained.sentence),
         "remedy": told(explained.remedy),
     }
+
+
+def _outcome(failure: Failure) -> str:
+    if failure.outcome == OUTCOME_THROTTLED and not is_throttling(failure.reason):
+        return "parked"
+    return Outcome.Name(failure.outcome).removeprefix("OUTCOME_").lower() if failure.outcome else "expired"
 
 
 def _moment(ms: int) -> str:
@@ -249,7 +261,7 @@ def _joined(answers: Iterable[pb.GetStandingsResponse], silent: set[bytes]) -> d
     for answer in answers:
         for one in answer.standings:
             if one.scope.partition(b"\0")[0] not in silent:
-                part = Standing(one.scope, one.fails, one.since_ms, one.acked, one.dead, one.dead_lettered)
+                part = Standing(one.scope, one.fails, one.since_ms, one.acked, one.dead, one.dead_lettered, one.delivered_ms)
                 known = total.get(one.scope)
                 total[one.scope] = part if known is None else known.joined(part)
     return total

@@ -18,6 +18,7 @@ from spillway.broker.core.directory import Hold
 from spillway.broker.core.gates import CLOSED, FOR_EVER, HALF_OPEN, OPEN, Event, after
 from spillway.broker.core.policy import park_ms
 from spillway.broker.core.scheduler import Pick, Scheduler
+from spillway.broker.core.scopes import destination_of, tenant_scope_of
 from spillway.broker.runtime.context import Context
 from spillway.broker.runtime.timers import Timers
 
@@ -60,6 +61,9 @@ class GateShard(Protocol):
     def open_gate(self, scope: bytes) -> None:
         """Proposes to open one of them."""
 
+    def has_messages(self, scope: bytes) -> bool:
+        """Returns whether a destination or a tenant has messages in it."""
+
 
 class Gates:
     """Knows every gate that is not simply open."""
@@ -88,6 +92,7 @@ class Gates:
         self._take_turn = take_turn
         self.failed: dict[bytes, tuple[int, int]] = {}
         """Closed by failures, of all shards that this node leads: scope -> (until in ms since 1970, how often in a row)."""
+        self._emptied: set[bytes] = set()  # those of them that may have no messages left
         self._followed: dict[bytes, Hold] = {}  # operators' gates that the scheduler knows
         self._elsewhere: dict[bytes, int] = {}  # closed by other nodes -> until, as the scheduler knows it
         self._heard_ms: dict[bytes, int] = {}  # closed by other nodes -> when one of them last said so
@@ -142,6 +147,22 @@ class Gates:
         self._news.set()
         self._take_turn()
         return found
+
+    def queue_removed(self, queue: bytes) -> None:
+        """Notes that a queue is gone without a delivery, so that its gates may hold nothing back any more."""
+        self._emptied.update(scope for scope in (destination_of(queue), tenant_scope_of(queue)) if scope in self.failed)
+
+    def open_unused(self) -> None:
+        """Opens the gates that are due and have nothing to probe with, as after a purge. They would be remembered for ever."""
+        now = self._context.now_ms()
+        for scope in [scope for scope, (until, _) in self.failed.items() if until <= now and not self._has_messages(scope)]:
+            self.open(scope)
+        self._emptied &= self.failed.keys()
+
+    def _has_messages(self, scope: bytes) -> bool:
+        led = [shard for shard in self._shards.values() if shard.leading]
+        # A shard that closed the gate nearly always has some, and to ask the others may cost a read each.
+        return any(shard.has_messages(scope) for shard in led if scope in shard.gates) or any(shard.has_messages(scope) for shard in led)
 
     def _tell(self, scope: bytes, event: Event) -> None:
         self._scheduler.set_gate(scope, after(self._scheduler.gate(scope), event))
@@ -228,15 +249,19 @@ class Gates:
 
     # For people
 
+    def failing(self) -> list[bytes]:
+        """Returns the scopes whose messages wait behind a gate that failures closed. What has no messages left does not fail."""
+        return [scope for scope in self.failed if scope not in self._emptied or self._has_messages(scope)]
+
     def closed_scopes(self) -> set[bytes]:
         """Returns every scope that anybody keeps closed, as far as this node knows."""
         now = self._context.now_ms()
-        return {*self.failed, *self._elsewhere, *(scope for scope, hold in self._holds().items() if _holds_now(hold, now))}
+        return {*self.failing(), *self._elsewhere, *(scope for scope, hold in self._holds().items() if _holds_now(hold, now))}
 
     def closed_by_failures_or_operators(self) -> set[bytes]:
         """Returns the same without those that only other nodes keep closed."""
         now = self._context.now_ms()
-        return {*self.failed, *(scope for scope, hold in self._holds().items() if _holds_now(hold, now))}
+        return {*self.failing(), *(scope for scope, hold in self._holds().items() if _holds_now(hold, now))}
 
     def why_closed(self, scope: bytes) -> Closed | None:
         """Returns what keeps a gate closed: operators first, then failures, then other nodes."""

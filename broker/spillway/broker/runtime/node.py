@@ -46,7 +46,6 @@ from spillway.broker.runtime.shard import ShardRuntime, Surroundings
 from spillway.broker.runtime.shards import Shards
 from spillway.broker.runtime.siblings import Siblings
 from spillway.broker.runtime.spare_time import SpareTime
-from spillway.broker.runtime.timers import Timers
 from spillway.broker.runtime.topology import Topology
 from spillway.broker.runtime.upkeep import Upkeep
 from spillway.cluster.clock import Clock, SystemClock
@@ -89,17 +88,17 @@ class Node:
                                          lull=Lull(lambda: host.idle), tenancy=meta.tenancy, feature=meta.feature)
         news = asyncio.Event()  # set when other nodes should hear something soon
         self.scheduler = scheduler = Scheduler(context.policy)
-        self.timers = Timers()
         self.checkpoints = Checkpoints()
-        self.shards = shards = Shards(host.wake)
+        self.shards = shards = Shards(host.wake, context.now_ms())
+        self.timers = shards.timers
         self.gates = gates = Gates(context, scheduler, self.timers, shards, lambda: meta.directory.holds,
                                    lambda: len(members.processes) == 1, news, shards.take_turn)
         self.leaders = leaders = Leaders(members, host, shards, meta)
         self.links = links = Links(members, lambda process: host.in_touch(node_of(process)), leaders.of, tls)
         self.reroute = Reroute(context, shards, leaders, links, members)
         unscheduled: list[ShardRuntime] = []
-        self._around = Surroundings(context, scheduler, self.timers, gates, self.checkpoints, self.topology, self.reroute,
-                                    meta.ttl_destinations, unscheduled)
+        self._around = Surroundings(context, scheduler, self.timers, shards.deliveries, gates, self.checkpoints, self.topology,
+                                    self.reroute, meta.ttl_destinations, unscheduled)
 
         # Leases, budgets, and what nodes tell each other of them
         self.settings = scheduler.settings = KnownSettings(context, shards, scheduler, gates, leaders, links)
@@ -126,7 +125,7 @@ class Node:
         self.balance = Balance(context, meta, members, presence, self.levels, self.placement, self.joining, shards)
         self.backups = Backups(context, store, meta, shards)
         self.upkeep = Upkeep(context, store, host, meta, shards, scheduler, self.timers, self.granting, self.on_demand, self.checkpoints,
-                             self.disk, self.crowding)
+                             self.disk, self.crowding, gates)
 
         if host.process.first:
             host.add_group(META_GROUP, meta_founders(config), meta)

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from spillway.broker.core import entry as e
+from spillway.broker.core.deliveries import Deliveries
 from spillway.broker.core.entry import Enqueue, Entry, HeadsEntry, decode_entry, encode_entry
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.outcomes import OUTCOMES
@@ -72,6 +73,7 @@ class Surroundings:
     context: Context
     scheduler: Scheduler
     timers: Timers
+    deliveries: Deliveries
     gates: Gates
     checkpoints: Checkpoints
     topology: Topology
@@ -159,6 +161,13 @@ class ShardRuntime:
     def gates(self) -> Mapping[bytes, tuple[int, int]]:
         """The gates that its log keeps closed: scope -> (until in ms since 1970, how often in a row)."""
         return self.state.gates
+
+    def has_messages(self, scope: bytes) -> bool:
+        """Returns whether a destination or a tenant has messages here."""
+        if b"\0" in scope:
+            return self.state.tenant(scope)[0] > 0
+        counters = self.state.counters.get(scope)
+        return counters is not None and counters.messages > 0
 
     # What waits for the next entry
 
@@ -294,6 +303,10 @@ class ShardRuntime:
         if (made.trims or flight) and self.chores.applied(made, flight, effects):
             self.copier.trimmed()
         self._schedule(effects, proposed.picks)
+        if effects.acked:
+            self._around.deliveries.note(effects.acked, effects.now_ms)
+        if made.trims or flight:
+            self._follow_chores(made, effects)
         for passed in self._barriers_in_flight:
             if not passed.done():
                 passed.set_result(None)
@@ -502,6 +515,24 @@ class ShardRuntime:
         self._schedule_ready(effects.ready)
         for due, name in effects.delayed:
             around.timers.add(due, self.number, name)
+
+    def _follow_chores(self, made: Entry, effects: Effects) -> None:
+        """Stops counting queues as stuck, delayed or parked whose head was removed or replaced without a lease."""
+        names = made.purges + [trim.queue for trim in made.trims]
+        if isinstance(made, HeadsEntry):
+            names += [head.queue for head in made.heads]
+        if made.redrives:
+            names += effects.ready + [name for _, name in effects.delayed]
+        for name in names:
+            if name == OUTBOX:
+                continue
+            queue = self.state.queues.get(name)
+            if queue is None:
+                self._around.gates.queue_removed(name)
+            if queue is None or not queue.attempts:
+                self.stuck.well(name)
+            if queue is None or max(queue.not_before, queue.front[0].deliver_ms if queue.front else 0) <= effects.now_ms:
+                self._around.timers.forget(name)
 
     def _schedule_ready(self, ready: list[bytes]) -> None:
         """Tells the scheduler of queues that have become ready, unless they were foreseen."""

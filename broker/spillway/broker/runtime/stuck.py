@@ -1,7 +1,7 @@
 """Lists a shard's queues whose head has failed, on its leader, so that nobody has to search all queues for them.
 
-Ends of leases put queues on the list and take them off. Other changes of a queue, such as a purge, leave the list as it is. So look at a
-queue from the list before you use it, and take it off if it is well.
+Ends of leases put queues on the list and take them off. So does whatever else removes or replaces a head: a purge, a time to live, a
+filter, an operator, a redrive. But a queue stays on the list while its lease lasts, even if its head is acknowledged meanwhile.
 """
 from __future__ import annotations
 
@@ -64,6 +64,11 @@ class Stuck:
     def count(self, destination: bytes) -> int:
         """Returns how many queues of a destination are stuck."""
         return len(self._since.get(destination, ()))
+
+    def has(self, scope: bytes) -> bool:
+        """Returns whether a destination or a tenant has a stuck queue."""
+        prefix = scope + b"\0"
+        return any(queue.startswith(prefix) for queue in self._since.get(destination_of(prefix), ()))
 
     def longest(self, destination: bytes) -> int:
         """Returns since when a destination has had a stuck queue, in ms since 1970; 0 without one."""

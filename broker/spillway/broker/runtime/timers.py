@@ -9,17 +9,41 @@ from heapq import heapify, heappop, heappush
 
 
 class Timers:
-    """Keeps a heap of (due in ms since 1970, shard, queue) and (due, 0, gate scope)."""
+    """Keeps a heap of (due in ms since 1970, shard, queue) and (due, 0, gate scope). Also counts the queues that wait, for people."""
 
     def __init__(self) -> None:
         self._heap: list[tuple[int, int, bytes]] = []
+        self._waiting: dict[bytes, int] = {}  # queue -> due; without timers that are outdated
+        self._counts: dict[bytes, int] = {}  # destination, or destination NUL tenant -> its queues in `_waiting`
 
     def add(self, due: int, shard: int, name: bytes) -> None:
         """Notes that a shard's queue is due at a time; with shard 0, a gate."""
         heappush(self._heap, (due, shard, name))
+        if shard:
+            if name not in self._waiting:
+                self._count(name, 1)
+            self._waiting[name] = due
+
+    def forget(self, queue: bytes) -> None:
+        """Notes that a queue no longer waits. Its timer may still fire."""
+        if self._waiting.pop(queue, None) is not None:
+            self._count(queue, -1)
+
+    def waiting(self, scope: bytes) -> int:
+        """Returns how many queues of a destination or a tenant wait for the end of a backoff or a delay."""
+        return self._counts.get(scope, 0)
+
+    def _count(self, queue: bytes, change: int) -> None:
+        tenant = queue.rpartition(b"\0")[0]
+        for scope in (tenant, tenant.partition(b"\0")[0]):
+            if count := self._counts.pop(scope, 0) + change:
+                self._counts[scope] = count
 
     def remove_shard(self, shard: int) -> None:
         """Forgets the queues of a shard, as the node no longer leads it. It adds them again when it does."""
+        for _, of, name in self._heap:
+            if of == shard:
+                self.forget(name)
         self._heap = [timer for timer in self._heap if timer[1] != shard]
         heapify(self._heap)
 
@@ -28,7 +52,9 @@ class Timers:
         found: list[tuple[int, bytes]] = []
         heap = self._heap
         while heap and heap[0][0] <= now and len(found) < limit:
-            _, shard, name = heappop(heap)
+            due, shard, name = heappop(heap)
+            if self._waiting.get(name) == due:
+                self.forget(name)
             found.append((shard, name))
         return found
 

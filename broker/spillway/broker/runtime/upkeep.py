@@ -10,6 +10,7 @@ from spillway.broker.runtime.checkpoints import Checkpoints
 from spillway.broker.runtime.context import Context
 from spillway.broker.runtime.crowding import Crowding
 from spillway.broker.runtime.disk import Disk
+from spillway.broker.runtime.gates import Gates
 from spillway.broker.runtime.granting import Granting
 from spillway.broker.runtime.meta import MetaRuntime
 from spillway.broker.runtime.on_demand import OnDemand
@@ -36,7 +37,8 @@ class Upkeep:
     """Does the regular work of one node."""
 
     def __init__(self, context: Context, store: StateStore, host: RaftHost, meta: MetaRuntime, shards: Shards, scheduler: Scheduler,
-                 timers: Timers, granting: Granting, on_demand: OnDemand, checkpoints: Checkpoints, disk: Disk, crowding: Crowding) -> None:
+                 timers: Timers, granting: Granting, on_demand: OnDemand, checkpoints: Checkpoints, disk: Disk, crowding: Crowding,
+                 gates: Gates) -> None:
         self._context = context
         self._store = store
         self._host = host
@@ -49,6 +51,7 @@ class Upkeep:
         self._checkpoints = checkpoints
         self._disk = disk
         self._crowding = crowding
+        self._gates = gates
         self._spread = Spread()
         self._expiring: list[ShardRuntime] = []
         self._looked_at = -1.0
@@ -112,6 +115,7 @@ class Upkeep:
             if clock.monotonic() - last_sample > SAMPLE_SECONDS:
                 last_sample = clock.monotonic()
                 await self._sample_all()
+                self._gates.open_unused()
 
             now = {n: shard.rows.applied_index for n, shard in self._shards.items()}
             if now != committed or self._meta.rows.applied_index != self._meta.rows.durable_index:

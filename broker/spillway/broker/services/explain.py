@@ -2,7 +2,7 @@
 
 The leader of a queue's shard knows why that queue waits. For a tenant or a destination, every leader answers for its own shards, and the
 node that was asked gives the reason of the part with the most messages. It builds the sentence from parts, and never takes one apart.
-`causes` has the reasons.
+`causes` has the reasons, and `progress` the pace.
 """
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from collections.abc import Callable
 from typing import Any
 
 from spillway.broker.core.queue import Queue
-from spillway.broker.core.scheduler import Scheduler, Tenant
 from spillway.broker.runtime.members import Members
 from spillway.broker.runtime.node_status import NodeStatus
 from spillway.broker.runtime.shard import ShardRuntime
@@ -19,6 +18,7 @@ from spillway.broker.services.causes import Cause, Causes, command_words, counte
 from spillway.broker.services.cluster_status import resource_problems
 from spillway.broker.services.failures import failure_proto, later
 from spillway.broker.services.meta_leader import MetaLeader
+from spillway.broker.services.progress import Progress
 from spillway.broker.services.scopes import parts_of
 from spillway.broker.services.shard_leaders import CALL_SECONDS, ShardLeaders
 from spillway.broker.services.telling import tell_all
@@ -28,19 +28,19 @@ from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.cluster_service_pb2 import Problem
 
 PARTS_MAX = 1024  # parts of an unordered queue that are looked at; each is one message
-# Causes that end by themselves, so that messages go on at their recent pace.
-_MOVING = (pb.STALL_CAUSE_NONE, pb.STALL_CAUSE_LEASED, pb.STALL_CAUSE_LIMIT, pb.STALL_CAUSE_NO_CREDIT)
+# Causes that end by themselves, so that messages go on at their recent pace. A parking or a backoff may well be followed by another.
+_MOVING = (pb.STALL_CAUSE_NONE, pb.STALL_CAUSE_LEASED, pb.STALL_CAUSE_LIMIT, pb.STALL_CAUSE_NO_CREDIT, pb.STALL_CAUSE_DELAYED)
 
 
 class Explain:
     """Handles the call."""
 
-    def __init__(self, leader: MetaLeader, shards: ShardLeaders, causes: Causes, scheduler: Scheduler, members: Members,
+    def __init__(self, leader: MetaLeader, shards: ShardLeaders, causes: Causes, progress: Progress, members: Members,
                  status: NodeStatus, now_ms: Callable[[], int]) -> None:
         self._leader = leader
         self._shards = shards
         self._causes = causes
-        self._scheduler = scheduler
+        self._progress = progress
         self._members = members
         self._status = status
         self._now_ms = now_ms
@@ -95,6 +95,7 @@ class Explain:
         now = self._now_ms()
         messages = sum(q.count for q in queues)
         scope = f"{request.destination}\0{request.tenant}".encode()
+        failed = any(q.attempts for q in queues)
         cause = self._causes.closed_gate(scope)
         if not messages:
             cause = Cause(pb.STALL_CAUSE_EMPTY, "it is empty")
@@ -104,14 +105,9 @@ class Explain:
                 if cause is None:
                     break
             if cause is None:
-                cause = self._causes.no_turn(scope)
+                cause = self._causes.no_turn(scope, failed)
 
-        rate = self._rate(request.destination)
-        scheduler = self._scheduler.waiting(scope)
-        active = max(1, len([t for t in self._tenants(request.destination) if t.ready or t.held]))
-        rate = rate / active / max(1, scheduler.ready + scheduler.held)
-
-        response = _response(request, cause, messages, now, rate)
+        response = _response(request, cause, messages, now, 0.0 if failed else self._progress.per_second_and_queue(scope))
         failures = [failure for q in queues if (failure := runtime.state.failures.of(q.key)) is not None]
         if failures:
             response.last_failure.CopyFrom(failure_proto(max(failures)))
@@ -155,23 +151,12 @@ class Explain:
         elif cause is None:
             cause = self._causes.no_queue_ready(scope) or self._causes.no_turn(scope)
 
-        rate = self._rate(request.destination)
-        if tenant is not None:
-            rate /= max(1, len([t for t in self._tenants(request.destination) if t.ready or t.held]))
-
-        own = _response(request, cause, messages, now, rate)
+        own = _response(request, cause, messages, now, self._progress.per_second(scope))
         if (failure := self._shards.shards.last_failure(scope)) is not None:
             own.last_failure.CopyFrom(failure_proto(failure))
         if tenant is None:
             own.queues_stuck = sum(r.stuck.count(scope) for r in leading)
         return own
-
-    def _rate(self, destination: str) -> float:
-        return sum(shard.acked_per_second(destination.encode()) for shard in self._shards.shards.led())
-
-    def _tenants(self, destination: str) -> list[Tenant]:
-        known = self._scheduler.destinations.get(destination.encode())
-        return list(known.tenants.values()) if known is not None else []
 
 
 # Sentences
@@ -187,11 +172,12 @@ def _subject(request: pb.ExplainRequest) -> str:
 
 
 def _response(request: pb.ExplainRequest, cause: Cause, messages: int = 0, now: int = 0, rate: float = 0.0) -> pb.ExplainResponse:
-    response = pb.ExplainResponse(cause=pb.StallCause.ValueType(cause.kind), messages=messages, why=cause.why, remedy=cause.remedy)
+    response = pb.ExplainResponse(cause=pb.StallCause.ValueType(cause.kind), messages=messages, why=cause.why, remedy=cause.remedy,
+                                  slots_full=cause.slots_full)
     if cause.until:
         response.until_time.FromMilliseconds(cause.until)
-    if messages and rate > 0 and (cause.until or cause.kind in _MOVING):
-        start = cause.until if cause.until and cause.kind != pb.STALL_CAUSE_LEASED else now
+    if messages and rate > 0 and cause.kind in _MOVING:
+        start = cause.until if cause.kind != pb.STALL_CAUSE_LEASED else now
         response.drain_time.FromMilliseconds(max(now, start) + int(messages / rate * 1000))
     response.sentence = _sentence(request, response, now)
     return response

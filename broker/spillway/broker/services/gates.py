@@ -120,8 +120,9 @@ class OperatedGates:
         """Returns the gates that THROTTLED or DOWN closed and that this node keeps."""
         name = destination.encode()
         found = []
-        for scope, (until, step) in self._gates.failed.items():
+        for scope in self._gates.failing():
             if scope == name or scope.startswith(name + b"\0"):
+                until, step = self._gates.failed[scope]
                 gate = pb.Gate(cause=pb.GATE_CAUSE_FAILURES, step=step)
                 if (failure := self._shards.shards.last_failure(scope)) is not None:
                     gate.last_failure.CopyFrom(failure_proto(failure))

@@ -116,10 +116,9 @@ class Stats:
         if (failure := self._shards.shards.last_failure(destination)) is not None:
             stats.last_failure.CopyFrom(failure_proto(failure))
 
-        flow = self._scheduler.destinations.get(destination)
-        if flow is not None:
-            stats.queues_ready = min(flow.ready, max(0, stats.queues - stats.queues_leased))  # may still have purged ones
-        stats.queues_waiting = max(0, stats.queues - stats.queues_leased - stats.queues_ready)
+        unleased = max(0, stats.queues - stats.queues_leased)
+        stats.queues_waiting = min(self._shards.shards.delayed(destination), unleased)
+        stats.queues_ready = unleased - stats.queues_waiting  # also those whose lease is not committed yet
         stats.consumers = facts.consumers(destination)
         stats.leases_limit = self._scheduler.leases_limit(destination)
         self._tell_gates(facts.gates.get(destination, ()), destination, stats)

@@ -137,10 +137,7 @@ class StuckQueues:
         while left:
             heads = [Head(name, DEAD, sequence, _why(runtime, name, reason)) for name, sequence in left]
             done = await self._treat(runtime, heads)
-            for head, result in zip(heads, done, strict=True):
-                if result:
-                    moved += 1
-                    runtime.stuck.well(head.queue)
+            moved += sum(done)
             left = [one for one, result in zip(left, done, strict=True) if not result and _is_head(runtime, *one)]
             if loop.time() > deadline:
                 break

@@ -204,7 +204,7 @@ class Collector:
                     if flow is not None and (one_of := flow.tenants.get(tenant)) is not None:
                         behind_queues += len(one_of.ready)
             behind_messages, behind_queues = min(behind_messages, waiting), min(behind_queues, queues)
-            ready = 0 if parked or flow is None else max(0, min(flow.ready - behind_queues, queues - behind_queues))
+            ready = max(0, queues - behind_queues - self._shards.delayed(name))
 
             oldest, oldest_ready = self.walk.oldest_unsettled(name), self.walk.oldest_ready(name)
             values = [waiting - behind_messages, one.leased, behind_messages, one.dead,

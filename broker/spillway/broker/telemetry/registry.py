@@ -90,7 +90,7 @@ CONSUMERS = _gauge("spillway_consumers", "{consumer}", "Consumers that lease fro
 PARKED = _gauge("spillway_parked", "1", "1 while the destination is parked, paused or probed, else 0.",
                 "Is it parked right now?", "destination")
 PARKED_TENANTS = _gauge("spillway_parked_tenants", "{tenant}", "Tenants of the destination whose gate is closed.",
-                        "Are single tenants throttled?", "destination")
+                        "Are single tenants parked or paused?", "destination")
 STUCK = _gauge("spillway_stuck_queues", "{queue}", "Queues whose first message has failed and was not delivered since.",
                "Do single messages hold up their queues? `spillway stuck` lists them.", "destination")
 LAST_FAILURE = _gauge("spillway_last_failure_timestamp_seconds", "s",

@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated
 
@@ -11,11 +12,12 @@ from spillway.client.commands.options import HERE, Connection, command, seconds
 from spillway.client.commands.running import connect, run_async
 
 if TYPE_CHECKING:
-    from spillway.client import Admin, DestinationReport
+    from spillway.client import Admin, DestinationReport, Explanation
     from spillway.client.commands.health import Bounds
 
 app = typer.Typer()
 LOOKED_AT = 100  # how many destinations to look at for each kind of trouble, the worst first
+EXPLAINED = 10  # how many of the largest backlogs are explained; each costs a call to every node
 
 
 class Form(enum.StrEnum):
@@ -47,7 +49,8 @@ def check(
 
     Critical: a shard has no leader, or a node refuses messages or clients because its disk is full or it has too many streams.
 
-    Warning: anything else is wrong with the cluster, or a destination is parked, has failed for a minute, or has no dispatcher.
+    Warning: anything else is wrong with the cluster, or a destination is parked, has failed for a minute, or has no dispatcher. Or its
+    messages have waited for a minute behind full slots: see concurrency_max.
 
     Of many destinations, it checks the worst of each kind; for JSON and Prometheus, it reports all."""
     from spillway.client.commands.health import Bounds, Finding, Level, judge, worst
@@ -69,10 +72,11 @@ def check(
                     total = len(reports)
                 else:
                     total, reports = await _worst_of_each(client.admin, filter_, bounds, output is Form.NAGIOS)
+                backlogs = await _backlogs(client.admin, reports)
         except SpillwayError as error:
             findings = [Finding(Level.UNKNOWN, "", str(error))]
         else:
-            findings = judge(status, reports, bounds, datetime.now(UTC))
+            findings = judge(status, reports, bounds, datetime.now(UTC), backlogs)
 
         print_report(output, findings, total, reports, bounds)
         return worst(findings)
@@ -82,10 +86,23 @@ def check(
 
 async def _worst_of_each(admin: Admin, pattern: str, bounds: Mapping[str, Bounds],
                          everything: bool) -> tuple[int, dict[str, DestinationReport]]:
-    """Returns how many destinations there are, and the worst by trouble and by each value that has bounds, or by all values."""
+    """Returns how many destinations there are, and the worst by trouble, by backlog, and by each value with bounds, or by all values."""
     from spillway.client import DestinationOrder
 
     orders = {"age": DestinationOrder.AGE, "backlog": DestinationOrder.MESSAGES, "dead": DestinationOrder.DEAD_LETTERS}
-    wanted = [order for kind, order in orders.items() if everything or (bounds[kind].warning, bounds[kind].critical) != (None, None)]
+    wanted = [order for kind, order in orders.items()
+              if everything or kind == "backlog" or (bounds[kind].warning, bounds[kind].critical) != (None, None)]
     found = [await admin.report_destinations(order, LOOKED_AT, pattern) for order in (DestinationOrder.TROUBLE, *wanted)]
     return found[0].total, {one.name: one for part in found for one in part.destinations}
+
+
+async def _backlogs(admin: Admin, reports: Mapping[str, DestinationReport]) -> dict[str, Explanation]:
+    """Explains the destinations with the most queues that wait for a consumer which is there."""
+    from spillway.client import DestinationNotFound
+
+    waiting = [one for one in reports.values() if one.stats.queues_ready and one.stats.consumers and not one.stats.paused]
+    found = {}
+    for one in sorted(waiting, key=lambda one: -one.stats.queues_ready)[:EXPLAINED]:
+        with suppress(DestinationNotFound):  # it was deleted a moment ago
+            found[one.name] = await admin.explain(one.name)
+    return found

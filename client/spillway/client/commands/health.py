@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING
 from spillway.client.commands.phrases import plural, silent_shards, span, told_failure
 
 if TYPE_CHECKING:
-    from spillway.client import ClusterStatus, DestinationReport, DestinationStats
+    from spillway.client import ClusterStatus, DestinationReport, DestinationStats, Explanation
 
 STUCK_SECONDS = 60.0  # most messages that fail succeed at the next attempt: shorter troubles are not worth a warning
+BEHIND_SECONDS = 60.0  # a backlog behind full slots is a warning once its oldest message is this old; a short burst is only mentioned
 
 
 class Level(enum.IntEnum):
@@ -27,7 +28,7 @@ class Level(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """Something that is wrong."""
+    """Something that is wrong or, at the level OK, worth knowing."""
 
     level: Level
     about: str  # a destination, or "" for the cluster
@@ -48,8 +49,9 @@ class Bounds:
         return Level.WARNING if self.warning is not None and value >= self.warning else Level.OK
 
 
-def judge(status: ClusterStatus, reports: Mapping[str, DestinationReport], bounds: Mapping[str, Bounds], today: datetime) -> list[Finding]:
-    """Returns what is wrong, the worst first."""
+def judge(status: ClusterStatus, reports: Mapping[str, DestinationReport], bounds: Mapping[str, Bounds], today: datetime,
+          backlogs: Mapping[str, Explanation] | None = None) -> list[Finding]:
+    """Returns what is wrong, the worst first. `backlogs` explains some of the destinations."""
     found = [Finding(Level.CRITICAL, "", f"{f'shard {group.group}' if group.group else 'the meta group'} has no leader")
              for group in status.groups if not group.leader]
     found += [Finding(Level.CRITICAL if one.urgent else Level.WARNING, "", f"{one.what}; {one.remedy}") for one in status.problems]
@@ -65,7 +67,12 @@ def judge(status: ClusterStatus, reports: Mapping[str, DestinationReport], bound
                         "dead": f"{value:,.0f} dead letters"}[kind]
                 found.append(Finding(level, name, what))
 
-    order = (Level.CRITICAL, Level.UNKNOWN, Level.WARNING)
+    for name, told in (backlogs or {}).items():
+        if told.slots_full:
+            level = Level.WARNING if values(reports[name].stats, today)["age"] >= BEHIND_SECONDS else Level.OK
+            found.append(Finding(level, name, f"{told.sentence.removesuffix('.')}; {told.remedy}"))
+
+    order = (Level.CRITICAL, Level.UNKNOWN, Level.WARNING, Level.OK)
     return sorted(found, key=lambda one: order.index(one.level))
 
 

@@ -90,6 +90,7 @@ class Incident(_message.Message):
     DUE_FIELD_NUMBER: _builtins.int
     TOLD_FIELD_NUMBER: _builtins.int
     ACKED_FIELD_NUMBER: _builtins.int
+    DELIVERED_FIELD_NUMBER: _builtins.int
     scope: _builtins.bytes
     """The destination's name, or destination NUL tenant."""
     since_ms: _builtins.int
@@ -102,6 +103,8 @@ class Incident(_message.Message):
     """How many of these moments have been used."""
     acked: _builtins.int
     """Messages that the destination had acknowledged when the incident was last seen."""
+    delivered: _builtins.bool
+    """For a tenant: one of its messages was acknowledged since the incident was last seen."""
     def __init__(
         self,
         *,
@@ -111,10 +114,11 @@ class Incident(_message.Message):
         due: _builtins.int = ...,
         told: _builtins.int = ...,
         acked: _builtins.int = ...,
+        delivered: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "due", b"due", "scope", b"scope", "seen_ms", b"seen_ms", "since_ms", b"since_ms", "told", b"told"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "delivered", b"delivered", "due", b"due", "scope", b"scope", "seen_ms", b"seen_ms", "since_ms", b"since_ms", "told", b"told"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -210,6 +214,7 @@ class Standing(_message.Message):
     ACKED_FIELD_NUMBER: _builtins.int
     DEAD_FIELD_NUMBER: _builtins.int
     DEAD_LETTERED_FIELD_NUMBER: _builtins.int
+    DELIVERED_MS_FIELD_NUMBER: _builtins.int
     scope: _builtins.bytes
     """The destination's name, or destination NUL tenant."""
     fails: _builtins.bool
@@ -224,6 +229,8 @@ class Standing(_message.Message):
     """For a destination: dead letters that it has now."""
     dead_lettered: _builtins.int
     """For a destination: dead letters that it ever had."""
+    delivered_ms: _builtins.int
+    """For a tenant that the request names: when a message was last acknowledged; 0 if not lately."""
     def __init__(
         self,
         *,
@@ -233,10 +240,11 @@ class Standing(_message.Message):
         acked: _builtins.int = ...,
         dead: _builtins.int = ...,
         dead_lettered: _builtins.int = ...,
+        delivered_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "dead", b"dead", "dead_lettered", b"dead_lettered", "fails", b"fails", "scope", b"scope", "since_ms", b"since_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "dead", b"dead", "dead_lettered", b"dead_lettered", "delivered_ms", b"delivered_ms", "fails", b"fails", "scope", b"scope", "since_ms", b"since_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -18,7 +18,7 @@ class SettleStatus:
 class Effects:
     """What one entry did. The leader may act on it at once, as an entry is applied only after it is committed."""
 
-    __slots__ = ("base", "delayed", "duplicates", "enqueued", "gates", "granted", "heads", "index", "now_ms", "purged", "ready",
+    __slots__ = ("acked", "base", "delayed", "duplicates", "enqueued", "gates", "granted", "heads", "index", "now_ms", "purged", "ready",
                  "redriven", "released", "settled", "trimmed")
 
     def __init__(self) -> None:
@@ -27,6 +27,7 @@ class Effects:
         self.base = 0  # sequence of the entry's first message
         self.enqueued: list[int] = []  # per Enqueue: messages skipped as duplicates, or -1 out of sequence
         self.settled: list[int] = []  # per Settle: SettleStatus
+        self.acked: dict[bytes, int] = {}  # `destination NUL tenant` -> messages that were acknowledged
         self.ready: list[bytes] = []  # queues that may be leased now
         self.delayed: list[tuple[int, bytes]] = []  # (ms since 1970, queue): ready then
         self.granted: list[Queue | None] = []  # per Grant: the queue, freshly leased; None if refused

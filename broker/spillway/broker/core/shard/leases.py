@@ -118,6 +118,9 @@ class Leases:
         """Ends the first `count` messages that are left of a lease, up to the sequence `last`, and with its last message the lease."""
         counters = queue.counters
         counters.acked += count
+        counters.acked_ms = effects.now_ms
+        scope = queue.tenant.scope
+        effects.acked[scope] = effects.acked.get(scope, 0) + count
         counters.leased -= count
         queue.lease_acked += count
         if counters.meter is not None:

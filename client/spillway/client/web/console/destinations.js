@@ -19,7 +19,8 @@ function stateOf({ stats, http }, whole) {
   if (!stats.consumers && stats.leased === "0") return ["warn", http ? "no dispatcher" : "no consumer", ""];
   if (stats.parked_tenants > 0) return ["warn", `${plural(stats.parked_tenants, "tenant")} stopped`, failure];
   if (stats.queues_waiting === stats.queues) return ["", "delayed", "its messages are not due yet"];
-  return stats.leased > 0 || stats.acked_per_second > 0 ? ["good", "moving", ""] : ["warn", "waiting", "for a limit, consumer or tenant"];
+  if (stats.acked_per_second > 0) return ["good", "moving", ""];
+  return stats.leased > 0 ? ["", "leased", "nothing was delivered lately"] : ["warn", "waiting", "for a limit, consumer or tenant"];
 }
 
 /** Returns a function that gives how fast a total of a row has grown since the last answer. */

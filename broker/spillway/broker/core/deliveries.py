@@ -1,0 +1,50 @@
+"""Remembers what each tenant got delivered lately, for people. Pure.
+
+A forecast for a tenant must not use the pace of its neighbours. Counts are kept in two generations, so nothing has to be searched for and
+removed. They are in memory only, and no rule depends on them.
+"""
+from __future__ import annotations
+
+GENERATION_MS = 20_000  # a delivery is remembered for one to two of these; longer than the pause between two looks for incidents
+TENANTS_MAX = 65_536  # in a generation, about 10 MB; nothing is known of further ones
+
+
+class Deliveries:
+    """Counts the acknowledged messages of tenants (`destination NUL tenant`) in the shards that a node leads."""
+
+    __slots__ = ("_new", "_new_ms", "_old", "_old_ms")
+
+    def __init__(self, now_ms: int) -> None:
+        self._old: dict[bytes, tuple[int, int]] = {}  # tenant -> (messages, when the last one was acknowledged)
+        self._new: dict[bytes, tuple[int, int]] = {}
+        self._old_ms = self._new_ms = now_ms  # when each generation began
+
+    def note(self, acked: dict[bytes, int], now_ms: int) -> None:
+        """Adds how many messages of which tenants were acknowledged just now."""
+        self._age(now_ms)
+        new = self._new
+        for scope, count in acked.items():
+            known = new.get(scope)
+            if known is not None:
+                new[scope] = (known[0] + count, now_ms)
+            elif len(new) < TENANTS_MAX:
+                new[scope] = (count, now_ms)
+
+    def last_ms(self, scope: bytes, now_ms: int) -> int:
+        """Returns when a message of a tenant was last acknowledged, in ms since 1970; 0: not lately."""
+        self._age(now_ms)
+        _, last_ms = self._new.get(scope) or self._old.get(scope, (0, 0))
+        return last_ms
+
+    def per_second(self, scope: bytes, now_ms: int) -> float:
+        """Returns how many messages of a tenant were acknowledged per second, over about the last half minute."""
+        self._age(now_ms)
+        count = sum(generation.get(scope, (0, 0))[0] for generation in (self._old, self._new))
+        return count * 1000 / max(1000, now_ms - self._old_ms)
+
+    def _age(self, now_ms: int) -> None:
+        passed = (now_ms - self._new_ms) // GENERATION_MS
+        if passed > 0:
+            self._old, self._new = self._new if passed == 1 else {}, {}
+            self._new_ms += passed * GENERATION_MS
+            self._old_ms = self._new_ms - GENERATION_MS

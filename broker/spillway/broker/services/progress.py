@@ -1,0 +1,66 @@
+"""Judges whether a destination or a tenant gets its messages delivered, and at what pace, in the shards that this node leads.
+
+Only its own deliveries count. If it is not certain that all its messages go on as the last ones did, it has no pace, and so no forecast.
+"""
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from spillway.broker.core.deliveries import GENERATION_MS
+from spillway.broker.core.failures import Failure
+from spillway.broker.core.gates import FOR_EVER
+from spillway.broker.core.scheduler import Scheduler
+from spillway.broker.runtime.gates import Gates
+from spillway.broker.runtime.shards import Shards
+
+MIXED_MS = 2_000  # for this long after a success, a failure is taken as one among successes
+
+
+class Progress:
+    """Answers for scopes: `destination`, or `destination NUL tenant`."""
+
+    def __init__(self, shards: Shards, scheduler: Scheduler, gates: Gates, now_ms: Callable[[], int]) -> None:
+        self._shards = shards
+        self._scheduler = scheduler
+        self._gates = gates
+        self._now_ms = now_ms
+
+    def recent_failure(self, scope: bytes) -> Failure | None:
+        """Returns the last failure, if it is so recent that a later success would still be known."""
+        failure = self._shards.last_failure(scope)
+        return failure if failure is not None and self._now_ms() - failure.at_ms < GENERATION_MS else None
+
+    def failing(self, scope: bytes) -> Failure | None:
+        """Returns the last failure, if it is recent and nothing has succeeded since, or just before."""
+        failure, now = self.recent_failure(scope), self._now_ms()
+        last_ms = self._shards.delivered_ms(scope, now)
+        return failure if failure is not None and failure.at_ms > last_ms and now - last_ms > MIXED_MS else None
+
+    def moving(self, scope: bytes) -> bool:
+        """Returns whether messages were delivered lately, and still are."""
+        now = self._now_ms()
+        return now - self._shards.delivered_ms(scope, now) < 2 * GENERATION_MS and self.failing(scope) is None
+
+    def per_second(self, scope: bytes) -> float:
+        """Returns the pace at which all messages of a scope go on; 0 if some of them do not."""
+        shards = self._shards
+        if not self.moving(scope) or shards.delayed(scope) or shards.has_stuck(scope):
+            return 0.0
+        if b"\0" in scope:
+            return shards.deliveries.per_second(scope, self._now_ms())
+        return 0.0 if self._has_stopped_tenant(scope) else sum(shard.acked_per_second(scope) for shard in shards.led())
+
+    def per_second_and_queue(self, tenant: bytes) -> float:
+        """Returns the pace of one queue of a tenant, whose queues take turns."""
+        if not self.moving(tenant):
+            return 0.0
+        waiting = self._scheduler.waiting(tenant)
+        return self._shards.deliveries.per_second(tenant, self._now_ms()) / max(1, waiting.ready + waiting.held)
+
+    def _has_stopped_tenant(self, name: bytes) -> bool:
+        """Returns whether messages of a destination wait for their tenant's gate or settings."""
+        flow, prefix = self._scheduler.destinations.get(name), name + b"\0"
+        stopped = [scope for scope in self._gates.closed_scopes() if scope.startswith(prefix)]
+        if flow is not None:
+            stopped += [prefix + tenant.name for tenant in flow.tenants.values() if tenant.ready and tenant.waits_until == FOR_EVER]
+        return any(map(self._shards.has_messages, stopped))

@@ -1,0 +1,212 @@
+"""Tests that what is said of a tenant is true of that tenant: forecasts, throttling, delays, stuck queues, and full slots."""
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from google.protobuf.duration_pb2 import Duration
+from spillway.broker.core import deliveries
+from spillway.broker.core.deliveries import GENERATION_MS, Deliveries
+from spillway.broker.core.incidents import Kind, Notice
+from spillway.broker.runtime.events import event
+from spillway.client import DestinationReport, FailureKind
+from spillway.client.admin_wire import explanation_from_pb, stats_from_pb
+from spillway.client.commands.health import Bounds, Level, judge
+from spillway.client.dispatcher.answer import Failure
+from spillway.contract.reasons import is_throttling
+from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1.queue_service_pb2 import OUTCOME_REJECT, OUTCOME_RETRY, OUTCOME_THROTTLED
+
+HOUR = Duration(seconds=3600)
+AUTO = "--concurrency-max auto"
+
+
+async def explain(world, tenant=None, key=None):
+    return await world.admin("Explain", pb.ExplainRequest(destination="d", tenant=tenant, key=key))
+
+
+async def stats(world):
+    return (await world.admin("GetDestinationStats", pb.GetDestinationStatsRequest(name="d"))).stats
+
+
+async def fill(world, tenant, keys):
+    for key in range(keys):
+        await world.put("d", b"x", tenant=tenant, key=f"k{key}")
+
+
+async def deliver(world, tenant, keys, *outcome, **fields):
+    """Stores a message for each of some keys, and settles them all in the same way."""
+    await fill(world, tenant, keys)
+    consumer = world.consumer(keys)
+    for run in await world.take(consumer):
+        world.settle(run, *outcome, **fields)
+    world.node.scheduler.unsubscribe(consumer)
+
+
+# Forecasts
+
+
+async def test_a_tenant_has_its_own_pace_or_none(leader):
+    await deliver(leader, "quick", 20)
+    await deliver(leader, "slow", 2)
+    for tenant in ("quick", "slow", "new"):
+        await fill(leader, tenant, 10)
+    leader.consumer(0)
+    leader.now += 10_000
+    assert "in about 5 s" in (await explain(leader, "quick")).sentence and "in about 50 s" in (await explain(leader, "slow")).sentence
+    assert (await explain(leader, "slow", "k0")).HasField("drain_time")
+    assert not (await explain(leader, "new")).HasField("drain_time") and not (await explain(leader, "new", "k0")).HasField("drain_time")
+    leader.now += 2 * GENERATION_MS
+    assert not (await explain(leader, "quick")).HasField("drain_time")
+
+
+@pytest.mark.parametrize("trouble", ["retry", "throttled", "operator", "delay"])
+async def test_what_does_not_go_on_has_no_forecast_despite_earlier_successes(leader, trouble):
+    await deliver(leader, "t", 5)
+    if trouble == "operator":
+        await fill(leader, "t", 1)
+        await leader.admin("ParkDelivery", pb.ParkDeliveryRequest(destination="d", tenant="t", duration=HOUR))
+    elif trouble == "delay":
+        await leader.put("d", b"x", key="later", delay=HOUR)
+    else:
+        await deliver(leader, "t", 1, OUTCOME_RETRY if trouble == "retry" else OUTCOME_THROTTLED, delay=HOUR)
+    await fill(leader, "neighbour", 3)
+    leader.consumer(0)
+    for scope in ((), ("t",), ("t", "k0")):
+        assert not (await explain(leader, *scope)).HasField("drain_time"), scope
+
+
+async def test_nothing_moves_without_a_success(leader, monkeypatch):
+    await deliver(leader, "good", 3)
+    await deliver(leader, "bad", 1, OUTCOME_RETRY, reason="HTTP 500", delay=HOUR)
+    leader.now += 1
+    for tenant in ("good", "bad", "new"):
+        await leader.put("d", b"x", tenant=tenant, key="more")
+    monkeypatch.setattr(leader.host, "turn", lambda: None)
+    leader.consumer(100)
+    assert [(await explain(leader, tenant)).why for tenant in ("good", "bad", "new")] == [
+        "it is moving", "the last deliveries of the tenant failed (HTTP 500)", "it waits for its turn"]
+
+
+def test_deliveries_are_remembered_for_a_while_and_of_a_bounded_number_of_tenants(monkeypatch):
+    monkeypatch.setattr(deliveries, "TENANTS_MAX", 2)
+    known = Deliveries(0)
+    known.note({b"a": 30, b"b": 1, b"c": 1}, 100)
+    assert (known.per_second(b"a", 30_000), known.last_ms(b"a", 30_000), known.last_ms(b"c", 30_000)) == (1.0, 100, 0)
+    assert (known.per_second(b"a", 2 * GENERATION_MS), known.last_ms(b"a", 2 * GENERATION_MS)) == (0.0, 0)
+
+
+# Throttled or parked
+
+
+@pytest.mark.parametrize(("reason", "throttled"), [
+    ("HTTP 429: slow down", True), ("over the quota", True), ("", True), ("HTTP 401", False), ("no connection: refused", False)])
+async def test_only_throttling_is_called_so(leader, reason, throttled):
+    await deliver(leader, "t", 1, OUTCOME_THROTTLED, reason=reason, delay=HOUR)
+    told = await explain(leader, "t")
+    assert "is parked until" in told.sentence and ("throttled" in told.sentence) == throttled
+    assert explanation_from_pb(told).last_failure.kind is (FailureKind.THROTTLED if throttled else FailureKind.PARKED)
+    assert event(Notice(Kind.FAILING, b"d\0t", 0, 1), told, 0)["last_failure"]["outcome"] == ("throttled" if throttled else "parked")
+
+
+def test_no_failure_of_the_dispatcher_is_throttling():
+    assert not any(is_throttling(failure.value) for failure in Failure)
+
+
+# Delayed and stuck
+
+
+async def test_a_lease_that_is_not_committed_yet_is_no_delay(leader, monkeypatch):
+    await fill(leader, "t", 3)
+    await leader.put("d", b"x", key="later", delay=HOUR)
+    leader.consumer(10)
+    leader.node.granting.take_turn()
+    monkeypatch.setattr(leader.host, "turn", lambda: None)
+    now = await stats(leader)
+    assert (now.queues_leased, now.queues_ready, now.queues_waiting) == (0, 3, 1)
+
+
+@pytest.mark.parametrize("how", ["purge", "expire", "give up", "redrive"])
+async def test_a_head_that_is_gone_is_neither_stuck_nor_delayed(leader, how):
+    await deliver(leader, "t", 1, OUTCOME_REJECT)
+    await deliver(leader, "t", 1, OUTCOME_RETRY, delay=HOUR)
+    await fill(leader, "stays", 1)
+    before = await stats(leader)
+    if how == "purge":
+        await leader.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d", tenant="t"))
+    elif how == "give up":
+        await leader.admin("DeadLetterStuckQueues", pb.DeadLetterStuckQueuesRequest(destination="d"))
+    elif how == "redrive":
+        await leader.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d"))
+    else:
+        await leader.change(policy={"ttl": Duration(seconds=60)})
+        leader.tick(61_000)
+        await fill(leader, "stays", 1)
+    after = await stats(leader)
+    assert [(one.queues_stuck, one.queues_waiting) for one in (before, after)] == [(1, 1), (0, 0)]
+    assert not (await explain(leader)).queues_stuck
+
+
+async def test_a_tenant_without_messages_is_not_listed_as_parked_and_is_forgotten_in_time(leader):
+    gates = leader.node.gates
+    for tenant in ("gone", "stays"):
+        await deliver(leader, tenant, 1, OUTCOME_THROTTLED, delay=HOUR)
+    await leader.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d", tenant="gone"))
+    listed = await leader.admin("ListGates", pb.ListGatesRequest(destination="d"))
+    assert [gate.tenant for gate in listed.gates] == ["stays"] and (await stats(leader)).parked_tenants == 1
+    gates.open_unused()
+    assert len(gates.failed) == 2  # the receiver asked for an hour, and new messages still wait for that
+    leader.tick(3_600_000)
+    gates.open_unused()
+    assert list(gates.failed) == [b"d\0stays"]
+
+
+# Full slots
+
+
+async def behind(world, credit, **http):
+    """Makes a backlog of the tenant "t", of which a consumer has taken what it can."""
+    await world.change(http=http)
+    if http.get("url_per_tenant"):
+        await world.set_tenant(http={"url": "https://own.example/"})
+    await fill(world, "t", 40)
+    return await world.take(world.consumer(credit))
+
+
+@pytest.mark.parametrize(("credit", "http", "advised"), [
+    (16, {"url": "https://h/"}, True), (100, {"url_per_tenant": True}, True),
+    (2, {"url": "https://h/"}, False), (40, {"url": "https://h/"}, False), (2, {"url_per_tenant": True}, False),
+    (16, {"url": "https://h/", "concurrency_auto": True}, False), (100, {"url_per_tenant": True, "concurrency_auto": True}, False)])
+async def test_auto_is_advised_only_behind_full_slots_of_a_fixed_number(leader, credit, http, advised):
+    await behind(leader, credit, **http)
+    for tenant in (None, "t"):
+        told = await explain(leader, tenant)
+        assert (AUTO in told.remedy, told.slots_full) == (advised, advised), told.sentence
+
+
+async def test_auto_is_not_advised_for_a_receiver_that_fails(leader):
+    first, *_ = await behind(leader, 16, url="https://h/")
+    leader.settle(first, OUTCOME_RETRY, reason="timeout")
+    told = await explain(leader)
+    assert told.why == "the last deliveries of the destination failed (timeout)" and AUTO not in told.remedy
+
+
+async def test_a_limit_that_failures_lowered_is_named(leader):
+    await fill(leader, "t", 5)
+    await leader.take(leader.consumer(2))
+    flow = leader.node.scheduler.destinations[b"d"]
+    flow.congestion.limit = 2.0
+    flow.look()
+    told = await explain(leader)
+    assert told.why == "failures have lowered the limit of the destination to 2 leases at a time" and AUTO not in told.remedy
+
+
+async def test_check_mentions_full_slots_and_warns_if_they_last(leader):
+    await behind(leader, 16, url="https://h/")
+    reports = {"d": DestinationReport("d", stats_from_pb(await stats(leader), ()), True)}
+    backlogs = {"d": explanation_from_pb(await explain(leader))}
+    cluster = type("Cluster", (), {"groups": (), "problems": ()})
+    bounds = dict.fromkeys(("age", "backlog", "dead"), Bounds(None, None))
+    for seconds, level in ((5, Level.OK), (61, Level.WARNING)):
+        [found] = judge(cluster, reports, bounds, datetime.fromtimestamp(leader.now / 1000, UTC) + timedelta(seconds=seconds), backlogs)
+        assert found.level is level and 'concurrency_max = "auto"' in found.what
