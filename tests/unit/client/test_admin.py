@@ -120,7 +120,8 @@ def test_no_field_of_the_protocol_is_forgotten() -> None:
     policy = out.policy
     for message in (out, out.http, out.http.oauth2, out.http.tls, out.http.batch, policy, policy.backoff, policy.limit, policy.retention,
                     policy.adaptive_limit, policy.tenants["acme"]):
-        assert {field.name for field in message.DESCRIPTOR.fields} - {field.name for field, _ in message.ListFields()} <= later
+        unset = {field.name for field in message.DESCRIPTOR.fields} - {field.name for field, _ in message.ListFields()}
+        assert unset - {"concurrency_auto"} <= later  # that one excludes a number; see test_auto_concurrency
 
 
 @pytest.mark.parametrize(("kind", "read"), [

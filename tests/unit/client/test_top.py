@@ -33,7 +33,7 @@ def test_rates_are_what_changed_between_two_looks() -> None:
     ({"paused": True}, "paused"), ({"parked_until_time": NOW + timedelta(seconds=90)}, "parked 1m 30s"),
     ({"parked_until_time": NOW - timedelta(seconds=1)}, "waiting"), ({"messages": 0}, "empty"), ({"consumers": 0}, "no consumer"),
     ({}, "waiting"), ({"queues_stuck": 1}, "waiting, 1 queue stuck"),
-    ({"leased": 1}, "moving"), ({"acked_per_second": 1.0, "parked_tenants": 2}, "moving, 2 tenants gated")])
+    ({"leased": 1}, "leased"), ({"acked_per_second": 1.0, "parked_tenants": 2}, "moving, 2 tenants gated")])
 def test_the_state_is_the_first_thing_that_matters(change: dict[str, object], state: str) -> None:
     """The state names what an operator should know first."""
     assert destination_row("d", dataclasses.replace(STATS, **change), None, 0.0, NOW).state == state  # type: ignore[arg-type]
