@@ -112,7 +112,7 @@ class DeliveryPolicy:
     backoff_jitter: float | None = None
     # Keep delivered messages for this long, so that spillway replay can send them again (1 s to 366 days)
     keep_delivered: float | None = None
-    # With keep_delivered: keep at most this much, by default 1 GiB. Each shard gets an equal part, and drops its oldest
+    # With keep_delivered: keep at most this much, by default 1 GiB. Each shard gets an equal part. The tenant with the most makes room
     keep_delivered_bytes_max: int | None = None
 
 

@@ -146,7 +146,8 @@ _TABLE = {
         Field("keep_delivered", SECONDS, 1, AGE_SECONDS_MAX, topic=KEPT, option="--keep-delivered", level=4,
               help="Keep delivered messages for this long, so that `spillway replay` can send them again"),
         Field("keep_delivered_bytes_max", BYTES, most=BYTES_MAX, topic=KEPT, level=4,
-              help="With `keep_delivered`: keep at most this much, by default 1 GiB. Each shard gets an equal part, and drops its oldest"),
+              help="With `keep_delivered`: keep at most this much, by default 1 GiB. Each shard gets an equal part. The tenant "
+                   "with the most makes room"),
     ),
 }
 FIELDS = {kind: [field if field.proto else field._replace(proto=field.name) for field in fields] for kind, fields in _TABLE.items()}

@@ -505,7 +505,7 @@ class DeliveryPolicy(_message.Message):
     """
     keep_delivered_bytes_max: _builtins.int
     """With `keep_delivered`: most bytes to keep, an equal part in each shard. The oldest messages
-    make room. 0 means 1 GiB.
+    of the tenant with the most make room. 0 means 1 GiB.
     """
     @_builtins.property
     def lease_duration(self) -> _duration_pb2.Duration:

@@ -38,6 +38,7 @@ class Log:
         self.shard = Shard(self.view)
         self.entries: list[tuple[int, bytes]] = []
         self.saved = 0
+        self.version_of_notes = VERSION_OF_HEADS
 
     def apply(self, enqueues: list[Enqueue] | None = None, settles: list[Settle] | None = None,
               grants: list[Grant] | None = None, gates: list[GateChange] | None = None,
@@ -48,7 +49,7 @@ class Log:
         entry = Entry(VERSION, now, enqueues or [], settles or [], expires or [], gates or [], grants or [], ["c"],
                       trims or [], purges or [], redrives or [], dead_purges or [])
         if notes is not None:
-            entry = HeadsEntry(VERSION_OF_HEADS, *astuple(entry)[1:], notes=notes)
+            entry = HeadsEntry(self.version_of_notes, *astuple(entry)[1:], notes=notes)
         self.entries.append((len(self.entries) + 1, encode_entry(entry)))
         effects = Effects()
         self.shard.apply(len(self.entries), decode_entry(self.entries[-1][1]), effects)

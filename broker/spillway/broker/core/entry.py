@@ -18,7 +18,8 @@ from spillway.broker.core.errors import CorruptEntry, newer
 
 VERSION = 2
 VERSION_OF_HEADS = 3  # of entries with heads or notes; written from feature level `features.HEADS` on
-VERSIONS_READ = (1, 2, 3)  # version 1 had no trims, purges, redrives, options and copies
+VERSION_OF_SHARES = 4  # the same shape, but its `Keep`s drop from the largest tenants; from `features.KEPT_SHARES` on
+VERSIONS_READ = (1, 2, 3, 4)  # version 1 had no trims, purges, redrives, options and copies
 _Version = Annotated[int, msgspec.Meta(ge=VERSIONS_READ[0], le=VERSIONS_READ[-1])]
 
 # Outcomes of settlements, with the numbers of the public protocol; `outcomes` says what each means.
@@ -167,7 +168,7 @@ class Entry(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=Tru
 
 
 class HeadsEntry(Entry):
-    """An entry of VERSION_OF_HEADS. Entries without these fields keep the shape that nodes of lower feature levels read."""
+    """An entry of VERSION_OF_HEADS or later. Entries without these fields keep the shape that nodes of lower feature levels read."""
 
     heads: list[Head] = []
     notes: Notes | None = None  # the 15th field: with one more, the version would no longer be the second byte
@@ -176,7 +177,7 @@ class HeadsEntry(Entry):
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Entry).decode
 _decode_heads = msgspec.msgpack.Decoder(HeadsEntry).decode
-_HEADS = bytes((VERSION_OF_HEADS,))  # the second byte of a HeadsEntry; the first one is the array's
+_HEADS = bytes((VERSION_OF_HEADS,)), bytes((VERSION_OF_SHARES,))  # the second byte of a HeadsEntry; the first one is the array's
 
 
 def encode_entry(entry: Entry) -> bytes:
@@ -188,7 +189,7 @@ def decode_entry(command: bytes) -> Entry:
     """Returns an entry from the log. Raises CorruptEntry if it has not the shape of one. Numbers and names that are out of bounds are
     refused by `Shard.apply` when it uses them."""
     try:
-        entry = _decode_heads(command) if command[1:2] == _HEADS else _decode(command)
+        entry = _decode_heads(command) if command[1:2] in _HEADS else _decode(command)
     except (msgspec.DecodeError, UnicodeDecodeError) as e:
         version = version_of(command)
         if version is not None and version not in VERSIONS_READ:

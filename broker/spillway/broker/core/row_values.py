@@ -142,3 +142,24 @@ class KeptSpanRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     end: Number  # after the last
     size: Number
     oldest_ms: Time  # the first one was delivered no earlier
+
+
+class KeptTenantRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """Sums up the delivered messages of a tenant."""
+
+    version: _Version
+    first: Number  # of its KeptOrderRows
+    end: Number  # after the last
+    size: Number
+    oldest_ms: Time  # the first one was delivered no earlier
+    dropped_ms: Time  # messages that were delivered up to then may have made room; 0: none has
+
+
+class KeptSharesRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """Sums up the KeptTenantRows of a destination."""
+
+    version: _Version
+    size: Number
+    oldest_ms: Time  # no tenant's is earlier
+    dropped_ms: Time  # no tenant's is later
+    emptied_ms: Time  # stands in for the `dropped_ms` of tenants without a row

@@ -18,6 +18,11 @@
     k <scope> NUL <seq>     a delivered message that is kept
     j <dest> NUL <number>   the same, in the order of delivery
     h <dest>                what a destination has of them
+    i <scope> NUL <number>  from feature level 5 on, in place of j: the same for each tenant
+    e <scope>               what a tenant has of them
+    f <dest> NUL <class> <tenant>     the tenants that have some, the largest first
+    w <dest> NUL <time> <tenant>      the same, by their oldest message
+    r <dest>                what all these tenants have
 
 If you change the shape of a value, raise its version (the first byte or element) in the same commit.
 """
@@ -39,7 +44,9 @@ from spillway.broker.core.row_values import DeadRow as DeadRow
 from spillway.broker.core.row_values import GateRow as GateRow
 from spillway.broker.core.row_values import KeptOrderRow as KeptOrderRow
 from spillway.broker.core.row_values import KeptRow as KeptRow
+from spillway.broker.core.row_values import KeptSharesRow as KeptSharesRow
 from spillway.broker.core.row_values import KeptSpanRow as KeptSpanRow
+from spillway.broker.core.row_values import KeptTenantRow as KeptTenantRow
 from spillway.broker.core.row_values import ProducerRow as ProducerRow
 from spillway.broker.core.row_values import QueueRow as QueueRow
 from spillway.broker.core.row_values import StatsRow as StatsRow
@@ -64,6 +71,13 @@ ATTEMPTS: Final = b"a"
 KEPT: Final = b"k"
 KEPT_ORDER: Final = b"j"
 KEPT_SPAN: Final = b"h"
+KEPT_TENANT_ORDER: Final = b"i"
+KEPT_TENANT: Final = b"e"
+KEPT_BY_SIZE: Final = b"f"
+KEPT_BY_AGE: Final = b"w"
+KEPT_SHARES: Final = b"r"
+KEPT_KINDS: Final = (KEPT, KEPT_ORDER, KEPT_SPAN, KEPT_TENANT_ORDER, KEPT_TENANT, KEPT_SHARES)
+KEPT_INDEXES: Final = (KEPT_BY_SIZE, KEPT_BY_AGE)
 
 _SEQUENCE = struct.Struct(">Q")
 _MESSAGE = struct.Struct("<BQQ")  # version, enqueue ms, deliver not before ms; then the body
@@ -82,7 +96,7 @@ Row = TypeVar("Row", bound=msgspec.Struct)
 _decoders: dict[type, Callable[[bytes], Any]] = {
     kind: msgspec.msgpack.Decoder(kind).decode for kind in (
         QueueRow, StatsRow, TenantRow, ProducerRow, CopierRow, GateRow, ClockRow, DeadRow, Settings, AttemptsRow, KeptRow, KeptOrderRow,
-        KeptSpanRow)}
+        KeptSpanRow, KeptTenantRow, KeptSharesRow)}
 
 _decode_queue: Final = msgspec.msgpack.Decoder(QueueRow).decode
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
+from spillway.broker.core import features
 from spillway.broker.core.entry import Attempted, Keep, Notes, PutSettings, Settle
 from spillway.broker.core.policy import KEPT_BYTES
 from spillway.broker.core.shard import Shard
@@ -55,7 +56,9 @@ class Noting:
     def sweep(self, now: int, led_since_ms: int) -> bool:
         """Proposes to drop kept messages that are beyond their limits. Returns whether there are any."""
         kept, sure = self._state.kept, now - led_since_ms > UNSURE_MS
-        self._trims = deque([keep.destination for keep in map(self._keep, kept.spans) if (keep.age_ms or sure) and kept.exceeds(keep, now)])
+        shared = self._context.feature(features.KEPT_SHARES)
+        self._trims = deque([keep.destination for keep in map(self._keep, kept.destinations())
+                             if (keep.age_ms or sure) and kept.needs_trim(keep, now, shared)])
         return bool(self._trims)
 
     def take(self, settles: list[Settle], done: list[asyncio.Future[None]]) -> Notes | None:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from spillway.broker.core import entry as e
+from spillway.broker.core import features
 from spillway.broker.core.deliveries import Deliveries
 from spillway.broker.core.entry import Enqueue, Entry, HeadsEntry, decode_entry, encode_entry
 from spillway.broker.core.outbox import OUTBOX
@@ -246,6 +247,8 @@ class ShardRuntime:
                     grants, consumers)
         if isinstance(made, HeadsEntry):
             made.notes = notes
+            if notes is not None and notes.keeps and self._context.feature(features.KEPT_SHARES):
+                made.version = e.VERSION_OF_SHARES
         del expired[:EXPIRES_PER_ENTRY_MAX]
         self._gate_changes = []
         self._barriers, self._barriers_in_flight = [], self._barriers

@@ -88,7 +88,7 @@ class Upkeep:
             self._looked_at = self._host.busy_at
             has_ttl = bool(self._meta.ttl_destinations())
             self._expiring = [shard for shard in self._shards.led()
-                              if has_ttl or shard.leases.watched or shard.chores.expiring or shard.state.kept.spans]
+                              if has_ttl or shard.leases.watched or shard.chores.expiring or shard.state.kept.destinations()]
         for shard in self._expiring:
             if shard.leases.expire_due(now) | shard.chores.sweep(now) | shard.noting.sweep(now, shard.led_since_ms):
                 self._context.wake(shard.number)

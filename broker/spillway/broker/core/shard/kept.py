@@ -1,7 +1,11 @@
 """Keeps delivered messages, so that they can be sent again.
 
 Each has two rows. One is sorted by tenant and sequence, for replays. The other is numbered in the order of delivery, so that the oldest
-message of a destination is found without a search.
+message is found without a search.
+
+Below feature level 5 that order is one list for the whole destination, so one tenant's burst drops the messages of all. From then on each
+tenant has a list; see `kept_shares`. Entries move the destination's list there, some messages at a time. Until it is empty, new messages
+pass through it, too, so that they stay in order, and nothing is dropped to make room.
 """
 from __future__ import annotations
 
@@ -12,72 +16,124 @@ from spillway.broker.core.bounds import check_queue, check_scope
 from spillway.broker.core.entry import Keep
 from spillway.broker.core.message import Message
 from spillway.broker.core.queue import Queue
+from spillway.broker.core.scopes import destination_of
+from spillway.broker.core.shard.kept_shares import Shares
 from spillway.broker.core.shard.overlay import Overlay
 from spillway.broker.core.view import View
 
 REPLAYED = b"\x12\x17\x0a\x0fspillway-replay\x12\x04true"  # appended to a serialized Message, it adds this header
 DROPPED_MAX = 1024  # messages of a destination that one entry drops, and two more for each that it keeps
+MOVED_MAX = 256  # the same for moving them to the lists of their tenants
 
 
 class Kept:
     """Holds the delivered messages of a shard."""
 
-    def __init__(self, overlay: Overlay) -> None:
+    def __init__(self, overlay: Overlay, indexes: Overlay) -> None:
         self._rows = overlay
+        self._shares = Shares(overlay, indexes)
         self._added: dict[bytes, int] = {}
+        self._shared = False  # whether the present entry keeps messages by tenant
         self.keeping: set[bytes] = set()
         """Destinations whose acknowledged messages the present entry keeps."""
 
     def load(self, view: View) -> None:
         """Starts with what is in the store."""
-        self.spans = {key[1:]: rows.decode_row(rows.KeptSpanRow, value) for key, value in self._rows.scan(rows.KEPT_SPAN)}
-        """What each destination has here."""
-        for destination in self.spans:
+        self._spans = {key[1:]: rows.decode_row(rows.KeptSpanRow, value) for key, value in self._rows.scan(rows.KEPT_SPAN)}
+        self._shares.load()
+        for destination in self.destinations():
             check_scope(destination)
 
+    def destinations(self) -> list[bytes]:
+        """Returns the destinations that have something here."""
+        return list(dict.fromkeys([*self._spans, *self._shares.totals]))
+
+    # Entries
+
+    def begin(self, keeps: list[Keep], shared: bool) -> None:
+        """Begins an entry, which must call `trim` for each of its `keeps`."""
+        self.keeping.update([keep.destination for keep in keeps])
+        self._shared = shared
+
     def add(self, queue: Queue, messages: list[Message], now: int) -> None:
-        """Keeps messages of a queue. Call `trim` for its destination in the same entry."""
-        destination = queue.counters.name
-        span = self.spans.setdefault(destination, rows.KeptSpanRow(rows.VERSION, 0, 0, 0, now))
+        """Keeps messages of a queue."""
+        destination, scope = queue.counters.name, queue.tenant.scope
+        span = self._spans.get(destination)
+        if span is None and not self._shared:
+            span = self._spans[destination] = rows.KeptSpanRow(rows.VERSION, 0, 0, 0, now)
         self._added[destination] = self._added.get(destination, 0) + len(messages)
+
         for message in messages:
             if message.body.endswith(REPLAYED):  # copies would push the originals out
                 continue
-            key = rows.numbered_key(rows.KEPT, queue.tenant.scope, message.sequence)
+            key = rows.numbered_key(rows.KEPT, scope, message.sequence)
             value = rows.encode_row(rows.KeptRow(rows.VERSION, queue.key, message.enqueue_ms, message.body))
-            size = 2 * len(key) + len(value)
+            order = rows.KeptOrderRow(rows.VERSION, key[1:], 2 * len(key) + len(value), now)
             self._rows.put(key, value)
-            self._rows.put(rows.numbered_key(rows.KEPT_ORDER, destination, span.end),
-                           rows.encode_row(rows.KeptOrderRow(rows.VERSION, key[1:], size, now)))
-            span.end += 1
-            span.size += size
+            if span is None:
+                self._shares.add(destination, scope, order)
+            else:
+                self._rows.put(rows.numbered_key(rows.KEPT_ORDER, destination, span.end), rows.encode_row(order))
+                span.end += 1
+                span.size += order.size
 
     def trim(self, keep: Keep, now: int) -> None:
         """Drops some of a destination's messages that are too old, or beyond its budget."""
         destination = keep.destination
-        span = self.spans.get(destination)
-        if span is None:
-            return
+        more = 2 * self._added.pop(destination, 0)
+        if (span := self._spans.get(destination)) is not None:
+            if self._shared:
+                self._move(destination, span, MOVED_MAX + more)
+            else:
+                self._trim_span(keep, span, DROPPED_MAX + more, now)
+            if span.first >= span.end:
+                del self._spans[destination]
+            self._rows.put(rows.KEPT_SPAN + destination, rows.encode_row(span) if destination in self._spans else b"")
+        if self._shared:
+            self._shares.trim(keep, DROPPED_MAX + more, now, make_room=destination not in self._spans)
 
-        for _ in range(min(span.end - span.first, DROPPED_MAX + 2 * self._added.pop(destination, 0))):
-            key = rows.numbered_key(rows.KEPT_ORDER, destination, span.first)
-            oldest = rows.decode_row(rows.KeptOrderRow, self._rows.get(key))
-            span.oldest_ms = oldest.delivered_ms
-            if not self.exceeds(keep, now):
+    def _trim_span(self, keep: Keep, span: rows.KeptSpanRow, most: int, now: int) -> None:
+        for _ in range(min(span.end - span.first, most)):
+            oldest = self._oldest(keep.destination, span)
+            if not _exceeds(keep, span, now):
                 break
-            self._rows.put(key, b"")
+            self._take_oldest(keep.destination, span, oldest)
             self._rows.put(rows.KEPT + oldest.key, b"")
-            span.first += 1
-            span.size -= oldest.size
 
-        if span.first >= span.end:
-            del self.spans[destination]
-        self._rows.put(rows.KEPT_SPAN + destination, rows.encode_row(span) if destination in self.spans else b"")
+    def _move(self, destination: bytes, span: rows.KeptSpanRow, most: int) -> None:
+        if span.first and destination not in self._shares.totals:
+            self._shares.begin(destination, span.oldest_ms)
+        for _ in range(min(span.end - span.first, most)):
+            oldest = self._oldest(destination, span)
+            self._take_oldest(destination, span, oldest)
+            self._shares.add(destination, oldest.key[:-9], oldest)
 
-    def exceeds(self, keep: Keep, now: int) -> bool:
-        """Returns whether `trim` may have something to drop."""
-        span = self.spans.get(keep.destination)
-        return span is not None and (span.size > keep.bytes_max or span.oldest_ms + keep.age_ms <= now)
+    def _oldest(self, destination: bytes, span: rows.KeptSpanRow) -> rows.KeptOrderRow:
+        oldest = rows.decode_row(rows.KeptOrderRow, self._rows.get(rows.numbered_key(rows.KEPT_ORDER, destination, span.first)))
+        span.oldest_ms = oldest.delivered_ms
+        return oldest
+
+    def _take_oldest(self, destination: bytes, span: rows.KeptSpanRow, oldest: rows.KeptOrderRow) -> None:
+        self._rows.put(rows.numbered_key(rows.KEPT_ORDER, destination, span.first), b"")
+        span.first += 1
+        span.size -= oldest.size
+
+    # Reads
+
+    def needs_trim(self, keep: Keep, now: int, shared: bool) -> bool:
+        """Returns whether `trim` may have something to do, in an entry that is `shared` or not."""
+        span = self._spans.get(keep.destination)
+        if shared:
+            return span is not None or self._shares.needs_trim(keep, now)
+        return span is not None and _exceeds(keep, span, now)
+
+    def dropped_ms(self, scope: bytes) -> int:
+        """Returns the time up to which delivered messages of a destination or tenant may have been dropped to make room, or 0."""
+        destination = destination_of(scope + b"\0")
+        if destination in self._shares.totals:
+            return self._shares.dropped_ms(destination, scope)
+        span = self._spans.get(destination)
+        return span.oldest_ms if span is not None and span.first else 0
 
     def after(self, scope: bytes, key: bytes) -> Iterator[tuple[bytes, rows.KeptRow]]:
         """Yields the messages of a destination or tenant with the keys of their rows, from after `key` on."""
@@ -85,3 +141,7 @@ class Kept:
             row = rows.decode_row(rows.KeptRow, value)
             check_queue(row.queue)
             yield found, row
+
+
+def _exceeds(keep: Keep, span: rows.KeptSpanRow, now: int) -> bool:
+    return span.size > keep.bytes_max or span.oldest_ms + keep.age_ms <= now

@@ -12,7 +12,7 @@ import zlib
 
 from spillway.broker.core import rows
 from spillway.broker.core.bounds import check_scope
-from spillway.broker.core.entry import Entry, HeadsEntry, Notes
+from spillway.broker.core.entry import VERSION_OF_SHARES, Entry, HeadsEntry, Notes
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.failures import Failures
 from spillway.broker.core.producers import Producers
@@ -48,9 +48,10 @@ class Shard:
         self.copiers = Copiers()
         self.gates = Gates()
         self._overlay = Overlay()
+        self._indexes = Overlay()  # of rows that are scanned often: a scan looks at all changes of its overlay
         self.settings = StoredSettings(self._overlay)
         self.attempts = Attempts(self._overlay)
-        self.kept = Kept(self._overlay)
+        self.kept = Kept(self._overlay, self._indexes)
         self._dedup_ids = DedupIds()
         self._usage = Usage()
         self._queues = Queues(self._usage)
@@ -79,7 +80,7 @@ class Shard:
         self.now_ms = 0 if clock is None else rows.decode_row(rows.ClockRow, clock).now_ms
         self.failures.clear()
         for part in (self._usage, self.producers, self.copiers, self.gates, self._dedup_ids, self._dead_letters, self._heads,
-                     self._overlay, self.settings, self.kept, self._queues, self._leases):  # leases load their queues
+                     self._overlay, self._indexes, self.settings, self.kept, self._queues, self._leases):  # leases load their queues
             part.load(self.view)
 
     def open(self, name: bytes) -> Queue | None:
@@ -100,7 +101,7 @@ class Shard:
         effects.base = sequence = index << SEQUENCE_SHIFT
         notes = entry.notes if isinstance(entry, HeadsEntry) else None
         if notes is not None:
-            self.kept.keeping.update([keep.destination for keep in notes.keeps])
+            self.kept.begin(notes.keeps, entry.version >= VERSION_OF_SHARES)
 
         for batch in entry.enqueues:
             sequence = self._intake.enqueue(batch, sequence, effects)
@@ -153,7 +154,7 @@ class Shard:
     @property
     def unsaved_bytes(self) -> int:
         """Bytes of message bodies and notes without a row."""
-        return self._queues.unsaved_bytes + self._overlay.unsaved_bytes
+        return self._queues.unsaved_bytes + self._overlay.unsaved_bytes + self._indexes.unsaved_bytes
 
     def checkpoint(self) -> Checkpoint:
         """Returns the rows to commit with the applied index. They are taken as committed when this returns: the caller
@@ -169,6 +170,7 @@ class Shard:
         self._dedup_ids.save(made, self.now_ms)
         self.attempts.sweep(self.now_ms)
         self._overlay.save(made)
+        self._indexes.save(made)
         made.puts.append((rows.CLOCK, rows.encode_row(rows.ClockRow(rows.VERSION, self.now_ms))))
         return made
 
@@ -194,8 +196,8 @@ class Shard:
             for tenant in sorted(self.top_tenants(c.name, 1 << 30)):
                 total = zlib.crc32(repr(tenant).encode(), total)
 
-        for kind in (rows.SETTINGS, rows.KEPT, rows.KEPT_ORDER, rows.KEPT_SPAN, rows.ATTEMPTS):
-            for key, value in self._overlay.scan(kind):
+        for kind in (rows.SETTINGS, *rows.KEPT_KINDS, *rows.KEPT_INDEXES, rows.ATTEMPTS):
+            for key, value in (self._indexes if kind in rows.KEPT_INDEXES else self._overlay).scan(kind):
                 if kind != rows.ATTEMPTS or any(self.attempts.of(key[1:], self.now_ms)):
                     total = zlib.crc32(key + value, total)
 
