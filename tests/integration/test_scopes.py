@@ -342,7 +342,7 @@ def test_a_refusal_tells_nothing_of_other_destinations(node: Node) -> None:
     """A producer that sends to a route learns that a target is full, but neither which one nor how much waits there, unless its token
     covers that target."""
     everywhere = bearer(node.make(token_pb2.TOKEN_ACTION_PRODUCE, "*"))
-    request = queue_service_pb2.ProduceRequest(records=[record("crm-and-more", "acme", "k", bytes(400))])
+    request = queue_service_pb2.ProduceRequest(records=[record("crm-and-more", "acme", "k", bytes(390))])
     said = node.call("Produce", request, node.tokens["`produce crm acme`"])[1]
     assert "route 'crm-and-more': a destination is over its retention budget" in said and "bytes wait" not in said and BANK not in said
     said = node.call("Produce", request, everywhere)[1]

@@ -25,6 +25,7 @@ from spillway.client.errors import (
     InternalError,
     InvalidArgument,
     OutcomeUnknown,
+    OverBudget,
     PartialFailure,
     SendTimeout,
     SpillwayError,
@@ -39,6 +40,7 @@ from spillway.client.sequencing import Entry, Refusal, Track
 from spillway.client.streams import Batch, BatchStream, check_answer
 from spillway.client.topology import Router, Topology
 from spillway.contract.ids import SUFFIX_BYTES, unique_id
+from spillway.contract.items import behind
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX, PRODUCER_ID_BYTES_MAX, RECORDS_PER_REQUEST_MAX
 from spillway.v1 import queue_service_pb2 as pb
 
@@ -78,12 +80,14 @@ class _One:
 class _Many:
     """Collects the outcomes of a batch behind one future."""
 
-    __slots__ = ("errors", "future", "receipts", "remaining")
+    __slots__ = ("_held", "_records", "errors", "future", "receipts", "remaining")
 
-    def __init__(self, count: int, future: asyncio.Future[None]) -> None:
-        self.receipts: list[Receipt | None] = [None] * count
+    def __init__(self, records: list[Record], future: asyncio.Future[None]) -> None:
+        self._records = records
+        self._held: dict[tuple[str, str, str, bool], int] = {}  # by queue: the first record that was over a budget
+        self.receipts: list[Receipt | None] = [None] * len(records)
         self.errors: dict[int, SpillwayError] = {}
-        self.remaining = count
+        self.remaining = len(records)
         self.future = future
 
     def stored(self, position: int, receipt: Receipt) -> None:
@@ -94,9 +98,26 @@ class _Many:
 
     def failed(self, position: int, error: SpillwayError) -> None:
         self.errors[position] = error
+        if isinstance(error, OverBudget):
+            queue = self._queue(position)
+            self._held[queue] = min(position, self._held.get(queue, position))
         self.remaining -= 1
         if not self.remaining and not self.future.done():
             self.future.set_result(None)
+
+    def overtakes(self, position: int) -> OverBudget | None:
+        """Returns the error of a record whose queue has an earlier one that was over a budget."""
+        if self._held and (first := self._held.get(self._queue(position), position)) < position:
+            return OverBudget(behind(str(self.errors[first])))
+        return None
+
+    def _queue(self, position: int) -> tuple[str, str, str, bool]:
+        destination, _, tenant, key, *_ = record = self._records[position]
+        return destination, tenant, key, isinstance(record, BulkRecord)
+
+
+def _overtakes(entry: Entry) -> OverBudget | None:
+    return entry.sink.overtakes(entry.position) if isinstance(entry.sink, _Many) else None
 
 
 class _Request(Batch):
@@ -113,7 +134,7 @@ class _Track(Track):
     __slots__ = ("backoff", "queued", "stream", "timer")
 
     def __init__(self, shard: int, producer_id: str, fresh: Callable[[], str]) -> None:
-        super().__init__(shard, producer_id, fresh)
+        super().__init__(shard, producer_id, fresh, _overtakes)
         self.stream: _Stream | None = None  # carries its batches in flight, and the next ones
         self.queued = False  # whether it is in its stream's `ready`
         self.timer: asyncio.TimerHandle | None = None  # resumes it after a failure
@@ -376,6 +397,7 @@ class Producer:
 
         Checks every record before it sends the first: InvalidArgument names `records[i].field`, and nothing is stored.
         If records fail later, raises PartialFailure once every outcome is known. Waits while `in_flight_bytes_max` is reached.
+        Behind a record that fails with OverBudget, the rest of its queue does, too. So sending the failed ones again keeps the order.
         """
         if self._tracing is None:
             return await self._send_many(records, timeout)
@@ -396,7 +418,7 @@ class Producer:
         deadline = None if timeout is None else self._loop.time() + timeout
         await self._ready(deadline)
 
-        encode = self._encode
+        encode, records = self._encode, list(records)
         encoded: list[tuple[_Track, bytes]] = []
         try:
             for record in records:
@@ -410,7 +432,7 @@ class Producer:
         if not encoded:
             return []
 
-        many = _Many(len(encoded), self._loop.create_future())
+        many = _Many(records, self._loop.create_future())
         entries: list[Entry] = []
         try:
             async with asyncio.timeout_at(deadline):
@@ -564,15 +586,17 @@ class Producer:
                 for track, body in encoded[len(entries):]:
                     await self._room_for(len(body) + ENTRY_BYTES)
                     entries.append(accept(track, body, many, len(entries)))
+                    if (error := many.overtakes(len(entries) - 1)) is not None:
+                        self._forget(track, entries[-1], error)
 
     def _forget_many(self, encoded: list[tuple[_Track, bytes]], entries: list[Entry]) -> set[int]:
         """Drops the records that were never sent and returns their positions."""
         return {entry.position for (track, _), entry in zip(encoded, entries, strict=False) if self._forget(track, entry)}
 
-    def _forget(self, track: _Track, entry: Entry) -> bool:
+    def _forget(self, track: _Track, entry: Entry, error: SpillwayError | None = None) -> bool:
         """Drops a record if it was never sent; returns whether it was dropped."""
         size = len(entry.body) + ENTRY_BYTES
-        dropped = track.drop(entry, Closed("nobody waits for it now"))
+        dropped = track.drop(entry, error or Closed("nobody waits for it now"))
         if dropped:
             self._room += size
             self._vacated()

@@ -10,6 +10,7 @@ refuses a gap. So retries are exactly-once as long as a number always means the 
   Then the shard gets a new producer id (an "epoch"), under which old copies do no harm.
 - A record may be refused after an earlier attempt whose fate is unknown. That attempt may have stored it, so there may be no
   hole. The records behind it go on under a new epoch if their own fate is clear; the others fail as OutcomeUnknown.
+- A record behind a hole fails, too, if it would overtake a refused one that its caller may send again.
 - A shard that refuses the very next number has forgotten the producer, if no earlier batch was in flight. Then a new epoch
   begins in the same way. Otherwise the batch may just have overtaken an earlier one, as brokers forward both to a new leader.
 """
@@ -76,11 +77,13 @@ class Track:
     or `abort`. When the track is `stuck`, the driver waits (unless it is `impatient`) and calls `resume`.
     """
 
-    __slots__ = ("_barrier", "_fresh", "_holes", "_parked", "_resend", "_retry", "_tainted_max", "accepted", "acked",
-                 "blocked", "impatient", "in_flight", "next", "pending", "pending_bytes", "producer_id", "resolved",
+    __slots__ = ("_barrier", "_fresh", "_holes", "_overtakes", "_parked", "_resend", "_retry", "_tainted_max", "accepted",
+                 "acked", "blocked", "impatient", "in_flight", "next", "pending", "pending_bytes", "producer_id", "resolved",
                  "resolved_bytes", "shard")
 
-    def __init__(self, shard: int, producer_id: str, fresh: Callable[[], str]) -> None:
+    def __init__(self, shard: int, producer_id: str, fresh: Callable[[], str],
+                 overtakes: Callable[[Entry], SpillwayError | None] = lambda entry: None) -> None:
+        """`fresh` makes a producer id. `overtakes` returns the error of a record that must not go on after a refusal."""
         self.shard = shard
         self.producer_id = producer_id
         self.pending: deque[Entry] = deque()
@@ -94,6 +97,7 @@ class Track:
         self.resolved = 0  # records whose outcome was reported
         self.resolved_bytes = 0  # their encoded size
         self._fresh = fresh
+        self._overtakes = overtakes
         self._resend: deque[Entry] = deque()
         self._retry: list[Entry] = []  # failed, in order
         self._parked: list[Entry] = []  # wait behind a hole while the records before it are sent again
@@ -261,7 +265,7 @@ class Track:
         self._holes = {number: maybe for number, maybe in self._holes.items() if number > self.acked}
 
         if failed and failed[0].gap and failed[0].number == self.acked + 1:
-            failed = self._new_epoch(failed, unsure=True)
+            failed = self._without_overtakers(self._new_epoch(failed, unsure=True))
         elif self._holes:
             hole = min(self._holes)
             before = [entry for entry in failed if 0 < entry.number < hole]
@@ -274,10 +278,24 @@ class Track:
                 if maybe or self._tainted_max > hole:
                     failed = self._new_epoch(failed, unsure=maybe)
                 self._holes = {}
+                failed = self._without_overtakers(failed)
 
         self._resend.extend(failed)
         self.pending_bytes += sum(len(entry.body) for entry in failed)
         self.next = self.acked + 1
+
+    def _without_overtakers(self, unstored: list[Entry]) -> list[Entry]:
+        """Fails what must not go on, of these records and of those that were never sent. Returns the rest of these."""
+        kept = []
+        for entry in unstored:
+            if (error := self._overtakes(entry)) is None:
+                kept.append(entry)
+            else:
+                self._fail(entry, error)
+        for entry in self.pending:
+            if (error := self._overtakes(entry)) is not None:
+                self.drop(entry, error)
+        return kept
 
     def _new_epoch(self, entries: list[Entry], unsure: bool) -> list[Entry]:
         """Starts over under a new producer id, and returns the records to send under it. If the old epoch's outcomes are `unsure`,

@@ -200,7 +200,8 @@ async def test_a_parked_target_holds_up_nobody(world: World) -> None:
 
 async def test_a_target_over_budget_refuses_or_is_left_out_by_its_rule(world: World) -> None:
     """If a target has used up its budget, REFUSE refuses the record for all targets. SKIP leaves out that target, and counts it."""
-    world.know("full", policy=Policy(retention=Retention(bytes_max=10)))
+    world.know("full", policy=Policy(retention=Retention(bytes_max=150)))
+    await world.put("full", bytes(100))
     world.route("strict", "a", "full")
     world.route("lax", "a", Target("full", "", True))
     with pytest.raises(Problem) as refused:
@@ -209,7 +210,7 @@ async def test_a_target_over_budget_refuses_or_is_left_out_by_its_rule(world: Wo
     assert "'full' is over its retention budget" in refused.value.description
     await world.put("lax", bytes(100))
     await settle_down(world)
-    assert (world.totals("a").enqueued, world.totals("full").enqueued, world.totals("full").overflowed) == (1, 0, 1)
+    assert (world.totals("a").enqueued, world.totals("full").enqueued, world.totals("full").overflowed) == (1, 1, 1)
 
 
 async def test_copies_keep_their_time(world: World) -> None:

@@ -12,6 +12,7 @@ from spillway.client import (
     InternalError,
     InvalidArgument,
     OutcomeUnknown,
+    OverBudget,
     PartialFailure,
     Record,
     ResourceExhausted,
@@ -283,6 +284,21 @@ async def test_a_refused_record_fails_alone() -> None:
             assert isinstance(result, InvalidArgument) == (i % 10 == 5), (i, result)
         assert cluster.stored("d") == [b"%d" % i for i in range(100) if i % 10 != 5]
         assert len(cluster.producers) == 1, "no new epoch was needed"
+
+
+@pytest.mark.parametrize(("count", "buffer"), [(10, 1 << 20), (10, 500), (5000, 1 << 20)])
+async def test_a_batch_stores_nothing_behind_a_record_over_budget_in_its_queue(count: int, buffer: int) -> None:
+    """That holds for records in flight, for those that wait in the buffer, and for those that wait for room there."""
+    async with serving() as (cluster, client), client.producer(in_flight_bytes_max=buffer) as producer:
+        cluster.refuse = lambda r: m.ItemError(code=m.ERROR_CODE_OVER_BUDGET, description="full") if r.message.payload == b"2" else None
+        other = next(key for key in map(str, range(1000)) if shard("d", key) == shard("d"))
+        with pytest.raises(PartialFailure) as failed:
+            await producer.send_many(Record("d", b"%d" % i, key=other * (i % 2)) for i in range(count))
+        assert list(failed.value.errors) == list(range(2, count, 2))
+        assert all(isinstance(error, OverBudget) for error in failed.value.errors.values())
+        await producer.send("d", b"later")
+        assert cluster.stored("d") == [b"0", b"later"]
+        assert "0 records unacknowledged, 0 bytes" in repr(producer)
 
 
 async def test_a_batch_with_refusals_reports_each() -> None:

@@ -14,7 +14,9 @@ USAGE_MAX = 65_536  # scopes remembered
 USAGE_MS = 50  # how long a sum over the shards is used before it is made again
 
 
-class _Usage:
+class Usage:
+    """Counts the bytes of a destination, or of a tenant of it."""
+
     __slots__ = ("at_ms", "size")
 
     def __init__(self, at_ms: int, size: int) -> None:
@@ -31,40 +33,48 @@ class Budgets:
         self._holdings = holdings
         self._reports = reports
         self._crowding = crowding
-        self._usage: dict[bytes, _Usage] = {}
+        self._usage: dict[bytes, Usage] = {}
 
-    def refusal(self, policy: Policy, destination: bytes, scope: bytes, size: int) -> str | None:
+    def refusal(self, policy: Policy, destination: bytes, scope: bytes, size: int, now: int = 0,
+                charged: list[Usage] | None = None) -> str | None:
         """Returns why a destination takes no more of a tenant (`scope`: `destination NUL tenant`), in words. Returns None if it takes
-        `size` bytes more, which then count."""
+        `size` bytes more. They then count, and `charged` is told where. What is judged with the same `now` adds up."""
         if (why := self._crowding.refusal(destination)) is not None:
             return why
-        whole, own = policy.retention, UNBOUNDED
+        budgets = self._of(policy, destination, scope)
+        for name, budget in budgets:
+            if (why := self._exceeded(name, budget, size, now or self._context.now_ms())) is not None:
+                return f"{_words(name)} is over its retention budget{why}"
+        for name, _ in budgets:
+            usage = self._usage[name]
+            usage.size += size
+            if charged is not None:
+                charged.append(usage)
+        return None
+
+    def never(self, policy: Policy, destination: bytes, scope: bytes, size: int) -> str | None:
+        """Returns why a message would not fit even if nothing waited; None if it would."""
+        for name, budget in self._of(policy, destination, scope):
+            if 0 < budget.bytes_max < size:
+                return (f"has {size} bytes, more than the whole retention budget of {_words(name)}{_numbers(name, str(budget.bytes_max))}; "
+                        "send less, or raise retention.bytes_max")
+        return None
+
+    def _of(self, policy: Policy, destination: bytes, scope: bytes) -> list[tuple[bytes, Retention]]:
+        own = UNBOUNDED
         if policy.tenant_retention != UNBOUNDED or policy.tenants:
             own = tenant_retention(policy, scope[len(destination) + 1:].decode())
         if self._settings.tenancy(destination).traits & BUDGETS:
             settings = self._settings.of(scope)
             own = UNBOUNDED if settings is None else settings.retention or own  # a producer does not wait while they are fetched
-        if whole == UNBOUNDED and own == UNBOUNDED:
-            return None
-
-        now = self._context.now_ms()
-        counted = []
-        for name, budget in ((destination, whole), (scope, own)):
-            if budget is not UNBOUNDED:
-                why = self._exceeded(name, budget, size, now)
-                if why is not None:
-                    return f"{_words(name)} is over its retention budget{why}"
-                counted.append(name)
-        for name in counted:
-            self._usage[name].size += size
-        return None
+        if len(self._usage) > USAGE_MAX:
+            self._usage.clear()
+        return [one for one in ((destination, policy.retention), (scope, own)) if one[1] != UNBOUNDED]
 
     def _exceeded(self, scope: bytes, budget: Retention, size: int, now: int) -> str | None:
         usage = self._usage.get(scope)
         if usage is None or now - usage.at_ms > USAGE_MS:
-            if len(self._usage) > USAGE_MAX:
-                self._usage.clear()
-            usage = self._usage[scope] = _Usage(now, self._holdings.size(scope) + self._reports.size(scope, now))
+            usage = self._usage[scope] = Usage(now, self._holdings.size(scope) + self._reports.size(scope, now))
         if budget.bytes_max and usage.size + size > budget.bytes_max:
             return _numbers(scope, f"{usage.size} bytes wait there and {size} more do not fit into {budget.bytes_max} "
                             "(retention.bytes_max)")

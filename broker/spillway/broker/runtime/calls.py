@@ -12,6 +12,7 @@ from spillway.contract.text import brief
 from spillway.v1.queue_service_pb2 import Settlement
 
 RECORD_BYTES: Final = 48  # roughly what a message takes in memory and log besides its body and name
+REPETITION: Final = 1  # in the place of a sequence: the producer's number was stored before
 # (index in the request, spillway.v1.ErrorCode, field, description)
 Error = tuple[int, int, str, str]
 
@@ -91,6 +92,39 @@ class Batch:
         self.bodies.append(body)
         self.positions.append(position)
         self.size += len(body) + len(name) + RECORD_BYTES
+
+    def extend(self, other: Batch) -> None:
+        """Adds the messages of a batch that continues this one."""
+        count = len(self.names)
+        if other.options:
+            self.options = self.options or {}
+            self.options.update({count + i: one for i, one in other.options.items()})
+        if other.promised:
+            self.promised = self.promised or {}
+            self.promised.update({count + i: one for i, one in other.promised.items()})
+        if other.choices:
+            self.choices = self.choices or {}
+            self.choices.update({count + i: one for i, one in other.choices.items()})
+        self.names += other.names
+        self.bodies += other.bodies
+        self.positions += other.positions
+        self.size += other.size
+
+
+def joined(batches: list[Batch]) -> list[Batch]:
+    """Joins the batches that each call has for one shard, to pass them on. The leader judges each request by itself, so it could refuse
+    one piece of a queue and store the next."""
+    made: list[Batch] = []
+    latest: dict[Call, Batch] = {}
+    for batch in batches:
+        last = latest.get(batch.call)
+        if last is not None and batch.copies is None and batch.producer == last.producer and (
+                not batch.producer or batch.first == last.first + len(last.names)):
+            last.extend(batch)
+        else:
+            latest[batch.call] = batch
+            made.append(batch)
+    return made
 
 
 class Reroutes(Protocol):

@@ -120,7 +120,7 @@ class Reroute:
             if leader is None:
                 records.failed(f"shard {shard} has no leader")
             elif leader == self._leaders.own:
-                if batch.copies is None and batch.promised is None:
+                if batch.copies is None:
                     self._take_in(records)
                 else:
                     self._shards[shard].enqueue(0, batch)

@@ -26,7 +26,7 @@ from spillway.broker.runtime import settling
 from spillway.broker.runtime.ages import Ages
 from spillway.broker.runtime.arrivals import Arrival, foresee
 from spillway.broker.runtime.bundle import Bundle
-from spillway.broker.runtime.calls import Batch, Call, Reroutes
+from spillway.broker.runtime.calls import REPETITION, Batch, Call, Reroutes, joined
 from spillway.broker.runtime.checkpoints import Checkpoints
 from spillway.broker.runtime.chores import Chores, Flight
 from spillway.broker.runtime.consumers import Sink
@@ -371,12 +371,14 @@ class ShardRuntime:
         self.traced.clear()  # another node will see how they end
         self.rebuild = None
 
+        unknown: set[Call] = set()
         for proposed in self._in_flight:
             self.chores.lost(proposed.flight)
             for batch in proposed.batches:
                 if batch.producer:  # a repetition is recognised
                     around.reroute.pass_on(self.number, batch)
                 else:
+                    unknown.add(batch.call)
                     self._fail(batch, "the leader changed; the outcome is unknown")
             settling.pass_on(self.number, proposed.entry.settles, proposed.settlers, around.reroute, context.now_ms())
             for pick in proposed.picks:
@@ -387,8 +389,11 @@ class ShardRuntime:
                 passed.set_exception(Unavailable(f"shard {self.number}: the leader changed"))
         self._barriers, self._barriers_in_flight = [], []
 
-        for batch in self.staged + self.inbox.batches():
-            around.reroute.pass_on(self.number, batch)
+        for batch in joined(self.staged + self.inbox.batches()):
+            if batch.call in unknown:
+                self._fail(batch, "the leader changed, and this must not overtake the records before it")
+            else:
+                around.reroute.pass_on(self.number, batch)
         settling.pass_on(self.number, *self.settling.waiting(), around.reroute, context.now_ms())
         for granted in self._grants:
             self._return_credit(granted.pick)
@@ -450,7 +455,7 @@ class ShardRuntime:
             if self._instruments.meters is not None:
                 self._instruments.meters.duplicates += skipped
             for position in batch.positions[:skipped]:
-                results[position] = 1
+                results[position] = REPETITION
         if batch.options:
             for i, option in batch.options.items():
                 if option.digest and (first := effects.duplicates.get(sequence + i)):

@@ -10,7 +10,7 @@ import hashlib
 import time
 from collections.abc import Iterator
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
 from spillway.broker.core.access import PRODUCE, Grants
@@ -23,7 +23,7 @@ from spillway.broker.core.policy import UNBOUNDED, Policy
 from spillway.broker.core.settings import BUDGETS
 from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.budgets import Budgets
-from spillway.broker.runtime.calls import Batch, Call
+from spillway.broker.runtime.calls import Batch, Call, joined
 from spillway.broker.runtime.context import Context
 from spillway.broker.runtime.crowding import Crowding
 from spillway.broker.runtime.disk import Disk
@@ -33,6 +33,7 @@ from spillway.broker.runtime.shards import Shards
 from spillway.broker.runtime.spare_time import SpareTime
 from spillway.broker.runtime.wire import LENGTHS
 from spillway.broker.services import plain
+from spillway.broker.services.charges import Charges, Refused
 from spillway.broker.services.fanout import Fanout, filtered_sources
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.names import check_destination, check_name, duration_ms
@@ -54,7 +55,6 @@ from spillway.peer.v1.queue_view_pb2 import ProduceRecordView, ProduceRequestVie
 from spillway.v1.message_pb2 import (
     ERROR_CODE_DESTINATION_NOT_FOUND,
     ERROR_CODE_INVALID_ARGUMENT,
-    ERROR_CODE_OVER_BUDGET,
     ERROR_CODE_PERMISSION_DENIED,
     ERROR_CODE_RESOURCE_EXHAUSTED,
     ERROR_CODE_UNAVAILABLE,
@@ -79,6 +79,14 @@ class _Rule:
         self.policy = policy
         self.bytes_max = policy.message_bytes_max or 1 << 62
         self.fanout = fanout
+
+
+class _Targets(NamedTuple):
+    """Says where one message goes."""
+
+    copied: list[str]  # by a route
+    failed: list[str]  # their filters failed on it
+    limited: list[tuple[CopyTo, Policy]]  # those that may have no room
 
 
 _PLAIN = _Rule(Policy())
@@ -109,6 +117,7 @@ class Intake:
         self._loop = asyncio.get_running_loop()
         self._known: dict[str, _Rule] = {}  # by name, for destinations and routes' sources that exist
         self._plain: set[bytes] = set()  # those of them without special rules
+        self._targets: dict[str, tuple[Policy, bool]] = {}  # of routes, each with whether it takes all
         self._known_revision = (-1, 0)
         self._filtered: set[str] = set()  # sources whose messages go through filters
         self._routes_revision = -1
@@ -130,6 +139,7 @@ class Intake:
         if self._known_revision != revision:
             self._known.clear()
             self._plain.clear()
+            self._targets.clear()
             self._known_revision = revision
             directory = self._meta.directory
             if self._routes_revision != directory.routes_revision:
@@ -222,6 +232,7 @@ class Intake:
         batches: dict[int, Batch] = {}
         closed: list[tuple[int, Batch]] = []
         unknown: set[str] = set()
+        charges: Charges | None = None
         payload_max = context.config.payload_bytes_max
         plain_max = min(payload_max, len(LENGTHS) + 2)
 
@@ -296,21 +307,28 @@ class Intake:
                     continue
                 runtime = self._shards.get(shard)
                 if runtime is not None and runtime.leading:  # otherwise the shard's leader does this
+                    charges = charges or Charges(self._budgets, call, context.now_ms())
+                    found = (_Targets([], [], [(CopyTo(destination, False), rule.policy)]) if rule.fanout is None else
+                             self._targets_of(rule.fanout, request.records[i].message, i, record, choices.get(i) if choices else None))
+                    if not isinstance(found, _Targets):
+                        call.fail(*found)
+                        continue
+                    skipped: Refused | list[str] = []
+                    if found.limited or name in charges.held:
+                        digest = option.digest if option is not None else b""
+                        if not charges.repeats(runtime.state, origins.name(producer, shard, record) if origins else producer,
+                                                 record.producer_sequence, digest):
+                            skipped = charges.admit(i, name, size, digest, found.limited)
+                    if isinstance(skipped, Refused):
+                        route = "" if rule.fanout is None else f"route {destination!r}: "
+                        call.fail(i, skipped.code, f"records[{i}].{skipped.field}", route + skipped.why)
+                        continue
                     if rule.fanout is None:
-                        why = self._over_budget(rule.policy, name, size)
-                        if why is not None:
-                            call.fail(i, ERROR_CODE_OVER_BUDGET, f"records[{i}].destination", why)
-                            continue
                         if not rule.policy.ordered:
                             name += PART
                     else:
-                        found = self._promise(rule.fanout, request.records[i].message, i, name, body, option,
-                                              choices.get(i) if choices else None)
-                        if not isinstance(found, bytes):
-                            call.fail(*found)
-                            continue
                         promised = (name, body)
-                        name, body = OUTBOX, found
+                        name, body = OUTBOX, _promise(found, skipped, name, body, option)
                         if option is not None:
                             option = Option(0, 0, option.digest, option.remember_ms)
 
@@ -401,42 +419,28 @@ class Intake:
                 f"have {size} bytes; {named(destination)} is an HTTP endpoint, and web servers take {HTTP_HEADERS_BYTES_MAX}: "
                 "send the rest in the payload")
 
-    def _over_budget(self, policy: Policy, queue: bytes, size: int) -> str | None:
-        """Returns why a queue's destination or tenant takes no more messages; None if it does."""
-        cut = queue.index(b"\0")
-        return self._budgets.refusal(policy, queue[:cut], queue[:queue.index(b"\0", cut + 1)], size)
-
-    def _promise(self, fanout: Fanout, message: Message, i: int, queue: bytes, body: bytes,
-                 option: Option | None, choice: Choice | None) -> bytes | _Error:
-        """Returns what the outbox keeps for a message to a route's source, or the error that refuses the message."""
-        source, tenant, key = queue.removesuffix(BULK).decode().split("\0")
-        rest = queue[queue.index(b"\0") + 1:]
-        targets: list[str] = []
+    def _targets_of(self, fanout: Fanout, message: Message, i: int, record: ProduceRecordView, choice: Choice | None) -> _Targets | _Error:
+        """Returns who gets a copy of a message to a route's source, or the error that refuses the message."""
         if fanout.broken:
             return i, ERROR_CODE_INVALID_ARGUMENT, f"records[{i}].destination", fanout.broken
 
-        chosen, overflowed = choice or fanout.targets(message, tenant, key)
+        chosen, failed = choice or fanout.targets(message, record.tenant, record.key)
+        found, size = _Targets([copy.destination for copy in chosen], failed, []), len(record.message)
         for copy in chosen:
-            policy = self._context.policy(copy.destination.encode())
-            if len(body) > HTTP_HEADERS_BYTES_MAX and (problem := self._check_http(message, i, copy.destination)) is not None:
+            known = self._targets.get(copy.destination)
+            if known is None:
+                policy = self._context.policy(copy.destination.encode())
+                known = self._targets[copy.destination] = policy, self._takes_all(copy.destination.encode(), policy)
+            policy, takes_all = known
+            if size > HTTP_HEADERS_BYTES_MAX and (problem := self._check_http(message, i, copy.destination)) is not None:
                 return problem
-            if policy.message_bytes_max and len(body) > policy.message_bytes_max:
+            if policy.message_bytes_max and size > policy.message_bytes_max:
                 return (i, ERROR_CODE_INVALID_ARGUMENT, f"records[{i}].message",
-                        f"has {len(body)} bytes; {named(copy.destination)}, a target of the route {source!r}, takes at most "
+                        f"has {size} bytes; {named(copy.destination)}, a target of the route {record.destination!r}, takes at most "
                         f"{policy.message_bytes_max} (message_bytes_max)")
-            if self._takes_all(copy.destination.encode(), policy):
-                targets.append(copy.destination)
-                continue
-            why = self._over_budget(policy, copy.destination.encode() + b"\0" + rest, len(body))
-            if why is None:
-                targets.append(copy.destination)
-            elif copy.skip_over_budget:
-                overflowed.append(copy.destination)
-            else:
-                return i, ERROR_CODE_OVER_BUDGET, f"records[{i}].destination", f"route {source!r}: {why}"
-
-        deliver, expire = (option.deliver_ms, option.expire_ms) if option is not None else (0, 0)
-        return encode_promise(Promise(targets, overflowed, rest, body, deliver, expire))
+            if not takes_all:
+                found.limited.append((copy, policy))
+        return found
 
     def _ingest_copies(self, stream: int, view: ProduceRequestView, size: int) -> Call:
         """Takes in the copies that another node makes of a route's messages. That node has checked them and decided where they go. Raises
@@ -528,21 +532,32 @@ class Intake:
         return refused
 
     def _submit(self, stream: int, call: Call, batches: list[tuple[int, Batch]]) -> None:
+        elsewhere: dict[int, list[Batch]] = {}
         for shard, batch in batches:
             if not batch.names:
                 continue
-            call.waiting += 1
             runtime = self._shards.get(shard)
             if runtime is not None and runtime.leading and not self._shards.stopping:
+                call.waiting += 1
                 runtime.enqueue(stream, batch)
                 self._context.wake(shard)
             elif self.peer:
                 for position in batch.positions:
                     call.fail(position, ERROR_CODE_UNAVAILABLE, NOT_LEADER, f"this node does not lead shard {shard}")
-                call.release()
             else:
+                elsewhere.setdefault(shard, []).append(batch)
+        for shard, pieces in elsewhere.items():
+            for batch in joined(pieces):
+                call.waiting += 1
                 self._reroute.produce(shard, batch)
         call.release()
+
+
+def _promise(targets: _Targets, skipped: list[str], queue: bytes, body: bytes, option: Option | None) -> bytes:
+    """Returns what the outbox keeps for a message to a route's source."""
+    copied = [name for name in targets.copied if name not in skipped] if skipped else targets.copied
+    deliver, expire = (option.deliver_ms, option.expire_ms) if option is not None else (0, 0)
+    return encode_promise(Promise(copied, targets.failed + skipped, queue[queue.index(b"\0") + 1:], body, deliver, expire))
 
 
 def _without(batch: Batch, refused: dict[bytes, tuple[int, str]]) -> list[Batch]:

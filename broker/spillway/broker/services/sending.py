@@ -5,23 +5,22 @@ import itertools
 from collections.abc import Sequence
 
 from spillway.broker.core.access import Grants
-from spillway.broker.runtime.calls import Call
+from spillway.broker.runtime.calls import REPETITION, Call
 from spillway.broker.services.produce import Intake
 from spillway.contract.hashing import shards_of
 from spillway.contract.ids import unique_id
-from spillway.contract.items import moved
+from spillway.contract.items import PASSING, behind, moved
 from spillway.v1.message_pb2 import (
     ERROR_CODE_OUT_OF_SEQUENCE,
     ERROR_CODE_OVER_BUDGET,
     ERROR_CODE_RESOURCE_EXHAUSTED,
     ERROR_CODE_UNAVAILABLE,
 )
-from spillway.v1.queue_service_pb2 import ProduceRecord, ProduceRequest
+from spillway.v1.queue_service_pb2 import LANE_BULK, ProduceRecord, ProduceRequest
 from spillway.v1.simple_service_pb2 import SendResponse
 
 ROUNDS_MAX = 8
 FIRST_STREAM = 1 << 48  # each call takes turns with the Produce streams as one more, above their numbers
-REPETITION = 1  # in the place of a sequence
 
 
 class _Producer:
@@ -42,7 +41,8 @@ class Sending:
         self._streams = itertools.count(FIRST_STREAM)
 
     async def send(self, records: Sequence[ProduceRecord], grants: Grants | None) -> SendResponse:
-        """Returns receipts and errors. A shard stores nothing behind a refused record, so those go again with new numbers."""
+        """Returns receipts and errors. A shard stores nothing behind a refused record, so those go again with new numbers. Those of
+        its own queue do not, if the refusal may pass: the caller will send it again, and they would have overtaken it."""
         shards = shards_of([f"{one.destination}\0{one.tenant}\0{one.key}".encode() for one in records], self._shard_count)
         response = SendResponse()
         sequences, duplicates = [0] * len(records), set[int]()
@@ -58,12 +58,18 @@ class Sending:
             errors = [_in_doubt_if_repeated(error, call.repeated) for error in sorted(call.errors)]
             unsure = {shards[left[position]] for position, code, _, _ in errors if code == ERROR_CODE_UNAVAILABLE}
             again = []
+            held: dict[tuple[str, str, str, bool], tuple[int, str]] = {}  # by queue: the first refusal that may pass
             for position, code, field, description in errors:
                 i = left[position]
-                if code == ERROR_CODE_OUT_OF_SEQUENCE and rounds_left and shards[i] not in unsure:
+                queue = records[i].destination, records[i].tenant, records[i].key, records[i].lane == LANE_BULK
+                if code in PASSING:
+                    held.setdefault(queue, (code, behind(description)))
+                elif code == ERROR_CODE_OUT_OF_SEQUENCE and queue in held:
+                    field, (code, description) = "", held[queue]
+                elif code == ERROR_CODE_OUT_OF_SEQUENCE and rounds_left and shards[i] not in unsure:
                     again.append(i)
                     continue
-                if code == ERROR_CODE_OUT_OF_SEQUENCE:  # it must not overtake a record that the caller will send again
+                elif code == ERROR_CODE_OUT_OF_SEQUENCE:  # it must not overtake a record that the caller will send again
                     code, field, description = ERROR_CODE_UNAVAILABLE, "", "an earlier record of its shard failed; send it again"
                 response.errors.add(index=i, code=code, field=moved(field, "records", i), description=description)
             if not (left := again):

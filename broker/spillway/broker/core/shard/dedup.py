@@ -19,8 +19,8 @@ class DedupIds:
         """Counts the ids that are not in the store yet."""
         return len(self._new)
 
-    def claim(self, digest: bytes, sequence: int, until: int, now: int) -> int:
-        """Returns the sequence of the message that has this id. If there is none, gives the id to the message `sequence`, and returns 0."""
+    def first_with(self, digest: bytes, now: int) -> int:
+        """Returns the sequence of the message that has this id, or 0."""
         known = self._new.get(digest)
         if known is None and (value := self._view.get(rows.DEDUP + digest)) is not None:
             known = rows.decode_dedup(value)
@@ -28,8 +28,14 @@ class DedupIds:
             first, remembered_until = known
             if remembered_until > now:
                 return first
-        self._new[digest] = (sequence, until)
         return 0
+
+    def claim(self, digest: bytes, sequence: int, until: int, now: int) -> int:
+        """Returns the sequence of the message that has this id. If there is none, gives the id to the message `sequence`, and returns 0."""
+        first = self.first_with(digest, now)
+        if not first:
+            self._new[digest] = (sequence, until)
+        return first
 
     def save(self, checkpoint: Checkpoint, now: int) -> None:
         """Adds new ids, and deletes some whose time has passed. Which of those are still in the store differs between replicas. That does

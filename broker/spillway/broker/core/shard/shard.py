@@ -64,6 +64,7 @@ class Shard:
         # What others call. These are the methods of the parts, as another call in between would only cost time.
         self.queues, self.leases = self._queues.memory, self._leases.live
         self.counters = self._usage.counters
+        self.first_with = self._dedup_ids.first_with
         self.tenant, self.top_tenants = self._usage.tenant, self._usage.top_tenants
         self.ensure, self.messages = self._queues.ensure, self._queues.messages
         self.settled, self.settled_before = self._leases.settled, self._leases.settled_before
