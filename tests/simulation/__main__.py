@@ -13,14 +13,15 @@ import sys
 import time
 import traceback
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
-from tests.simulation.cluster.world import World
+from tests.simulation.dispatcher.world import DispatcherWorld, has_dispatcher, is_paired, world_of
 
 PIECE = 10  # seeds that a process takes at a time
 REPLAY = "python -m tests.simulation --seed {}"
+ONLY = {"dispatcher": has_dispatcher, "paired": is_paired}
 
 
 def commit() -> str:
@@ -36,23 +37,23 @@ def collect_rarely() -> None:
     gc.set_threshold(100_000, 50, 50)
 
 
-def some(seeds: range, nodes: int = 0) -> tuple[Counter[str], list[tuple[int, str]]]:
+def some(seeds: Iterable[int], nodes: int = 0) -> tuple[Counter[str], list[tuple[int, str]]]:
     """Runs seeds. Returns how often each thing happened, and (seed, error) for those that failed."""
     counts: Counter[str] = Counter()
     failures = []
     for seed in seeds:
-        world = World(seed, nodes=nodes)
+        world = world_of(seed, nodes=nodes)
         try:
             world.run()
         except Exception as error:
-            failures.append((seed, f"{type(error).__name__}: {error}"))
+            failures.append((seed, "\n".join([f"{type(error).__name__}: {error}"[:600], *getattr(error, "__notes__", ())])))
         counts.update(world.counts)
     return counts, failures
 
 
 def one(seed: int, trace: bool, nodes: int) -> int:
     """Replays a seed, with all that is known of a failure."""
-    world = World(seed, show=print if trace else None, nodes=nodes)
+    world = world_of(seed, show=print if trace else None, nodes=nodes)
     print(f"seed {seed} at {commit()}: {world.options}")
     try:
         world.run()
@@ -61,30 +62,32 @@ def one(seed: int, trace: bool, nodes: int) -> int:
         return 1
     finally:
         print(f"trace {world.digest}; {json.dumps(dict(sorted(world.counts.items())))}")
+    if isinstance(world, DispatcherWorld):
+        print(world.account())
     return 0
 
 
-def pieces(first: int, seeds: int, size: int) -> Iterator[range]:
-    """Ranges of seeds."""
-    for start in range(first, first + seeds, size):
-        yield range(start, min(start + size, first + seeds))
+def pieces(seeds: list[int], size: int) -> list[list[int]]:
+    """Cuts seeds into pieces."""
+    return [seeds[start:start + size] for start in range(0, len(seeds), size)]
 
 
-def many(first: int, seeds: int, jobs: int, nodes: int) -> int:
+def many(first: int, seeds: int, jobs: int, nodes: int, only: str | None) -> int:
     """Runs seeds in several processes; prints each that fails, with the command that replays it, and what happened in all."""
     began = time.perf_counter()
     counts: Counter[str] = Counter()
     failed = 0
+    chosen = [seed for seed in range(first, first + seeds) if only is None or ONLY[only](seed)]
     with ProcessPoolExecutor(jobs, initializer=collect_rarely) as pool:
-        for found, failures in pool.map(partial(some, nodes=nodes), pieces(first, seeds, 1 if nodes else PIECE)):
+        for found, failures in pool.map(partial(some, nodes=nodes), pieces(chosen, 1 if nodes or only else PIECE)):
             counts.update(found)
             for seed, what in failures:
                 failed += 1
                 replay = REPLAY.format(seed) + (f" --nodes {nodes}" if nodes else "")
-                print(f"seed {seed} fails at {commit()}: {what[:600]}\n  replay: {replay}", flush=True)
+                print(f"seed {seed} fails at {commit()}: {what}\n  replay: {replay}", flush=True)
     hours = counts.pop("simulated ms", 0) / 3_600_000
     print(json.dumps({
-        "commit": commit(), "seeds": seeds, "first": first, "failed": failed, "seconds": round(time.perf_counter() - began, 1),
+        "commit": commit(), "seeds": len(chosen), "first": first, "failed": failed, "seconds": round(time.perf_counter() - began, 1),
         "simulated_hours": round(hours, 1), "faults": {k[7:]: v for k, v in sorted(counts.items()) if k.startswith("fault: ")},
         "members": {k[9:]: v for k, v in sorted(counts.items()) if k.startswith("members: ")},
         **{k.replace(" ", "_"): v for k, v in sorted(counts.items()) if ":" not in k}}, indent=1))
@@ -98,12 +101,13 @@ def main() -> int:
     parser.add_argument("--trace", action="store_true", help="with --seed: print every event")
     parser.add_argument("--seeds", type=int, default=2000, help="how many (default: 2000)")
     parser.add_argument("--nodes", type=int, default=0, help="size of every cluster, such as 100 (default: each seed draws 1, 3 or 5)")
+    parser.add_argument("--only", choices=ONLY, help="of these seeds, those with real dispatchers, or only the paired ones")
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes (default: one for each core)")
     args = parser.parse_args()
     if args.seed is not None:
         return one(args.seed, args.trace, args.nodes)
-    return many(args.first, args.seeds, args.jobs, args.nodes)
+    return many(args.first, args.seeds, args.jobs, args.nodes, args.only)
 
 
 if __name__ == "__main__":

@@ -11,20 +11,17 @@ import pytest
 from tests.simulation.__main__ import REPLAY, some
 from tests.simulation.cluster.mutations import first_failure
 from tests.simulation.cluster.world import Options, World
+from tests.simulation.dispatcher.world import has_dispatcher, world_of
 from tests.simulation.likely import likely
 
 ROOT = Path(__file__).parents[3]
 
 
-def _run(seeds: range) -> None:
-    _, failures = some(seeds)
-    assert not failures, "; ".join(f"{REPLAY.format(seed)}: {what[:300]}" for seed, what in failures)
-
-
-@pytest.mark.parametrize("seed", [*range(5), *range(9, 20)])  # `test_a_seed_is_a_run` has the others
+@pytest.mark.parametrize("seed", [seed for seed in (*range(5), *range(11, 28)) if not has_dispatcher(seed)])
 def test_a_cluster_keeps_its_promises_whatever_fails(seed: int) -> None:
     """A cluster keeps the promises I1 to I7 under every fault. Once the faults end, everything is delivered."""
-    _run(range(seed, seed + 1))
+    _, failures = some([seed])
+    assert not failures, f"{REPLAY.format(seed)}: {failures[0][1]}"
 
 
 @pytest.mark.interpreted
@@ -36,7 +33,7 @@ def test_a_broken_invariant_is_seen(name: str, seed: int) -> None:
     assert found is not None and found[1] == rule, found
 
 
-@pytest.mark.parametrize(("number", "applications"), [(5, False), (7, True)])
+@pytest.mark.parametrize(("number", "applications"), [(5, False), (9, True)])
 def test_a_seed_is_a_run(number: int, applications: bool) -> None:
     """A seed gives exactly the same trace in every process, even if sets are ordered differently there, and whatever seeds ran before. So a
     failure can be replayed. Compiled modules give the same trace as interpreted ones."""
@@ -44,7 +41,7 @@ def test_a_seed_is_a_run(number: int, applications: bool) -> None:
     trace = subprocess.run(command, cwd=ROOT, capture_output=True, check=True,
                            env={**os.environ, "PYTHONHASHSEED": "2", "SPILLWAY_NATIVE": "0"}).stdout
     for seed in (number + 1, number):
-        world = World(seed)
+        world = world_of(seed)
         world.run()
     assert world.options.applications is applications
     assert f"trace {world.digest};".encode() in trace and trace.count(b"\n") > 100

@@ -476,7 +476,8 @@ class World:
             self.tenants.start(self.tenants.run())
         if self.options.drains:
             self.drainer.start(self.drainer.run())
-        self.faults.begin()
+        if not self.calm:
+            self.faults.begin()
         if self.options.changes:
             self.members.start()
         self._run_until(self.options.seconds)

@@ -1,0 +1,147 @@
+"""Checks a dispatcher by what its receivers saw and what the shards' logs say. Nothing here looks into the engine."""
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from typing import TYPE_CHECKING
+
+from tests.simulation.cluster.violation import Violation
+from tests.simulation.dispatcher.receivers import Request
+from tests.simulation.dispatcher.scenes import AUTO, TIMEOUT_SECONDS, Site, Tenant
+
+if TYPE_CHECKING:
+    from tests.simulation.dispatcher.world import DispatcherWorld
+
+LOST_MAX = 5  # good events of a tenant that each dispatcher may give up in an outage, before it can know that it is one
+KEPT_PART = 0.9  # the neighbour's rule
+BUSY_PART = 0.9  # of the slots that could be used
+BUSY_PART_AUTO = 0.5  # where the dispatcher has to find the number itself
+DISPATCHER_PART = 0.5  # of a dispatcher's requests, which one destination must be able to get
+WARM_SECONDS, WARM_SECONDS_AUTO = 2.0, 10.0
+SAMPLE_SECONDS = 0.25
+PATIENCE_SECONDS = 0.5  # for a lease to come, or a gate to close
+SUSPECTS_MAX = 20  # failed requests of a tenant that it may take to halve a batch and find the tenant dead
+
+
+def order(world: DispatcherWorld, request: Request) -> None:
+    """No event is taken before all earlier ones of its queue are taken or dead letters."""
+    for event in request.events:
+        before = world.before.get(event.name)
+        while before is not None and event not in request.refused:
+            if before not in world.receivers.taken and world.fate(before) != "dead":
+                raise Violation("order", f"{event.name} is taken at {request.began:.3f} s, and {before} of its queue is not")
+            before = world.before.get(before)
+    keys = [(request.tenant.name, event.key) for event in request.events]
+    if request.tenant.site.partial and len(set(keys)) < len(keys):
+        raise Violation("order", f"a batch that may be taken in part has two events of one key: {keys}")
+
+
+def no_loss(world: DispatcherWorld) -> None:
+    """Every event was taken by its receiver, or is a dead letter. Receivers never take hopeless events, so these are dead letters."""
+    for name in world.receivers.events:
+        if name not in world.receivers.taken and world.fate(name) != "dead":
+            raise Violation("loss", f"{name} is {world.fate(name) or 'lost'}, and its receiver has not taken it")
+
+
+def dead_letters(world: DispatcherWorld) -> None:
+    """Only an event that failed alone is given up, and a good one only at the start of an outage. A lease that expired is not the
+    dispatcher's verdict."""
+    alone: defaultdict[str, list[Request]] = defaultdict(list)
+    for request in world.receivers.requests:
+        if len(request.events) == 1 or request.status == 207:
+            for event in request.refused:
+                alone[event.name].append(request)
+
+    lost: Counter[str] = Counter()
+    for name, (tenant, event) in world.receivers.events.items():
+        if world.fate(name) != "dead" or world.expired(name):
+            continue
+        if not alone[name]:
+            raise Violation("dead letter", f"{name} ({tenant.kind}) is given up, and never failed alone")
+        if event.bad:
+            continue
+        if not any(request.in_spell for request in alone[name]):
+            raise Violation("dead letter", f"{name} ({tenant.kind}) is good, and given up after {[one.status for one in alone[name]]}")
+        lost[name.rpartition("/")[0]] += 1
+    for who, count in lost.most_common(1):
+        if count > LOST_MAX * world.counts["dispatchers started"]:
+            raise Violation("dead letter", f"{count} good events of {who} are given up in an outage; {LOST_MAX} may be")
+
+
+def steps(world: DispatcherWorld) -> None:
+    """A failed request is at most one step of a backoff, however many keys it had."""
+    for scope, step in world.steps.items():
+        names = scope.decode().split("\0")
+        failed = sum(bool(one.refused) and [one.tenant.site.name, one.tenant.name][:len(names)] == names
+                     for one in world.receivers.requests)
+        if step > failed:
+            raise Violation("steps", f"{'/'.join(names)} has backed off {step} times in a row after {failed} failed requests")
+
+
+def only_probed(world: DispatcherWorld) -> None:
+    """A tenant or destination for which nothing succeeds gets few requests, however many keys wait."""
+    failed: defaultdict[tuple[Site, str], list[Request]] = defaultdict(list)
+    for request in world.receivers.requests:
+        if request.in_spell:
+            site = request.tenant.site
+            failed[site, "" if site.outage and not site.own_urls else request.tenant.name].append(request)
+    for (site, name), requests in failed.items():
+        known = min(one.ended for one in requests) + PATIENCE_SECONDS
+        late = sum(one.began > known for one in requests)
+        seconds, (base, cap) = max(0.0, requests[-1].began - known), site.backoff
+        probes = world.options.shards * (math.log2(cap / base) + 2 * seconds / cap)  # a pause is at least half of its longest
+        allowed = probes + SUSPECTS_MAX * len({one.tenant.name for one in requests})
+        if late > allowed:
+            raise Violation("hammered", f"{site.name}/{name or '*'} gets {late} requests in {seconds:.0f} s without a success; "
+                            f"{allowed:.0f} would do")
+
+
+def no_idle_slot(world: DispatcherWorld) -> None:
+    """Slots are in use while queues of healthy tenants wait."""
+    for site in world.scene.sites:
+        adapts = site.concurrency == AUTO
+        begin = WARM_SECONDS_AUTO if adapts else WARM_SECONDS
+        if site.outage is not None:
+            begin += site.outage.end + TIMEOUT_SECONDS + site.backoff[1]
+        samples = [_slots_at(world, site, begin + i * SAMPLE_SECONDS) for i in range(int((world.scene.seconds - begin) / SAMPLE_SECONDS))]
+        used, idle = sum(one[0] for one in samples), sum(one[1] for one in samples)
+        if used < (BUSY_PART_AUTO if adapts else BUSY_PART) * (used + idle):
+            raise Violation("idle", f"{site.name} has {used / len(samples):.1f} requests under way on average, and "
+                            f"{idle / len(samples):.1f} more could be")
+
+
+def _slots_at(world: DispatcherWorld, site: Site, at: float) -> tuple[int, int]:
+    """Returns how many slots are in use at a time, and how many more could be. With batches, a tenant needs only one."""
+    def unit(tenant: Tenant, key: str) -> tuple[str, str]:
+        return tenant.name, "" if site.batch else key
+
+    under_way = [one for one in world.receivers.requests if one.tenant.site is site and one.began <= at < one.ended]
+    busy = {unit(one.tenant, one.events[0].key) for one in under_way}
+    waiting = {unit(tenant, event.key) for tenant in world.scene.tenants if tenant.healthy and tenant.site is site
+               for event in tenant.events if event.at + site.wait + PATIENCE_SECONDS < at < world.receivers.taken.get(event.name, 0.0)}
+    return len(under_way), max(0, min(_slots(world, site) - len(under_way), len(waiting - busy)))
+
+
+def _slots(world: DispatcherWorld, site: Site) -> int:
+    """With own URLs, no healthy tenant of a scene has more keys than slots."""
+    most = int(DISPATCHER_PART * world.scene.requests_max)
+    return most if site.own_urls else min(most, site.capacity or site.slots)
+
+
+def neighbours(world: DispatcherWorld, alone: DispatcherWorld) -> None:
+    """Healthy tenants keep 90 % of what they get without the troublemakers, or of their fair share of the slots if that is less."""
+    scene = world.scene
+    share = len(alone.scene.tenants) / len(scene.tenants) * sum(_slots(world, site) for site in scene.sites) * scene.seconds
+    needed = sum(min(one.ended, scene.seconds) - one.began for one in alone.receivers.requests if one.began < scene.seconds)
+    without, beside = (len(waits(one, "healthy")) for one in (alone, world))
+    owed = without * min(1.0, share / needed)
+    if beside < KEPT_PART * owed:
+        raise Violation("neighbour", f"healthy tenants get {beside} events in {scene.seconds:.0f} s, and {without} without the "
+                        f"troublemakers; their due is {owed:.0f}")
+
+
+def waits(world: DispatcherWorld, kind: str) -> list[float]:
+    """Returns how long the events of a kind of tenant took that arrived during the scene, shortest first."""
+    taken = world.receivers.taken
+    return sorted(taken[name] - event.at for name, (tenant, event) in world.receivers.events.items()
+                  if tenant.kind == kind and taken.get(name, math.inf) <= world.scene.seconds)

@@ -1,0 +1,112 @@
+"""Answers the dispatcher's requests in simulated time, and keeps a record of them for the checkers."""
+from __future__ import annotations
+
+import asyncio
+import heapq
+import json
+import math
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from spillway.client.dispatcher.answer import Answer, Failure
+from spillway.client.dispatcher.source import Target
+
+from tests.simulation.dispatcher.scenes import HANG, REFUSE, TIMEOUT_SECONDS, Event, Scene, Tenant
+
+REFUSAL_SECONDS = 0.01  # a refusal at the door comes much sooner than a success
+
+
+@dataclass(frozen=True)
+class Request:
+    """What a receiver was sent, and what it did."""
+
+    tenant: Tenant
+    events: list[Event]
+    began: float
+    ended: float
+    status: int
+    refused: list[Event]
+    in_spell: bool
+
+
+class Receivers:
+    """Plays all receivers of a scene. It is the dispatchers' `Network` and `Senders`, and every sender."""
+
+    requests_max = 1 << 16
+
+    def __init__(self, scene: Scene, now: Callable[[], float], seen: Callable[[Request], None]) -> None:
+        self.requests: list[Request] = []
+        self.taken: dict[str, float] = {}  # event -> when it was first answered with success
+        self.events = {event.name: (tenant, event) for tenant in scene.tenants for event in tenant.events}
+        self._scene, self._now, self._seen = scene, now, seen
+        self._allowed_at: defaultdict[tuple[str, str], float] = defaultdict(float)  # when a tenant's quota has room again
+        self._free_at = {site.name: [0.0] * site.capacity for site in scene.sites}  # a heap of each receiver's workers
+
+    def senders(self) -> Receivers:
+        """See Network."""
+        return self
+
+    def of(self, target: Target) -> Receivers:
+        """See Senders."""
+        return self
+
+    def close(self) -> None:
+        """See Network and Senders."""
+
+    async def post(self, payload: bytes, headers: Mapping[str, str]) -> Answer:
+        """See Sends. The receiver decides when the request arrives, whatever becomes of the dispatcher."""
+        body, now = json.loads(payload), self._now()
+        names = body if isinstance(body, list) else [body]
+        tenant, events = self.events[names[0]][0], [self.events[name][1] for name in names]
+        spell = next((one for one in (tenant.site.outage, tenant.spell) if one is not None and one.begin <= now < one.end), None)
+        status, seconds, said = (spell.status, REFUSAL_SECONDS, {}) if spell else self._admit(tenant, events[0], now)
+        if status == HANG or seconds >= TIMEOUT_SECONDS:
+            status, seconds = HANG, TIMEOUT_SECONDS
+
+        refused, results = events, b""
+        if status == 200:
+            statuses = [self._status_of(tenant, event, now) for event in events]
+            if tenant.site.partial:
+                status, results = 207, json.dumps(statuses).encode()
+                refused = [event for event, one in zip(events, statuses, strict=True) if one != 200]
+            elif (status := max(statuses)) == 200:
+                refused = []
+
+        request = Request(tenant, events, now, now + seconds, status, refused, spell is not None)
+        self.requests.append(request)
+        for event in events:
+            if event not in refused:
+                self.taken.setdefault(event.name, request.ended)
+        self._seen(request)
+        await asyncio.sleep(seconds)
+        if status < 0:
+            return Answer(0, failure=Failure.CONNECT if status == REFUSE else Failure.TIMEOUT)
+        return Answer(status, said, body=results)
+
+    def _admit(self, tenant: Tenant, first: Event, now: float) -> tuple[int, float, dict[str, str]]:
+        """Applies quota and capacity. Returns the status, how long the response takes, and its headers."""
+        site = tenant.site
+        if tenant.quota and now < self._scene.seconds:
+            wait = self._allowed_at[site.name, tenant.name] - now
+            if wait > 0:
+                return 429, REFUSAL_SECONDS, {"Retry-After": str(math.ceil(wait))} if tenant.retry_after else {}
+            self._allowed_at[site.name, tenant.name] = now + 1 / tenant.quota
+        if not site.capacity:
+            return 200, first.seconds, {}
+        workers = self._free_at[site.name]
+        if workers[0] > now and not site.queues:
+            return 503, REFUSAL_SECONDS, {}
+        end = max(now, workers[0]) + first.seconds
+        if end - now < TIMEOUT_SECONDS:  # otherwise its sender has gone, and the receiver drops it
+            heapq.heapreplace(workers, end)
+        return 200, end - now, {}
+
+    def _status_of(self, tenant: Tenant, event: Event, now: float) -> int:
+        """An event that would block its queue for ever is taken once the trouble is over."""
+        return event.bad if event.bad and (is_hopeless(tenant, event) or now < self._scene.seconds) else 200
+
+
+def is_hopeless(tenant: Tenant, event: Event) -> bool:
+    """Returns whether an event must end as a dead letter."""
+    return event.bad == 400 or bool(event.bad and tenant.site.attempts)

@@ -1,0 +1,172 @@
+"""Draws what a dispatcher meets: destinations, their receivers, tenants and events. Times are seconds since the first event."""
+from __future__ import annotations
+
+import random
+from collections import Counter
+from dataclasses import dataclass, field, replace
+
+from spillway.contract.limits import CONCURRENCY_MAX
+
+HANG, REFUSE = -1, -2  # in place of a status: no response, and no connection
+STATUSES = (400, 400, 401, 404, 429, 500, 502, 503, HANG)
+KINDS = ("shared", "own", "outage", "shared", "wide", "capacity")  # of scenes without faults
+AUTO = 0
+TIMEOUT_SECONDS = 3.0
+
+
+@dataclass(frozen=True)
+class Spell:
+    """A time in which every request fails in one way."""
+
+    status: int
+    begin: float
+    end: float
+
+
+@dataclass(frozen=True)
+class Site:
+    """A destination and its receiver."""
+
+    name: str
+    own_urls: bool
+    concurrency: int
+    seconds: tuple[float, float]  # least and most that a response takes
+    batch: int = 0  # events in a request; 0: no batches
+    partial: bool = False
+    wait: float = 0.0
+    attempts: int = 0  # 0: block; 1: skip; more: block_until
+    backoff: tuple[float, float] = (0.2, 2.0)
+    capacity: int = 0  # requests that the receiver works on at a time; 0: any number
+    queues: bool = False  # requests beyond that wait; otherwise they get 503
+    outage: Spell | None = None
+
+    @property
+    def slots(self) -> int:
+        """How many requests a dispatcher may have under way at one URL."""
+        return self.concurrency or CONCURRENCY_MAX
+
+
+@dataclass(frozen=True)
+class Event:
+    """One message. `bad` is the status with which the receiver refuses it."""
+
+    name: str
+    key: str
+    at: float
+    seconds: float  # that the response takes
+    bad: int = 0
+
+
+@dataclass(frozen=True)
+class Tenant:
+    """A customer of a destination."""
+
+    site: Site
+    name: str
+    kind: str
+    events: tuple[Event, ...] = field(repr=False)
+    spell: Spell | None = None
+    quota: float = 0.0  # requests a second
+    retry_after: bool = False
+
+    @property
+    def healthy(self) -> bool:
+        """Whether it makes no trouble."""
+        return self.kind == "healthy"
+
+
+@dataclass(frozen=True)
+class Scene:
+    """Everything but the cluster. Trouble lasts `seconds` at most."""
+
+    kind: str
+    seconds: float
+    sites: tuple[Site, ...]
+    tenants: tuple[Tenant, ...]
+    dispatchers: int = 1
+    requests_max: int = 4096
+
+    def without_troublemakers(self) -> Scene:
+        """Returns the scene with only the healthy tenants, whose events and response times stay the same."""
+        return replace(self, tenants=tuple(tenant for tenant in self.tenants if tenant.healthy))
+
+    def __str__(self) -> str:
+        kinds = Counter((tenant.site.name, tenant.kind) for tenant in self.tenants)
+        return "\n".join([f"scene {self.kind!r}: {self.seconds:.0f} s, {self.dispatchers} dispatchers of {self.requests_max} requests",
+                          *(f"  {site}: { {kind: n for (name, kind), n in kinds.items() if name == site.name} }" for site in self.sites)])
+
+
+def small(seed: int, seconds: float) -> Scene:
+    """Draws a little of everything, for a cluster with faults."""
+    rnd = random.Random(f"scene {seed}")
+    sites: list[Site] = []
+    tenants: list[Tenant] = []
+    for name in ("h", "i")[:rnd.choice((1, 1, 2))]:
+        site = _site(rnd, name, rnd.random() < 0.4, rnd.choice((1, 4, 16, AUTO)), rnd.choice(((0.001, 0.02), (0.02, 0.3), (0.2, 2.0))))
+        if rnd.random() < 0.3:
+            site = replace(site, outage=_spell(rnd, seconds, rnd.choice((*STATUSES, REFUSE))))
+        sites.append(site)
+        for i in range(rnd.choice((1, 3))):
+            events = _events(rnd, site, f"t{i}", rnd.choice((1, 3, 12)), rnd.choice((8, 20)), rnd.choice((0.0, seconds)))
+            tenants.append(Tenant(site, f"t{i}", "healthy", events))
+        tenants += [_troublemaker(rnd, site, f"x{i}", rnd.choice(_troubles(site)), rnd.choice((1, 3, 12)), 16, seconds)
+                    for i in range(rnd.choice((0, 1, 2)))]
+    return Scene("small", seconds, tuple(sites), tuple(tenants), rnd.choice((1, 1, 2)))
+
+
+def large(seed: int, kind: str) -> Scene:
+    """Draws a scene with enough events to measure, for a cluster without faults."""
+    rnd = random.Random(f"scene {seed}")
+    seconds, requests_max, troublemakers = 30.0, 4096, 0
+    if kind == "shared":
+        site = _site(rnd, "h", False, rnd.choice((16, 16, AUTO)), (0.1, 0.6))
+        healthy, keys, count, spread, troublemakers = 6, 10, 80, seconds, rnd.choice((1, 6, 12))
+    elif kind in ("own", "wide"):
+        site = replace(_site(rnd, "h", kind == "own", 16 if kind == "own" else 256, (1.0, 2.0)), batch=0, partial=False, wait=0.0)
+        seconds, requests_max = 12.0, 900
+        healthy, keys, count, spread, troublemakers = 40, 5, 35, 0.0, 6 if kind == "own" else 0
+    elif kind == "outage":
+        site = _site(rnd, "h", False, 16, (0.02, 0.3))
+        site = replace(site, outage=Spell(rnd.choice((*STATUSES, 400, REFUSE)), rnd.choice((0.0, 2.0)), rnd.choice((3.0, 20.0))))
+        (healthy, keys, count), spread = rnd.choice(((1, 150, 300), (20, 10, 20))), rnd.choice((0.0, 10.0))
+    else:
+        site = replace(_site(rnd, "h", False, AUTO, (0.5, 1.0)), batch=0, partial=False, wait=0.0, capacity=rnd.choice((8, 30)),
+                       queues=rnd.random() < 0.5)
+        healthy, keys, count, spread = 10, 15, 4 * site.capacity, 0.0
+
+    tenants = [Tenant(site, f"t{i}", "healthy", _events(rnd, site, f"t{i}", keys, count, spread)) for i in range(healthy)]
+    troubles = rnd.sample(_troubles(site), rnd.choice((1, 1, 4)))
+    count = max(30, 200 // max(1, troublemakers))
+    tenants += [_troublemaker(rnd, site, f"x{i}", troubles[i % len(troubles)], count, count, seconds) for i in range(troublemakers)]
+    return Scene(kind, seconds, (site,), tuple(tenants), 1, requests_max)
+
+
+def _site(rnd: random.Random, name: str, own_urls: bool, concurrency: int, seconds: tuple[float, float]) -> Site:
+    batch = rnd.choice((0, 0, 0, 8, 100))
+    return Site(name, own_urls, concurrency, seconds, batch, bool(batch) and rnd.random() < 0.4, rnd.choice((0.0, 0.3)) if batch else 0.0,
+                rnd.choice((0, 0, 1, 3)), (rnd.choice((0.001, 0.2, 0.2)), 2.0))
+
+
+def _spell(rnd: random.Random, seconds: float, status: int) -> Spell:
+    return Spell(status, rnd.choice((0.0, rnd.uniform(0, seconds / 4))), seconds)
+
+
+def _events(rnd: random.Random, site: Site, tenant: str, keys: int, count: int, spread: float) -> tuple[Event, ...]:
+    times = sorted(rnd.uniform(0, spread) for _ in range(count))
+    return tuple(Event(f"{site.name}/{tenant}/{i}", f"k{i % keys}", at, rnd.uniform(*site.seconds)) for i, at in enumerate(times))
+
+
+def _troubles(site: Site) -> list[int | str]:
+    return [*STATUSES, *((REFUSE,) if site.own_urls else ()), "quota", "quota", "poison", "poison", "poison", "bad run"]
+
+
+def _troublemaker(rnd: random.Random, site: Site, name: str, trouble: int | str, keys: int, count: int, seconds: float) -> Tenant:
+    events = _events(rnd, site, name, keys, count, rnd.choice((0.0, seconds / 2)))
+    if isinstance(trouble, int):
+        kind = {HANG: "hangs", REFUSE: "refuses"}.get(trouble, f"all {trouble}")
+        return Tenant(site, name, kind, events, _spell(rnd, seconds, trouble))
+    if trouble == "quota":
+        return Tenant(site, name, trouble, events, quota=rnd.choice((0.5, 2.0)), retry_after=rnd.random() < 0.5)
+    status, first = rnd.choice((400, 500)), rnd.randrange(4)
+    bad = rnd.sample(range(count), 2) if trouble == "poison" else range(first, first + 12)
+    return Tenant(site, name, f"{trouble} {status}", tuple(replace(one, bad=status) if i in bad else one for i, one in enumerate(events)))

@@ -1,0 +1,311 @@
+"""Runs real dispatchers against a simulated cluster and simulated receivers.
+
+Most seeds have a small scene under the cluster's usual faults, and dispatchers that are killed, stopped and paused. Paired seeds have a
+large scene and no faults, and run it with and without its troublemakers.
+"""
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
+from spillway.broker.core.entry import Entry
+from spillway.client import Batch, Destination, Endpoint, HttpTarget, Receipt, Tenant, Unavailable
+from spillway.client.admin_wire import destination_from_pb
+from spillway.client.dispatcher.broker import ClientBroker
+from spillway.client.dispatcher.dispatcher import Dispatcher
+from spillway.client.dispatcher.outside import Outside
+from spillway.client.dispatcher.turns import Turns
+from spillway.v1 import admin_service_pb2 as admin
+from spillway.v1.message_pb2 import Message
+
+from tests.simulation.cluster.applications import ConsumingApplication, OperatingApplication, _Application, _Errors
+from tests.simulation.cluster.clients import Drainer, Source
+from tests.simulation.cluster.node import START_MS
+from tests.simulation.cluster.observer import Observer
+from tests.simulation.cluster.tenants import TenantOperator
+from tests.simulation.cluster.violation import Violation
+from tests.simulation.cluster.world import REST_SECONDS, Options, World, _ms
+from tests.simulation.dispatcher import checkers, scenes
+from tests.simulation.dispatcher.receivers import Receivers, Request
+from tests.simulation.dispatcher.scenes import Scene, Site
+
+EVERY, PAIRED_EVERY = 3, 30  # seeds that leave 1 when divided by these
+TURN_SECONDS = 0.001  # of CPU time: simulated dispatchers are never busy
+
+
+def has_dispatcher(seed: int) -> bool:
+    """Returns whether a seed runs real dispatchers."""
+    return seed % EVERY == 1
+
+
+def is_paired(seed: int) -> bool:
+    """Returns whether a seed runs a large scene without faults."""
+    return seed % PAIRED_EVERY == 1
+
+
+def world_of(seed: int, show: Callable[[str], None] | None = None, nodes: int = 0) -> World:
+    """Returns what `make sim` runs for a seed."""
+    if is_paired(seed) and not nodes:
+        return QuietWorld(seed, scenes.large(seed, scenes.KINDS[seed // PAIRED_EVERY % len(scenes.KINDS)]), show)
+    return (DispatcherWorld if has_dispatcher(seed) else World)(seed, show=show, nodes=nodes)
+
+
+class DispatcherWorld(World):
+    """Has the cluster and the faults of the seed's World, with dispatchers in place of its consumers."""
+
+    scene: Scene
+
+    def _draw_scene(self) -> Scene:
+        return scenes.small(self.seed, self.options.seconds)
+
+    def _plan(self) -> None:
+        # With `changes`, nothing raises the feature level, which batches and tenants' URLs need.
+        self.options = replace(self.options, changes=0.0, applications=False, tenants=False, simple=False)
+        scene = self.scene = self._draw_scene()
+        self.began = self.loop.now
+        self.receivers = Receivers(scene, lambda: self.loop.now - self.began, self._seen)
+        self.steps: dict[bytes, int] = {}  # gate -> its highest step
+        self._observers = {number: _Observer(number, self.steps) for number in self.observers}
+        self.observers = dict(self._observers)
+        self.before: dict[str, str] = {}  # event -> the one before it in its queue
+        for tenant in scene.tenants:
+            last: dict[str, str] = {}
+            for event in tenant.events:
+                if event.key in last:
+                    self.before[event.name] = last[event.key]
+                last[event.key] = event.name
+
+        self.destinations, self.routes, self.targets = [_stored(site) for site in scene.sites], [], {}
+        self.operator = _Operator(self, "operator")
+        self.drainer, self.tenants = Drainer(self, "drainer"), TenantOperator(self, "tenants")
+        self.leaver = self.operator  # type: ignore[assignment]  # it never runs here
+        self.producers = [_Customers(self)]
+        self.consumers = [_Dispatching(self, f"d{i}", ["*"]) for i in range(scene.dispatchers)]
+
+    def _seen(self, request: Request) -> None:
+        self.counts["requests"] += 1
+        self.trace("request", request.events[0].name, f"{len(request.events)} {request.status}")
+        try:
+            checkers.order(self, request)
+        except Violation as violation:
+            self.failed(violation)
+
+    def fate(self, event: str) -> str:
+        """Returns how an event left its queue, or ""."""
+        return next((one.gone.get(one.sequences[event], "") for one in self._observers.values() if event in one.sequences), "")
+
+    def expired(self, event: str) -> bool:
+        """Returns whether a lease of an event has expired, which counts as a failed attempt."""
+        return any(one.sequences.get(event) in one.expired for one in self._observers.values())
+
+    def run(self) -> Counter[str]:
+        """See World. A failure comes with an account of the scene."""
+        log, errors = logging.getLogger("spillway.dispatcher"), _Errors(self)
+        log.addHandler(errors)
+        try:
+            return super().run()
+        except Violation as violation:
+            violation.add_note(self.account())
+            raise
+        finally:
+            log.removeHandler(errors)
+
+    def account(self) -> str:
+        """Returns the scene, and what each kind of tenant got."""
+        lines = [str(self.scene)]
+        for kind in dict.fromkeys(tenant.kind for tenant in self.scene.tenants):
+            names = [name for name, (tenant, _) in self.receivers.events.items() if tenant.kind == kind]
+            waits = checkers.waits(self, kind)
+            statuses = Counter(one.status for one in self.receivers.requests if one.tenant.kind == kind)
+            p99 = f" (p99 {waits[len(waits) * 99 // 100]:.2f} s)" if waits else ""
+            lines.append(f"  {kind}: {len(names)} events, {len(waits)} taken during the scene{p99}, in the end "
+                         f"{dict(Counter(self.fate(name) or 'waiting' for name in names))}; responses {dict(statuses)}")
+        return "\n".join(lines)
+
+    def _fates(self) -> None:
+        checkers.no_loss(self)
+        checkers.dead_letters(self)
+        checkers.steps(self)
+        self.counts["runs with dispatchers"] += 1
+
+    def _orders(self) -> None:
+        """Does nothing: order is checked at the receivers."""
+
+
+class QuietWorld(DispatcherWorld):
+    """Runs a large scene without faults, so that throughput and idle slots can be measured."""
+
+    def __init__(self, seed: int, scene: Scene, show: Callable[[str], None] | None = None, baseline: bool = False) -> None:
+        self.scene, self._baseline = scene, baseline
+        nodes = 3 if seed // PAIRED_EVERY % 5 == 4 else 1
+        super().__init__(seed, Options(nodes=nodes, seconds=scene.seconds, delay=0.0003, operator=False, audit_every=1024), show)
+        self.calm = True
+
+    def _draw_scene(self) -> Scene:
+        return self.scene
+
+    def run(self) -> Counter[str]:
+        """See World. Then runs the scene without its troublemakers, and compares."""
+        super().run()
+        quiet = self.scene.without_troublemakers()
+        if len(quiet.tenants) < len(self.scene.tenants):
+            alone = QuietWorld(self.seed, quiet, baseline=True)
+            alone.run()
+            try:
+                checkers.neighbours(self, alone)
+            except Violation as violation:
+                violation.add_note(f"{self.account()}\nwithout the troublemakers, {alone.account()}")
+                raise
+            self.counts["pairs compared"] += 1
+        return self.counts
+
+    def _heal(self) -> None:
+        if not self._baseline and not self._run_until(REST_SECONDS, lambda: self.producers[0].done and self._empty()):
+            raise Violation("progress", f"not at rest {REST_SECONDS:.0f} s after the scene: {self._restless()}")
+
+    def _final(self) -> None:
+        if not self._baseline:
+            super()._final()
+            checkers.only_probed(self)
+            checkers.no_idle_slot(self)
+
+
+class _Observer(Observer):
+    """Also notes where events are stored, whose leases expired, and how far gates backed off."""
+
+    def __init__(self, shard: int, steps: dict[bytes, int]) -> None:
+        super().__init__(shard)
+        self.sequences: dict[str, int] = {}
+        self.expired: set[int] = set()
+        self._steps = steps
+
+    def _observe(self, index: int, entry: Entry) -> None:
+        for expire in entry.expires:
+            if (lease := self.live.get(expire.token)) is not None:
+                self.expired.update(lease.run)
+        super()._observe(index, entry)
+        first = index << 20
+        for sequence in range(first, first + sum(len(batch.queues) for batch in entry.enqueues)):
+            if sequence in self.bodies:
+                self.sequences[json.loads(Message.FromString(self.bodies[sequence][1]).payload)] = sequence
+        for scope, (_, step) in self.naive.gates.items():
+            self._steps[scope] = max(step, self._steps.get(scope, 0))
+
+
+def _stored(site: Site) -> admin.Destination:
+    nack = {0: admin.NACK_POLICY_BLOCK, 1: admin.NACK_POLICY_SKIP}.get(site.attempts, admin.NACK_POLICY_BLOCK_UNTIL)
+    base, cap = (_ms(round(1000 * seconds)) for seconds in site.backoff)
+    return admin.Destination(name=site.name, policy=admin.DeliveryPolicy(
+        nack_policy=nack, attempts_max=site.attempts if site.attempts > 1 else 0, backoff=admin.Backoff(base=base, cap=cap)))
+
+
+def _destination(site: Site) -> Destination:
+    http = HttpTarget("" if site.own_urls else f"https://{site.name}.example/", scenes.TIMEOUT_SECONDS, site.concurrency or "auto",
+                      batch=Batch(site.batch, wait=site.wait or None, partial=site.partial) if site.batch else None,
+                      url_per_tenant=site.own_urls)
+    return replace(destination_from_pb(_stored(site)), http=http)
+
+
+class _Operator(OperatingApplication):
+    """Creates the destinations of a scene, and does nothing that changes their policies or removes events."""
+
+    ACTIONS = ("pause", "resume", "resume", "unpark", "stats", "explain", "gates", "dead letters")
+    RATE = 1.0
+    world: DispatcherWorld
+
+    async def create(self, destinations: list[admin.Destination], routes: list[admin.Route]) -> None:
+        """See Operator."""
+        scene = self.world.scene
+        async with self.client() as client:
+            for site in scene.sites:
+                await self._until_done(partial(client.admin.create_destination, _destination(site)))
+                own = [Tenant(one.name, Endpoint(f"https://{one.name}.example/")) for one in scene.tenants if one.site is site]
+                if site.own_urls:
+                    await self._until_done(partial(client.admin.update_tenants, site.name, own))
+
+    async def _open(self, destination: admin.Destination) -> None:
+        async with self.client() as client:
+            await self._until_done(partial(client.admin.resume, destination.name))
+
+
+class _Customers(Source, _Application):
+    """Sends each event of the scene at its time."""
+
+    world: DispatcherWorld
+
+    def __init__(self, world: DispatcherWorld) -> None:
+        super().__init__(world, "customers", [], len(world.receivers.events), ordered=True)
+
+    @property
+    def done(self) -> bool:
+        """See Source."""
+        return not self.left
+
+    async def run(self) -> None:
+        """Begins the scene."""
+        world = self.world
+        world.began = world.loop.now
+        async with self.client() as client, client.producer(close_timeout=3600.0) as producer:
+            while True:
+                try:
+                    await client.wait_ready()
+                    break
+                except Unavailable:
+                    await asyncio.sleep(0.1)
+            for tenant, event in sorted(world.receivers.events.values(), key=lambda one: one[1].at):
+                if (early := world.began + event.at - world.loop.now) > 0:
+                    await asyncio.sleep(early)
+                producer.send_nowait(tenant.site.name, json.dumps(event.name).encode(), tenant=tenant.name,
+                                     key=event.key).add_done_callback(self._stored)
+
+    def _stored(self, receipt: asyncio.Future[Receipt]) -> None:
+        receipt.result()
+        self.left -= 1
+
+
+class _Turns(Turns):
+    """Measures nothing, as the host's CPU time must not decide a run."""
+
+    def begin(self) -> None:
+        """See Turns."""
+        self.under_way = True
+
+    def end(self) -> float:
+        """See Turns."""
+        self.under_way = False
+        return TURN_SECONDS
+
+
+class _Dispatching(ConsumingApplication):
+    """Runs one dispatcher after another. While there are faults, it is paused, killed and stopped."""
+
+    world: DispatcherWorld
+
+    async def run(self) -> None:
+        """Delivers for ever."""
+        world, loop = self.world, self.world.loop
+        outside = Outside(world.receivers, loop.time, lambda: START_MS / 1000 + loop.now + self.skew_seconds, _Turns)
+        while True:
+            async with self.client() as client:
+                world.counts["dispatchers started"] += 1
+                dispatcher = Dispatcher(ClientBroker(client, self.process.name), grace_seconds=self.rnd.choice((0.1, 5.0)),
+                                        requests_max=world.scene.requests_max, outside=outside)
+                running = self.task(dispatcher.run())
+                while not world.calm and self.rnd.random() > 0.004:
+                    self.stall()
+                    if self.rnd.random() < 0.004:
+                        world.later(0.0, self._kill)
+                    await asyncio.sleep(0.1)
+                if not world.calm:
+                    dispatcher.stop()
+                await running
+
+    @property
+    def unwell(self) -> str:
+        """Returns "": that everything was delivered is the proof."""
+        return ""
