@@ -21,6 +21,7 @@ from bench import (
     filters,
     integrations,
     isolation,
+    job,
     large,
     limits,
     machine,
@@ -150,11 +151,21 @@ def console(directory: Path, quick: bool) -> dict[str, Any]:
     return web.console(directory / "s", 1_000, 100_000, 10.0 if quick else 60.0)
 
 
+def real_job(directory: Path, quick: bool) -> dict[str, Any]:
+    """Runs workload t: the real job."""
+    return job.measure(directory / "t", job.QUICK if quick else job.FULL)
+
+
+def slow_urls(directory: Path, quick: bool) -> dict[str, Any]:
+    """Runs workload u: a backlog for slow URLs."""
+    return job.slow_urls(directory / "u", 1_000, 24_000, 15.0) if quick else job.slow_urls(directory / "u", 5_000, 160_000, 90.0)
+
+
 WORKLOADS: dict[str, Callable[[Path, bool], Any]] = {
     "a": throughputs, "b": round_trips, "c": noisy_neighbour, "d": memories, "e": fail_over,
     "f": picks, "g": isolations, "h": all_changes, "i": transfers, "j": tracings,
     "k": slow_neighbour, "l": dispatches, "m": filtered, "n": several_processes, "o": large_clusters, "p": own_urls, "q": batches,
-    "r": http_calls, "s": console}
+    "r": http_calls, "s": console, "t": real_job, "u": slow_urls}
 REPEATED = ("a", "b", "c", "n", "p", "q", "r", "peers")  # the workloads that --rounds applies to
 
 
@@ -164,8 +175,9 @@ def main(argv: list[str]) -> int:
     parser.add_argument("workloads", nargs="*", metavar="WORKLOAD",
                         help="a throughput, b round trip, c noisy neighbour, d memory, e failover, f pick, g isolation, "
                              "h changes, i transfer, j tracing, k slow receiver, l dispatcher, m filters, n processes, o large clusters, "
-                             "p own URLs, q batches, r HTTP calls, s console; default: all of these. "
-                             "peers compares Spillway with other systems")
+                             "p own URLs, q batches, r HTTP calls, s console, t the real job, u slow URLs; default: all of these. "
+                             "peers compares Spillway with other systems, and soak watches memory for an hour")
+    parser.add_argument("--minutes", type=float, default=60.0, metavar="N", help="how long the workload soak runs; default: 60")
     parser.add_argument("--peers", metavar="NAMES", help=f"the systems for the workload peers; default: {','.join(comparison.PEERS)}")
     parser.add_argument("--quick", action="store_true", help="run shorter and smaller workloads, for a quick look and not for figures")
     parser.add_argument("--rounds", type=int, default=1, metavar="N", help=f"run {', '.join(REPEATED)} N times, and report the medians")
@@ -176,13 +188,17 @@ def main(argv: list[str]) -> int:
 
     chosen = sorted(set(arguments.workloads)) or list(WORKLOADS)
     peers = arguments.peers.split(",") if arguments.peers else list(comparison.PEERS)
-    workloads: dict[str, Callable[[Path, bool], Any]] = {**WORKLOADS, "peers": partial(comparison.measure, names=peers, say=say)}
+    workloads: dict[str, Callable[[Path, bool], Any]] = {
+        **WORKLOADS, "peers": partial(comparison.measure, names=peers, say=say),
+        "soak": partial(job.soak, minutes=arguments.minutes, say=say)}
     if unknown := set(chosen) - set(workloads):
         parser.error(f"no workload {', '.join(sorted(unknown))}; there are {', '.join(workloads)}")
     if unknown := set(peers) - set(comparison.PEERS):
         parser.error(f"no peer {', '.join(sorted(unknown))}; there are {', '.join(comparison.PEERS)}")
     if arguments.peers and "peers" not in chosen:
         parser.error(f"--peers needs the workload peers: python -m bench peers --peers {arguments.peers}")
+    if not 1 <= arguments.minutes <= 1_440:
+        parser.error(f"--minutes is {arguments.minutes:g}; it must be 1 to 1440")
     if arguments.rounds < 1:
         parser.error(f"--rounds is {arguments.rounds}; it must be at least 1")
     arguments.dir.mkdir(parents=True, exist_ok=True)

@@ -105,6 +105,15 @@ def dispatcher(directory: Path, addresses: Sequence[str]) -> Child:
     return Child("dispatcher", command, directory)
 
 
+def web_server(directory: Path, addresses: Sequence[str], port: int, children: Children) -> Child:
+    """Starts `spillway web`, and returns it once it takes calls."""
+    command = [sys.executable, "-m", "spillway.client.cli", "web", "--listen", f"127.0.0.1:{port}", "--address", ",".join(addresses)]
+    web = Child("web", command, directory)
+    children.start(web)
+    poll(lambda: "passes calls on" in web.tail(), 60, "the HTTP server", children)
+    return web
+
+
 class Children:
     """Kills every process that was started in its `with` block when the block ends."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 from statistics import median
 from typing import Any
 
+from bench.job_report import render_job, render_slow_urls, render_soak
 from bench.peers.report import render_peers
 from bench.table import table
 
@@ -14,7 +15,8 @@ def render(results: dict[str, Any]) -> str:
     for letter, section in (("a", _throughput), ("b", _round_trip), ("c", _neighbour), ("d", _memory), ("e", _failover),
                             ("f", _pick), ("g", _isolation), ("h", _changes), ("i", _transfer), ("j", _tracing),
                             ("k", _slow_receiver), ("l", _dispatch), ("m", _filters), ("n", _processes), ("o", _large),
-                            ("p", _own_urls), ("q", _batches), ("r", _http_calls), ("s", _console), ("peers", render_peers)):
+                            ("p", _own_urls), ("q", _batches), ("r", _http_calls), ("s", _console), ("t", render_job),
+                            ("u", render_slow_urls), ("soak", render_soak), ("peers", render_peers)):
         if letter in results:
             rounds = results.get("rounds", {}).get(letter)
             parts.append(section(results) + (f"\nThe figures of {letter} are medians of {len(rounds)} rounds." if rounds else ""))

@@ -4,6 +4,9 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
+from typing import Any
+
+LEVEL_PERCENT_MAX = 2.0  # growth from one quarter of a run to the next that still counts as level
 
 
 def percentile(samples: Sequence[float], percent: float) -> float:
@@ -21,6 +24,20 @@ def summary(samples: Sequence[float]) -> dict[str, float | int | None]:
         return {"count": 0, "p50_ms": None, "p99_ms": None, "max_ms": None}
     return {"count": len(samples), "p50_ms": round(percentile(samples, 50) * 1e3, 3),
             "p99_ms": round(percentile(samples, 99) * 1e3, 3), "max_ms": round(max(samples) * 1e3, 3)}
+
+
+def ratio(value: float | None, base: float | None) -> float | None:
+    """Returns `value` divided by `base`, or None if one is missing."""
+    return round(value / base, 3) if value is not None and base else None
+
+
+def levelling(sizes: Sequence[float]) -> dict[str, Any]:
+    """Returns the peak of each quarter of the samples, and whether the last peak stays near those before it.
+
+    Peaks are compared because memory rises and falls with flushes and collections."""
+    peaks = [max(sizes[len(sizes) * quarter // 4:len(sizes) * (quarter + 1) // 4]) for quarter in range(4)]
+    growth = round(100 * (peaks[3] / max(peaks[1:3]) - 1), 2)
+    return {"peaks": peaks, "growth_percent": growth, "levels_off": growth <= LEVEL_PERCENT_MAX}
 
 
 def longest_gap(times: Iterable[float], since: float, until: float) -> float:

@@ -1,12 +1,11 @@
 """Workloads r and s: measure the HTTP calls, and what the console costs."""
 from __future__ import annotations
 
-import sys
 import time
 from pathlib import Path
 from typing import Any
 
-from bench.children import Child, Children, Worker, poll
+from bench.children import Children, Worker, poll, web_server
 from bench.counters import PRODUCED, SETTLED, STOP, Counters
 from bench.nodes import Nodes
 from bench.usage import cpu_seconds
@@ -25,10 +24,7 @@ class _Served:
         self._directory, self._children = directory, children
         self.nodes = Nodes(directory, 1, children)
         self.port, = free_ports(1)
-        web = Child("web", [sys.executable, "-m", "spillway.client.cli", "web", "--listen", f"127.0.0.1:{self.port}", "-a",
-                            self.nodes.addresses[0]], directory)
-        children.start(web)
-        poll(lambda: "passes calls on" in web.tail(), 60, "the HTTP server", children)
+        web = web_server(directory, self.nodes.addresses, self.port, children)
         self._pids = {"web": web.pid, "node": self.nodes.pids["n1"]}
 
     def start(self, role: str, counters: Counters, **options: Any) -> Worker:

@@ -25,6 +25,7 @@ ROLES = {
     **dict.fromkeys(("slow_receiver", "quick_receiver", "flood", "backlog", "destination"), "bench.webhook_load"),
     **dict.fromkeys(("configure", "store", "count_events"), "bench.integrations_load"),
     **dict.fromkeys(("make_calls", "fill_tenants", "look_once", "keep_looking"), "bench.web_load"),
+    "real_job": "bench.job_load", "slow_urls": "bench.job_load", "come_and_go": "bench.soak_load",
     "traced": "bench.tracing_load", "collector": "bench.tracing_load",
     **dict.fromkeys(("peer_produce", "peer_consume", "peer_rounds"), "bench.peers.load"),
 }

@@ -1,0 +1,48 @@
+"""Formats the results of workloads t, u and soak as tables for people."""
+from __future__ import annotations
+
+from typing import Any
+
+from bench.table import table
+
+
+def render_job(results: dict[str, Any]) -> str:
+    """Returns the tables of the real job."""
+    t = results["t"]
+    phases = (("as fast as it goes", t["fastest"]), ("half that rate", t["calm"]), ("the same, a tenth in trouble", t["trouble"]))
+    costs = [(what, r["copies_per_second"], r["under_way"], *r["cpu_us_per_copy"].values(), r["cores"], r["drain_seconds"])
+             for what, r in phases]
+    waits = [(what, r["healthy_per_second"], *(r[which][figure] for which in ("all", "first") for figure in ("p50_ms", "p99_ms")))
+             for what, r in phases[1:]]
+    waits.append(("ratio", t["throughput_ratio"], None, t["p99_ratio"]["all"], None, t["p99_ratio"]["first"]))
+    columns = ("sent", "outstanding", "doubled", "reordered", "refusals")
+    return "\n".join([
+        f"t  The real job: Segment batches of {t['customers']:,} customers, three nodes, a route to five tools, one dispatcher",
+        table(("", "copies/s", "requests under way", "nodes' us/copy", "dispatcher's", "web's", "load's", "cores", "drained in s"), costs),
+        "", table(("healthy customers, from send to arrival", "copies/s", "p50 ms", "p99 ms", "first of a user: p50 ms", "p99 ms"), waits),
+        f"The neighbour's rule (at least {t['bars']['throughput_ratio']} times the throughput, at most {t['bars']['p99_ratio']} times the"
+        f" p99) is {'kept' if t['rule_kept'] else 'BROKEN'}. {t['imported']:,} events were imported, and {t['replayed']:,} replayed.",
+        "", table(("copies of all phases", "sent", "not arrived", "doubled", "reordered", "requests refused"),
+                  [(f"{who} customers", *(t[who][column] for column in columns)) for who in ("healthy", "troubled")]),
+        f"At the end {t['waiting']:,} were still stored, {t['dead_letters']:,} were dead letters, and {t['lost']:,} were lost."])
+
+
+def render_slow_urls(results: dict[str, Any]) -> str:
+    """Returns the table of the backlog for slow URLs."""
+    u = results["u"]
+    row = (f"{u['sent']:,} events", u["events_per_second"], u["under_way"], u["under_way_max"], *u["cores"].values(),
+           u["dispatcher_rss_bytes"] / 1e6, u["doubled"], u["reordered"], u["outstanding"])
+    return (f"u  One dispatcher delivers a backlog to {u['customers']:,} own URLs that take 0.2 to 2 s\n"
+            + table(("", "events/s", "requests under way", "at most", "dispatcher's cores", "node's", "receivers'", "dispatcher MB",
+                     "doubled", "reordered", "not arrived"), [row])
+            + f"\nThe goal is {u['bar']:,} events a second, or a full core.")
+
+
+def render_soak(results: dict[str, Any]) -> str:
+    """Returns the table of the soak."""
+    s = results["soak"]
+    rows = [(name, *r["peaks"], r["growth_percent"], "yes" if r["levels_off"] else "NO") for name, r in s["memory"].items()]
+    return (f"soak  {s['customers']:,} customers came and went in {s['minutes']:g} minutes, at {s['cores']} cores\n"
+            + table(("highest MB in quarter", "1", "2", "3", "4", "last growth %", "levels off"), rows)
+            + f"\nOf the copies, {s['arrived']:,} arrived, {s['purged']:,} were purged, {s['dead_letters']:,} were dead letters,"
+            f" {s['doubled']:,} doubled, {s['reordered']:,} reordered and {s['lost']:,} lost.")

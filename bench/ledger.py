@@ -1,0 +1,96 @@
+"""Keeps account of what each customer has sent and what its receivers have taken, while a run goes on. Pure."""
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+HANGING, THROTTLED, BAD_GATEWAY, BAD_REQUEST, IMPORTING, REPLAYING = TROUBLES = ("hanging", "429", "502", "400", "importing", "replaying")
+FAILING = (HANGING, THROTTLED, BAD_GATEWAY, BAD_REQUEST)  # the troubles of receivers
+TROUBLED_EVERY = 10
+
+
+def trouble_of(number: int) -> str:
+    """Returns the trouble of the customer with this number, or "" for nine in ten."""
+    turn, rest = divmod(number, TROUBLED_EVERY)
+    return "" if rest else TROUBLES[turn % len(TROUBLES)]
+
+
+@dataclass(slots=True)
+class Tally:
+    """Counts the copies of a group of customers."""
+
+    sent: int = 0
+    arrived: int = 0  # different copies
+    doubled: int = 0  # arrived again
+    reordered: int = 0  # first arrived after a later one of their queue
+    refusals: int = 0  # requests that had to be sent again
+
+    @property
+    def outstanding(self) -> int:
+        """Returns how many copies have not arrived."""
+        return self.sent - self.arrived
+
+
+@dataclass(slots=True)
+class Customer:
+    """Numbers the events of each of its users from 1, and checks their copies against that."""
+
+    number: int
+    tally: Tally
+    trouble: str = ""
+    failing: bool = False  # whether its receivers show the trouble now
+    outstanding: int = 0
+    _sent: dict[int, int] = field(default_factory=dict)  # user -> last position
+    _latest: dict[tuple[int, int], int] = field(default_factory=dict)  # (tool, user) -> highest position that arrived
+    _skipped: set[tuple[int, int, int]] = field(default_factory=set)  # (tool, user, position) that a later one has overtaken
+
+    @property
+    def name(self) -> str:
+        """Returns its name as a tenant."""
+        return f"c{self.number}"
+
+    def send(self, user: int, copies: int) -> int:
+        """Notes an event that must arrive at `copies` tools, and returns its position."""
+        self._sent[user] = position = self._sent.get(user, 0) + 1
+        self.outstanding += copies
+        self.tally.sent += copies
+        return position
+
+    def arrive(self, tool: int, user: int, position: int) -> bool:
+        """Notes that a tool has taken a copy. Returns whether it did so for the first time."""
+        latest = self._latest.get((tool, user), 0)
+        if position > latest:
+            self._latest[tool, user] = position
+            if position > latest + 1:
+                self._skipped.update((tool, user, skipped) for skipped in range(latest + 1, position))
+        elif (tool, user, position) in self._skipped:
+            self._skipped.remove((tool, user, position))
+            self.tally.reordered += 1
+        else:
+            self.tally.doubled += 1
+            return False
+        self.outstanding -= 1
+        self.tally.arrived += 1
+        return True
+
+
+class Ledger:
+    """Holds the customers, and a tally each for the healthy and the troubled ones."""
+
+    def __init__(self) -> None:
+        self.customers: dict[int, Customer] = {}
+        self.healthy, self.troubled = Tally(), Tally()
+
+    def add(self, number: int, trouble: str = "") -> Customer:
+        """Adds a customer, and returns it."""
+        customer = self.customers[number] = Customer(number, self.troubled if trouble else self.healthy, trouble)
+        return customer
+
+    @property
+    def arrived(self) -> int:
+        """Returns how many different copies have arrived."""
+        return self.healthy.arrived + self.troubled.arrived
+
+    @property
+    def outstanding(self) -> int:
+        """Returns how many copies have not arrived."""
+        return self.healthy.outstanding + self.troubled.outstanding
