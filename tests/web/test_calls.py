@@ -178,18 +178,23 @@ def test_receivers_that_share_a_call_get_each_message_once(server):
     assert sorted((int(one["key"]), one["attempt"]) for some in got for one in some) == [(key, 1) for key in range(90)]
 
 
-async def test_large_bodies_that_fill_the_memory_do_not_keep_small_ones_out(monkeypatch):
-    def read(size):
+async def test_a_customer_that_fills_its_share_of_the_memory_keeps_nobody_else_out(monkeypatch):
+    def read(size, customer):
         content = StreamReader(Mock(), 1 << 20, loop=asyncio.get_running_loop())
         content.feed_data(bytes(size))
         content.feed_eof()
-        return held.read(make_mocked_request("POST", "/", payload=content))
+        return held.read(make_mocked_request("POST", "/", payload=content), customer)
 
-    monkeypatch.setattr(bodies, "BODIES_BYTES_MAX", 100_000)
+    monkeypatch.setattr(bodies, "BODIES_BYTES_MAX", 800_000)
     held = bodies.Bodies()
-    first = await read(100_000)
-    with pytest.raises(Refusal, match="under way"):
-        await read(50_000)
-    assert await read(100)
-    held.release(first)
-    assert await read(50_000)
+    taken = [await read(100_000, ("token", tenant)) for tenant in "abcd"]
+    for size, tenant in ((100, "a"), (50_000, "e")):
+        with pytest.raises(Refusal, match="this token or tenant"):
+            await read(size, ("token", tenant))
+    assert await read(100, ("token", "e")) and await read(100_000, ("other", "a"))
+    held.release(taken[0], ("token", "a"))
+    assert await read(50_000, ("token", "a"))
+
+
+def test_a_token_is_checked_before_a_body_is_unpacked(server):
+    assert server.request("/v1/receive", b"not gzip", {"Content-Encoding": "gzip"}, token="wrong")[0] == 401

@@ -13,6 +13,7 @@ from spillway.v1.queue_service_pb2 import Subscribe
 
 IDLE_SECONDS = 30.0  # after which an unused receiver is closed
 IDLE_MAX = 1024  # with more receivers than this, unused ones are closed at once
+LOOKS_MAX = 8  # receivers that a call looks at to find an unused one; thousands may be in use
 SESSION_SECONDS = 5.0  # after which a worker's is opened anew: a shard that had no leader last time may still have a lease of it
 
 
@@ -40,8 +41,12 @@ class Receivers:
         return found
 
     def _make_room(self) -> None:
-        if len(self._open) >= IDLE_MAX and (key := next((key for key, one in self._open.items() if not one.wanted), None)):
-            self._open.pop(key).close()
+        for _ in range(LOOKS_MAX if len(self._open) >= IDLE_MAX else 0):
+            key = next(iter(self._open))
+            if not self._open[key].wanted:
+                self._open.pop(key).close()
+                return
+            self._open.move_to_end(key)
 
     def _close_unused(self) -> None:
         before = self._loop.time() - IDLE_SECONDS

@@ -17,7 +17,7 @@ from spillway.broker.services.audit import Audit
 from spillway.broker.services.names import check_name, duration_ms
 from spillway.broker.services.origins import session_from
 from spillway.broker.services.principal import current
-from spillway.broker.services.quotas import current_quota
+from spillway.broker.services.quotas import Quota, current_quota
 from spillway.broker.services.receivers import Receivers
 from spillway.broker.services.sending import Sending
 from spillway.broker.services.status import error_of_item, guard
@@ -33,6 +33,7 @@ from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_PERM
 from spillway.v1.simple_service_pb2_grpc import SimpleServiceServicer
 
 WAIT_MS_MIN = 500
+WAITING_BYTES_MAX = 32 << 20  # of the Send calls of one token that wait for its limits: eight of the largest
 WORKER_LEASE_MS = 300_000  # a call cannot show that its caller still works, so the lease is long instead of being extended
 _HANDLE = re.compile(r"([0-9a-f]{1,8})-([0-9a-f]{1,16})-([0-9a-f]{1,16})")  # shard, fencing token, sequence
 
@@ -50,15 +51,14 @@ class SimpleService(SimpleServiceServicer):
         self._load = load
         self._audit = audit
         self._unsettled = Unsettled()
+        self._waiting: Counter[str] = Counter()  # bytes of the Send calls that wait for their limits, by token or connection
         guard(self, "Send", "Receive", "Settle")
 
     async def Send(self, request: pb.SendRequest, context: Any) -> pb.SendResponse:
         """See simple_service.proto."""
         records = list(_some("records", request.records, limits.RECORDS_PER_REQUEST_MAX))
         if (quota := current_quota()) is not None:
-            await quota.wait_for_records(len(records))
-            await quota.wait_for_bytes(request.ByteSize())
-            quota.hold(request.ByteSize())
+            await self._wait_for(quota, current().key or context.peer(), len(records), request.ByteSize())
         if self._load.ingress_bytes > 2 * self._context.config.ingress_bytes_max:  # streams stop at half of this, so they leave room
             raise TooMuch("this node gets more than it can store (ingress_bytes_max); nothing was stored, so send it again")
         response = await self._sending.send(records, restricted(PRODUCE))
@@ -67,6 +67,20 @@ class SimpleService(SimpleServiceServicer):
                 meters.refused[error.code] = meters.refused.get(error.code, 0) + 1
         self._report("Send", response.errors, len(records), request.list_errors, context)
         return response
+
+    async def _wait_for(self, quota: Quota, caller: str, records: int, size: int) -> None:
+        """Waits until the caller's limits allow a call. A stream is not read meanwhile, but a call is in memory. Raises TooMuch."""
+        if self._waiting[caller] + size > WAITING_BYTES_MAX:
+            raise TooMuch("too many Send calls wait for the limits of this token or connection; nothing was stored, so send it again")
+        self._waiting[caller] += size
+        try:
+            await quota.wait_for_records(records)
+            await quota.wait_for_bytes(size)
+        finally:
+            self._waiting[caller] -= size
+            if not self._waiting[caller]:
+                del self._waiting[caller]
+        quota.hold(size)
 
     async def Receive(self, request: pb.ReceiveRequest, context: Any) -> pb.ReceiveResponse:
         """See simple_service.proto."""

@@ -25,7 +25,6 @@ METHODS: dict[str, Any] = {
 SHARED = {"GetClusterStatus": 5.0, **dict.fromkeys(("Explain", "GetDestinationStats", "ListDestinationStats", "ListGates", "ListQueues",
                                                     "ListStuckQueues", "ListTopTenants"), FRESH_SECONDS_MAX)}
 CHANGE_SECONDS = 1800.0  # to purge or replay millions of messages takes minutes
-CHECK_FIRST_BYTES = 16 << 10  # a longer body takes a while to read, so its sender must have a valid token
 _READS = ("Get", "List", "Explain", "Peek", "Find")
 
 
@@ -42,8 +41,6 @@ class Administration:
         if (method := METHODS.get(name)) is None:
             alike = "".join(f"did you mean {one}? " for one in get_close_matches(name[:64], METHODS, 1))
             raise Refusal("NOT_FOUND", f"there is no call {name!r}; {alike}/openapi.json lists all")
-        if len(body) > CHECK_FIRST_BYTES:
-            await self._nodes.call("AdminService/GetCaller", b"", token)
         parse(body, wanted := GetMessageClass(method.input_type)())
         path, data, reads = f"{method.containing_service.name}/{name}", wanted.SerializeToString(), name.startswith(_READS)
 

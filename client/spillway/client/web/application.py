@@ -14,15 +14,17 @@ from spillway.client.web.messages import Messages
 from spillway.client.web.nodes import Nodes
 from spillway.client.web.receiving import Receiving
 from spillway.client.web.refusals import Refusal, invalid, json_response
-from spillway.client.web.requests import check_origin, check_url
+from spillway.client.web.requests import check_origin, check_url, token_of
 from spillway.client.web.segment import Segment
+from spillway.client.web.shares import SMALL_BYTES, Customer
+from spillway.client.web.tokens import Tokens
 
 Handler = Callable[[web.Request, bytes], Awaitable[web.StreamResponse]]
 
 
 def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[], str], hosts: Sequence[str] | None) -> web.Application:
     """Makes the server. `hosts` are the names by which it may be called; None allows all, because callers need tokens."""
-    joining, bodies = Joining(nodes), Bodies()
+    joining, bodies, tokens = Joining(nodes), Bodies(), Tokens(nodes)
     receiving = Receiving(nodes, joining)
     messages, segment = Messages(receiving, joining), Segment(joining)
 
@@ -30,9 +32,23 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
         if hosts is not None:
             check_origin(request, hosts)
 
+    async def admit(request: web.Request) -> Customer:
+        """Returns whose request it is. Checks its token if its body is more work than that. Raises Refusal."""
+        named, headers = request.match_info, request.headers
+        if (name := named.get("name")) is not None:
+            if name not in hooks:
+                raise Refusal("NOT_FOUND", "there is no such hook; add it to the file of --hooks")
+            if hooks[name].secrets:
+                return "", f"/hooks/{name}"
+        token = token_of(request, basic=name is not None or "tenant" in named)
+        costly = "Content-Encoding" in headers or "Transfer-Encoding" in headers or (request.content_length or 0) > SMALL_BYTES
+        if costly and (token or "tenant" not in named):  # Segment's write key may be in the body
+            await tokens.check(token)
+        return token, name or named.get("tenant") or request.query.get("tenant", "")
+
     def post(path: str, handler: Handler, takes_query: bool = False, checks_origin: bool = False) -> web.RouteDef:
         async def serve(request: web.Request) -> web.StreamResponse:
-            body = b""
+            body, customer = b"", ("", "")
             try:
                 if request.method != "POST":
                     raise Refusal("METHOD_NOT_ALLOWED", "use POST")
@@ -41,12 +57,13 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
                     raise invalid(next(iter(request.query)), "belongs in the JSON body, not in the URL")
                 if not checks_origin:
                     check(request)
-                body = await bodies.read(request)
+                customer = await admit(request)
+                body = await bodies.read(request, customer)
                 return await handler(request, body)
             except Refusal as refusal:
                 return refusal.response()
             finally:
-                bodies.release(body)
+                bodies.release(body, customer)
         return web.route("*", path, serve)
 
     async def probe(request: web.Request) -> web.Response:

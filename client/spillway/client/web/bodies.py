@@ -9,10 +9,11 @@ import zlib
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 from spillway.client.web.refusals import Refusal, invalid
+from spillway.client.web.shares import Customer, Shares
 
 BODY_BYTES_MAX = 8 << 20  # unpacked; a full call of 4 MiB fits also in base64
 BODIES_BYTES_MAX = 256 << 20  # of all requests under way
-SMALL_BYTES = 16 << 10  # such a body is always let in, so that slow uploads of others stop neither consumers nor the console
+GZIP_MEMBERS_MAX = 4096  # each takes time, even if it is empty
 BODY_SECONDS = 60.0
 
 
@@ -20,43 +21,41 @@ class Bodies:
     """Counts the bytes of all requests under way. The server must not unpack: aiohttp takes a part of a gzip file for the whole."""
 
     def __init__(self) -> None:
-        self._held = 0
+        self._shares = Shares(BODIES_BYTES_MAX)
 
-    async def read(self, request: web.Request) -> bytes:
+    async def read(self, request: web.Request, customer: Customer) -> bytes:
         """Returns a body, unpacked. Call `release` when its request is answered. Raises Refusal."""
-        body = await self._arrived(request)
+        body = await self._arrived(request, customer)
         if body and (encoding := request.headers.get("Content-Encoding", "").lower()) not in ("", "identity"):
             body = _unpacked(body, encoding)
-            self._check(len(body), self._held + len(body))
-        self._held += len(body)
+        self._take(customer, len(body), len(body))
         return body
 
-    def release(self, body: bytes) -> None:
+    def release(self, body: bytes, customer: Customer) -> None:
         """Makes room for other bodies."""
-        self._held -= len(body)
+        self._shares.give_back(customer, len(body))
 
-    async def _arrived(self, request: web.Request) -> bytes:
+    async def _arrived(self, request: web.Request, customer: Customer) -> bytes:
         body, content = bytearray(), request.content
+        if content.is_eof() and content.exception() is None:
+            return content.read_nowait()
         try:
-            async with asyncio.timeout(None if content.is_eof() else BODY_SECONDS):
+            async with asyncio.timeout(BODY_SECONDS):
                 while more := await content.readany():
+                    self._take(customer, len(more), len(body) + len(more))
                     body += more
-                    self._held += len(more)
-                    self._check(len(body), self._held)
         except TimeoutError:
             raise Refusal("TOO_SLOW", f"did not arrive within {BODY_SECONDS:g} s", "body") from None
         except (web.RequestPayloadError, HttpProcessingError):
             raise invalid("body", "is cut off") from None
         finally:
-            self._held -= len(body)
+            self._shares.give_back(customer, len(body))
         return bytes(body)
 
-    @staticmethod
-    def _check(size: int, held: int) -> None:
-        if size > BODY_BYTES_MAX:
+    def _take(self, customer: Customer, size: int, whole: int) -> None:
+        if whole > BODY_BYTES_MAX:
             raise Refusal("TOO_LARGE", f"has more than {BODY_BYTES_MAX} bytes; split it", "body")
-        if size > SMALL_BYTES and held > BODIES_BYTES_MAX:
-            raise Refusal("UNAVAILABLE", "too many requests are under way; send it again")
+        self._shares.take(customer, size, whole)
 
 
 def _unpacked(body: bytes, encoding: str) -> bytes:
@@ -65,6 +64,8 @@ def _unpacked(body: bytes, encoding: str) -> bytes:
         raise invalid("Content-Encoding", "must be gzip or deflate, or be left out")
     try:
         if encoding != "deflate":
+            if body.count(b"\x1f\x8b\x08") > GZIP_MEMBERS_MAX:
+                raise invalid("body", f"has more than {GZIP_MEMBERS_MAX} gzip members; compress it as one")
             with gzip.GzipFile(fileobj=io.BytesIO(body)) as file:
                 return file.read(BODY_BYTES_MAX + 1)
         stream = zlib.decompressobj()

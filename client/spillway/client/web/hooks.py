@@ -40,9 +40,7 @@ class Hooks:
 
     async def take(self, request: web.Request, body: bytes) -> web.Response:
         """Stores one webhook. Without a secret, its sender needs a token like any other caller. Raises Refusal."""
-        hook = self._hooks.get(request.match_info["name"])
-        if hook is None:
-            raise Refusal("NOT_FOUND", "there is no such hook; add it to the file of --hooks")
+        hook = self._hooks[request.match_info["name"]]
         headers = {name.lower(): header_text(", ".join(request.headers.getall(name))) for name in request.headers
                    if name.lower() not in _LEFT_OUT}
         if not hook.secrets:

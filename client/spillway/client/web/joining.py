@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from spillway.client.web.nodes import Nodes
 from spillway.client.web.refusals import Refusal
+from spillway.client.web.shares import Customer, Shares
 from spillway.contract.items import moved
 from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE, ItemError
 from spillway.v1.simple_service_pb2 import Receipt, SendRequest, SendResponse, SettleRequest, SettleResponse
@@ -39,6 +40,7 @@ class _Call:
     def __init__(self) -> None:
         self.parts: list[bytes] = []
         self.waiting: list[tuple[int, int, asyncio.Future[Result]]] = []  # each with the start and end of its items
+        self.held: list[tuple[Customer, int]] = []
         self.items = self.size = 0
 
 
@@ -49,21 +51,21 @@ class Joining:
         self._nodes = nodes
         self._filling: dict[_Key, _Call] = {}
         self._calls: set[asyncio.Task[None]] = set()
-        self._held = 0
+        self._shares = Shares(HELD_BYTES_MAX)
 
     def send(self, request: SendRequest, token: str) -> asyncio.Future[Result]:
         """Stores records."""
-        return self._add((_SEND, token, b""), request.SerializeToString(), len(request.records))
+        return self._add((_SEND, token, b""), request.SerializeToString(), len(request.records), request.records[0].tenant)
 
     def settle(self, request: SettleRequest, token: str) -> asyncio.Future[Result]:
         """Settles messages."""
         shared = SettleRequest(outcome=request.outcome, reason=request.reason, delay=request.delay if request.HasField("delay") else None)
         return self._add((_SETTLE, token, shared.SerializeToString()), request.SerializeToString(), len(request.handles))
 
-    def _add(self, key: _Key, data: bytes, items: int) -> asyncio.Future[Result]:
-        if self._held > HELD_BYTES_MAX:
-            raise Refusal("UNAVAILABLE", "too many requests are under way; send it again")
-        self._held += len(data)
+    def _add(self, key: _Key, data: bytes, items: int, tenant: str = "\0") -> asyncio.Future[Result]:
+        """Settlements have a name that no tenant has, so that sends do not use up their share."""
+        customer = key[1], tenant
+        self._shares.take(customer, len(data), len(data))
 
         loop = asyncio.get_running_loop()
         call = self._filling.get(key)
@@ -74,6 +76,7 @@ class Joining:
             task.add_done_callback(self._calls.discard)
         result: asyncio.Future[Result] = loop.create_future()
         call.parts.append(data)
+        call.held.append((customer, len(data)))
         call.waiting.append((call.items, call.items + items, result))
         call.items += items
         call.size += len(data)
@@ -93,7 +96,8 @@ class Joining:
                     result.set_exception(refusal)
             return
         finally:
-            self._held -= call.size
+            for customer, size in call.held:
+                self._shares.give_back(customer, size)
 
         node.doubted |= any(one.code == ERROR_CODE_UNAVAILABLE for one in response.errors)
         receipts, errors = getattr(response, "receipts", ()), {one.index: one for one in response.errors}
