@@ -130,10 +130,11 @@ class Connection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
 
     def data_received(self, data: bytes) -> None:
-        """Takes a part of the answer. What comes without a request answers nothing, and closes the connection."""
+        """Takes a part of the answer. What comes without a request, or after its answer, closes the connection."""
         if self._response is None:
             self.close()
         elif self._response.feed(data):
+            self._response = None
             self._end(End.COMPLETE)
 
     def connection_lost(self, exc: Exception | None) -> None:

@@ -15,6 +15,9 @@ HEAD_BYTES_MAX = 256 << 10  # of status line and headers; what comes after is no
 BODY_BYTES_MAX = 64 << 10  # as it comes over the connection; to read a longer one costs more than a new connection
 STATUS_BYTES_MAX = 64  # a status that has not come by then will not come
 CHUNK_LINE_BYTES_MAX = 4096
+# Each of these takes time of the event loop that all receivers share, however few bytes it has.
+INTERIM_MAX = 64  # 1xx heads before the answer; enough for a 102 every ten seconds of the longest timeout
+CHUNK_LINES_MAX = 8192  # two for each chunk, and trailers; enough for a few chunks for each message of the largest batch
 KNOWN_MAX, KNOWN_BYTES_MAX = 256, 1024  # how many heads are remembered, and how long they may be
 
 _STATUS = re.compile(rb"\s*HTTP/(\d(?:\.\d)?) +([1-9]\d\d)(?=[ \r\n])")
@@ -64,8 +67,8 @@ class Headers(Mapping[str, str]):
 class Response:
     """Reads one answer while it arrives."""
 
-    __slots__ = ("_begin", "_body_left", "_body_max", "_chunks", "_in_head", "_received", "begun", "body", "head", "keep_alive",
-                 "reusable", "status")
+    __slots__ = ("_begin", "_body_left", "_body_max", "_chunks", "_in_head", "_interim", "_received", "begun", "body", "head",
+                 "keep_alive", "reusable", "status")
 
     def __init__(self, body_bytes_max: int = BODY_BYTES_MAX) -> None:
         self._body_max = body_bytes_max
@@ -76,6 +79,7 @@ class Response:
         self.body = b""
         self.reusable = False  # once the answer is complete: whether the connection can take another request
         self._in_head = True
+        self._interim = 0
         self._begin = b""  # of a head that is not complete
         self._body_left: int | None = None  # bytes still to come; None: the body ends with the connection, or has chunks
         self._chunks: _Chunks | None = None
@@ -125,7 +129,8 @@ class Response:
         if read is None:
             return False
         if not read.status:
-            return True
+            self._interim += 1
+            return self._interim <= INTERIM_MAX
 
         self._in_head = False
         self.head = head
@@ -222,12 +227,13 @@ def _final(status: int) -> int:
 class _Chunks:
     """Joins the chunks of a body."""
 
-    __slots__ = ("_between", "_left", "_line", "_trailers", "broken", "done")
+    __slots__ = ("_between", "_left", "_line", "_lines", "_trailers", "broken", "done")
 
     def __init__(self) -> None:
         self.done = False
         self.broken = False
         self._line = b""  # the beginning of a line that is not complete
+        self._lines = 0
         self._left = 0  # bytes of the chunk that are still to come
         self._between = False  # whether the line end after a chunk comes next
         self._trailers = False  # whether the last chunk has come, and lines up to an empty one follow
@@ -257,7 +263,10 @@ class _Chunks:
         return b"".join(pieces), len(data) - at
 
     def _take_line(self, line: bytes) -> None:
-        if self._trailers:
+        self._lines += 1
+        if self._lines > CHUNK_LINES_MAX:
+            self.broken = self.done = True
+        elif self._trailers:
             self.done = not line
         elif self._between:
             self._between = False

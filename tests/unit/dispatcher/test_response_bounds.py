@@ -1,0 +1,24 @@
+"""A response that consists of many small parts is read only up to a bound."""
+from __future__ import annotations
+
+import pytest
+from spillway.client.dispatcher.response import CHUNK_LINES_MAX, INTERIM_MAX, Response
+
+CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
+
+
+@pytest.mark.parametrize(("interim", "status"), [(INTERIM_MAX, 204), (INTERIM_MAX + 1, 0), (10_000, 0)])
+def test_interim_responses_are_limited(interim: int, status: int) -> None:
+    """After too many interim responses there is no status, and the connection is not used again."""
+    response = Response()
+    assert response.feed(CONTINUE * interim + b"HTTP/1.1 204 No Content\r\n\r\n")
+    assert (response.status, response.reusable) == (status, bool(status))
+
+
+@pytest.mark.parametrize("body", [b"1\r\nx\r\n" * 40_000, b"0\r\n" + b"a\n" * 100_000], ids=["chunks", "trailers"])
+def test_chunks_and_trailers_are_limited(body: bytes) -> None:
+    """The status counts, but the body is cut off and not taken for whole."""
+    response = Response(2 << 20)
+    assert response.feed(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n" + body)
+    assert (response.status, response.whole, response.reusable) == (200, False, False)
+    assert len(response.body) <= CHUNK_LINES_MAX
