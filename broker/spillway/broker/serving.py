@@ -79,7 +79,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         Find(leader, shards, explain, node.spare_time, now_ms), Messages(leader, shards), Queues(leader, shards),
         StuckQueues(leader, shards, gates, node.levels, now_ms), DeadLetters(leader, shards), TopTenants(leader, shards),
         OperatedGates(leader, shards, gates, now_ms), Routes(leader), Tokens(leader, now_ms), tenants, Attempts(leader, shards, now_ms),
-        Replay(node.context, leader, shards, node.disk))
+        Replay(node.context, leader, shards, node.disk, node.budgets))
 
 
 def cluster_service(node: Node, peer: bool = False) -> ClusterService:

@@ -77,13 +77,14 @@ class TenantCalls(Calls):
 
     async def replay(self, destination: str, tenant: str | None = None, key: str | None = None, *, since: datetime | None = None,
                      until: datetime | None = None, message_id: str = "", dry_run: bool = False,
-                     timeout: float = REPLAY_TIMEOUT_SECONDS) -> int:
+                     request_id: str = "", timeout: float = REPLAY_TIMEOUT_SECONDS) -> int:
         """Queues delivered messages again, in their original order, and returns how many. `dry_run` only counts.
 
         Takes those that the broker accepted from `since` and before `until`, or those with a `message_id`. Raises InvalidArgument unless
-        the destination's policy has `keep_delivered`."""
+        the destination's policy has `keep_delivered`. Raises ResourceExhausted if it stops at a budget: a call with the same
+        `request_id` within an hour queues only the rest."""
         request = history_pb2.ReplayMessagesRequest(destination=destination, tenant=tenant, key=key, message_id=message_id,
-                                                    validate_only=dry_run, request_id=unique_id())
+                                                    validate_only=dry_run, request_id=request_id or unique_id())
         for field, time, stamp in (("since", since, request.start_time), ("until", until, request.end_time)):
             if time is not None:
                 if not isinstance(time, datetime) or time.tzinfo is None:

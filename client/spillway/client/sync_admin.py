@@ -240,10 +240,11 @@ class Admin:
         return self._loop.run(self._admin.attempts(destination, tenant, timeout=timeout))
 
     def replay(self, destination: str, tenant: str | None = None, key: str | None = None, *, since: datetime | None = None,
-               until: datetime | None = None, message_id: str = "", dry_run: bool = False, timeout: float = REPLAY_TIMEOUT_SECONDS) -> int:
+               until: datetime | None = None, message_id: str = "", dry_run: bool = False, request_id: str = "",
+               timeout: float = REPLAY_TIMEOUT_SECONDS) -> int:
         """See `spillway.client.Admin.replay`."""
         return self._loop.run(self._admin.replay(destination, tenant, key, since=since, until=until, message_id=message_id, dry_run=dry_run,
-                                                 timeout=timeout))
+                                                 request_id=request_id, timeout=timeout))
 
     def _listed(self, found: AsyncIterator[T]) -> list[T]:
         async def listed() -> list[T]:

@@ -193,7 +193,7 @@ class Observer:
                 copied.add(original)
                 queue, was = self.bodies[original]
                 if (original not in self.acked_by or Message.FromString(was).payload != copy.payload
-                        or (queue.partition(PART)[0], BULK in queue) != (name.partition(PART)[0], BULK in name)):
+                        or (queue.partition(PART)[0], True) != (name.partition(PART)[0], BULK in name)):
                     raise Violation("I1", f"shard {self.shard} replays {copy.payload!r} into {name!r}, and did not deliver that there")
         return len(copied)
 

@@ -65,3 +65,20 @@ async def test_nothing_is_kept_by_default(leader):
     assert not any(shard.state.kept.destinations() for shard in leader.node.shards.values())
     with pytest.raises(Refused, match="set keep_delivered"):
         await replay(leader)
+
+
+@pytest.mark.parametrize("budget", [{"tenant_retention": {"bytes_max": 3000}}, {"retention": {"bytes_max": 6000}}])
+async def test_a_replay_stops_at_a_budget_and_goes_on_in_order(leader, consumer, budget):
+    """Copies take the bulk lane, and leave room for the neighbour. Repeated with its id, the replay queues each once."""
+    many = [b"%0900d" % i for i in range(5)]
+    await leader.put("d", *many, tenant="v")
+    await leader.drain(consumer)
+    await leader.change(policy={"keep_delivered": {"seconds": 3600}, **budget})
+    with pytest.raises(Refused, match=r"RESOURCE_EXHAUSTED.*'once' to queue only the rest"):
+        await replay(leader, tenant="v", request_id="once")
+    await leader.put("d", bytes(2500), tenant="neighbour")
+    runs = await leader.drain(consumer)
+    leader.tick(1000)
+    assert await replay(leader, tenant="v", request_id="once") == 5
+    runs = [run for run in runs + await leader.drain(consumer) if run.tenant == "v"]
+    assert payloads(runs) == many and {run.lane for run in runs} == {LANE_BULK}

@@ -93,7 +93,7 @@ def test_a_damaged_entry_is_read_or_refused(entry: Entry, where: int, byte: int,
         pass
 
 
-@pytest.mark.parametrize("version", [0, 4, -1, 255])
+@pytest.mark.parametrize("version", [0, 5, -1, 255])
 def test_entries_of_other_versions_are_refused(version: int) -> None:
     """An entry of an unknown version is refused."""
     with pytest.raises(CorruptEntry, match=f"version {version}"):

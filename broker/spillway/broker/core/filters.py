@@ -26,6 +26,7 @@ HEADERS_MAX = 256  # of a message, for filters that look at all headers
 SCAN_BYTES_MAX = 16 << 10  # of the headers' values, for filters that search them with macros or regular expressions
 REGEX_COST_MAX = 1000  # for all regular expressions of a filter; see _regex_cost
 ERROR_CHARS_MAX = 300
+COMPILED_MAX = 32_768  # filters that stay compiled; a usual one takes 4 KB
 VARIABLES = ("headers", "tenant", "key", "id")
 MACROS = frozenset(("all", "exists", "exists_one", "existsOne"))
 METHODS = MACROS | frozenset((
@@ -79,6 +80,7 @@ class Filter:
         self.never = found.never  # why it fails on every message, or "". Stored routes with such a filter stay valid
         self._names = found.headers  # that it reads; None: all
         self._scans = found.scans
+        self.unpaid = 100 + 10 * len(found.tokens)  # microseconds that compiling took, roughly, until somebody counts them as work
         self.cost = found.cost  # of one evaluation, at most; see _Checker._cost
 
         program = _compile(text)
@@ -119,7 +121,7 @@ class Filter:
         return f"<Filter {self.text!r}>"
 
 
-@lru_cache(4096)
+@lru_cache(COMPILED_MAX)
 def compile_filter(text: str) -> Filter:
     """Compiles a filter. Raises FilterError saying what is wrong with it, and where."""
     return Filter(text)

@@ -7,12 +7,14 @@ goes on after the caller has given up.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from spillway.broker.core.shard import Shard
+from spillway.broker.runtime.spare_time import SpareTime
 
 AT_ONCE_MAX = 256  # queues of a destination that are looked at in a row
+PAGE = 64  # of a search: well below a millisecond
 LOOK_MS = 1000  # a search is not repeated sooner
 
 
@@ -27,10 +29,11 @@ class _Found(NamedTuple):
 class Ages:
     """Remembers what was found in one shard."""
 
-    def __init__(self, state: Shard, leads: Callable[[], bool], now_ms: Callable[[], int]) -> None:
+    def __init__(self, state: Shard, leads: Callable[[], bool], now_ms: Callable[[], int], spare_time: SpareTime) -> None:
         """`leads`: returns whether this node still leads the shard."""
         self._state = state
         self._leads = leads
+        self._spare_time = spare_time
         self._now_ms = now_ms
         self._found: dict[bytes, _Found] = {}
         self._searches: dict[bytes, asyncio.Task[None]] = {}
@@ -78,24 +81,27 @@ class Ages:
         return found.enqueue_ms if found is not None and found.queue else 0
 
     async def _search(self, destination: bytes) -> None:
+        try:
+            await self._spare_time.finish(self._steps(destination))
+        finally:
+            self._searches.pop(destination, None)
+
+    def _steps(self, destination: bytes) -> Iterator[None]:
         state = self._state
         begun = self._now_ms()
         best: tuple[bytes, int] | None = None
         start = b""
-        try:
-            while self._leads():
-                names = state.queue_names(destination + b"\0", start, AT_ONCE_MAX)
-                for name in names:
-                    head = state.head_ms(name)
-                    if head and (best is None or head < best[1]):
-                        best = name, head
-                if len(names) < AT_ONCE_MAX:
-                    self._note(destination, best, begun)
-                    return
-                start = names[-1] + b"\0"
-                await asyncio.sleep(0)
-        finally:
-            self._searches.pop(destination, None)
+        while self._leads():
+            names = state.queue_names(destination + b"\0", start, PAGE)
+            for name in names:
+                head = state.head_ms(name)
+                if head and (best is None or head < best[1]):
+                    best = name, head
+            if len(names) < PAGE:
+                self._note(destination, best, begun)
+                return
+            start = names[-1] + b"\0"
+            yield
 
     def _note(self, destination: bytes, found: tuple[bytes, int] | None, now: int) -> None:
         if found is None:

@@ -71,6 +71,14 @@ class Budgets:
             self._usage.clear()
         return [one for one in ((destination, policy.retention), (scope, own)) if one[1] != UNBOUNDED]
 
+    def refusal_of_copy(self, policy: Policy, destination: bytes, scope: bytes, size: int) -> str | None:
+        """Does what `refusal` does for a replay, which must leave half of the destination's budget to new messages."""
+        if most := policy.retention.bytes_max:
+            half = Retention(max(1, most // 2))
+            if self._exceeded(destination, half, size, self._context.now_ms()) is not None:
+                return f"{_words(destination)} keeps half of its retention budget for new messages"
+        return self.refusal(policy, destination, scope, size)
+
     def _exceeded(self, scope: bytes, budget: Retention, size: int, now: int) -> str | None:
         usage = self._usage.get(scope)
         if usage is None or now - usage.at_ms > USAGE_MS:

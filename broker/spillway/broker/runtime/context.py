@@ -9,6 +9,7 @@ from spillway.broker.config import NodeConfig
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.settings import NO_SETTINGS, Tenancy
 from spillway.broker.runtime.lull import Lull
+from spillway.broker.runtime.spare_time import SpareTime
 from spillway.broker.telemetry.meters import Meters
 from spillway.broker.telemetry.tracing import Tracing
 from spillway.cluster.clock import Clock
@@ -41,6 +42,8 @@ class Context:
     """Ends the node because of an error."""
     instruments: Instruments = field(default_factory=Instruments)
     lull: Lull = field(default_factory=Lull)
+    searches: SpareTime = field(default_factory=lambda: SpareTime(lambda: 0.0))
+    """Paces the searches of all shards for their oldest messages."""
     tenancy: Callable[[bytes], Tenancy] = NO_SETTINGS.tenancy
     """Returns how the tenants of a destination differ."""
     feature: Callable[[int], bool] = lambda level: True

@@ -85,7 +85,8 @@ class Node:
 
         # What shards share
         self.context = context = Context(config, clock or SystemClock(), chance, meta.policy, host.wake, host.fatal,
-                                         lull=Lull(lambda: host.idle), tenancy=meta.tenancy, feature=meta.feature)
+                                         lull=Lull(lambda: host.idle), tenancy=meta.tenancy, feature=meta.feature,
+                                         searches=SpareTime(lambda: self.context.clock.monotonic()))
         news = asyncio.Event()  # set when other nodes should hear something soon
         self.scheduler = scheduler = Scheduler(context.policy)
         self.checkpoints = Checkpoints()

@@ -53,6 +53,8 @@ class Runs:
         passing = unwanted = 0
         try:
             test = compile_filter(wanted)
+            self.work += test.unpaid // PICK_MICROSECONDS
+            test.unpaid = 0
             for stored in queue.front:
                 message = Message.FromString(stored.body)
                 passes = test.matches(message.headers, tenant, key, message.id)

@@ -128,7 +128,7 @@ class ShardRuntime:
         self._context = context = around.context
         self._instruments = context.instruments
         self.stuck = Stuck(lambda: self.state.failures, context.now_ms)
-        self.ages = Ages(self.state, self.leads, context.now_ms)
+        self.ages = Ages(self.state, self.leads, context.now_ms, context.searches)
         self.chores = Chores(self.state, self.leads, context.policy, around.ttl_destinations)
         self.noting = Noting(self.state, context)
         self.copier = Copier(number, self.state, self.chores, context, around.reroute)

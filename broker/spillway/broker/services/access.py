@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
 import grpc
@@ -18,6 +18,7 @@ from spillway.broker.core.access import ADMIN, ANY, LEASE, PRODUCE, Grants
 from spillway.broker.errors import PermissionDenied, TooMuch, Unauthenticated
 from spillway.broker.services.around import around
 from spillway.broker.services.audit import Audit, asked, gather, target_of
+from spillway.broker.services.lookups import Lookups
 from spillway.broker.services.own_tenants import for_own_tenants
 from spillway.broker.services.principal import Authenticator, Principal, current, enter
 from spillway.broker.services.quotas import Quotas, enter_quota
@@ -39,6 +40,9 @@ _READS = {*_TOKEN_ONLY, *_SOME_ADMIN, *(_ADMIN + name for name in (
 _SECRETS = {_ADMIN + "GetDestination", _ADMIN + "ListDestinations", _ADMIN + "GetTenant", _ADMIN + "ListTenants"}
 _BY_TENANT = {_ADMIN + name for name in ("ListGates", "ListTopTenants", "ListQueues", "ListStuckQueues", "ListDeadLetters")}
 """Calls for which a token that may administer only some tenants of a destination gets their part of the answer; see `own_tenants`."""
+_LOOKUPS = {*_BY_TENANT, *(_ADMIN + name for name in (
+    "Explain", "FindMessage", "PeekMessages", "ListAttempts", "GetDestinationStats", "ListDestinationStats"))}
+"""Calls of which a token that may not administer everything runs only some at a time, as it does of dry runs; see `lookups`."""
 Pair = tuple[str, str]  # destination, tenant; ANY: all of them
 
 
@@ -153,7 +157,7 @@ class Authenticate(grpc.aio.ServerInterceptor):
         method = handler_call_details.method
         if handler is None or method.startswith(HEALTH):
             return handler
-        streams = handler.request_streaming or handler.response_streaming or method in _STREAMS
+        streams = handler.request_streaming or handler.response_streaming or method in _STREAMS or method == _ADMIN + "ReplayMessages"
 
         @asynccontextmanager
         async def guard(request: Any, context: Any) -> AsyncIterator[Any]:
@@ -195,6 +199,7 @@ class Authorize(grpc.aio.ServerInterceptor):
 
     def __init__(self, audit: Audit) -> None:
         self._audit = audit
+        self._lookups = Lookups()
 
     async def intercept_service(self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: Any) -> Any:
         """See grpc.aio.ServerInterceptor."""
@@ -216,7 +221,13 @@ class Authorize(grpc.aio.ServerInterceptor):
                     check(method, request, current())
                 except PermissionDenied as error:
                     await abort(context, error)
-                yield ClientContext(context)
+                async with AsyncExitStack() as turn:
+                    if (method in _LOOKUPS or (audited and getattr(request, "validate_only", False))) and restricted(ADMIN) is not None:
+                        try:
+                            await turn.enter_async_context(self._lookups.turn(current()))
+                        except TooMuch as error:
+                            await abort(context, error)
+                    yield ClientContext(context)
             except asyncio.CancelledError:
                 result = "CANCELLED"
                 raise

@@ -1,7 +1,7 @@
-"""Serves AdminService.ReplayMessages: appends copies of kept messages to their queues.
+"""Serves AdminService.ReplayMessages: appends copies of kept messages to the bulk lanes of their queues.
 
 A copy is a new message with a new sequence, so receivers that drop old sequences take it. Each has a dedup id made of the request's id. So
-after a change of leader the work can simply begin again.
+after a change of leader the work can simply begin again, and so can a caller whose replay has stopped at a budget.
 """
 from __future__ import annotations
 
@@ -11,8 +11,10 @@ from typing import Any
 
 from spillway.broker.core.entry import Option
 from spillway.broker.core.rows import KeptRow, sequence_of
+from spillway.broker.core.scopes import tenant_scope_of
 from spillway.broker.core.shard.kept import REPLAYED
 from spillway.broker.errors import RequestError, TooMuch, Unavailable
+from spillway.broker.runtime.budgets import Budgets
 from spillway.broker.runtime.calls import Batch, Call
 from spillway.broker.runtime.context import Context
 from spillway.broker.runtime.disk import Disk
@@ -20,6 +22,7 @@ from spillway.broker.services.audit import note
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.names import check_name
 from spillway.broker.services.produce import DIGEST_BYTES
+from spillway.broker.services.quotas import current_quota
 from spillway.broker.services.scopes import gate_of, scope_of_request
 from spillway.broker.services.shard_leaders import ShardLeaders
 from spillway.contract.hashing import BULK, PART
@@ -34,11 +37,12 @@ STREAM = -1 << 32  # replays take turns with producers as one more stream
 class Replay:
     """Handles the call."""
 
-    def __init__(self, context: Context, leader: MetaLeader, shards: ShardLeaders, disk: Disk) -> None:
+    def __init__(self, context: Context, leader: MetaLeader, shards: ShardLeaders, disk: Disk, budgets: Budgets) -> None:
         self._context = context
         self._leader = leader
         self._shards = shards
         self._disk = disk
+        self._budgets = budgets
 
     async def ReplayMessages(self, request: pb.ReplayMessagesRequest, context: Any) -> pb.ReplayMessagesResponse:
         """See admin_service.proto."""
@@ -80,6 +84,8 @@ class Replay:
             chosen = [(place, row) for key, row in page if _fits(request, place := f"{number}-{sequence_of(key)}", row)]
             count += len(chosen)
             if chosen and not request.validate_only:
+                if (quota := current_quota()) is not None:
+                    await quota.wait_for_records(len(chosen))
                 await self._queue(number, request, chosen)
             await asyncio.sleep(0)
         return count
@@ -96,21 +102,34 @@ class Replay:
     async def _queue(self, number: int, request: pb.ReplayMessagesRequest, chosen: list[tuple[str, KeptRow]]) -> None:
         if self._disk.full:
             raise TooMuch("the disk of a node is nearly full (disk_free_bytes_min); the replay has stopped")
+        destination, now, state = request.destination.encode(), self._context.now_ms(), self._shards.led_here(number).state
+        policy = self._context.policy(destination)
         call = Call(len(chosen), 0, asyncio.get_running_loop(), lambda call: None)
         batch = Batch(call, "", 0)
         batch.options = {}
-        own_queue = b"" if self._context.policy(request.destination.encode()).ordered else PART
-        for i, (place, row) in enumerate(chosen):
-            name = row.queue.partition(PART)[0] + (BULK if BULK in row.queue else b"") + own_queue
-            named = b"" if Message.FromString(row.body).id else Message(id=place).SerializeToString()
+        refusal = None
+        for place, row in chosen:
             digest = hashlib.blake2b(f"\0{request.request_id}\0{place}".encode(), digest_size=DIGEST_BYTES).digest()
-            batch.options[i] = Option(0, 0, digest, self._context.now_ms() + REMEMBER_MS)
-            batch.add(i, name, row.body + named + REPLAYED)
+            if state.first_with(digest, now):  # an earlier call has queued it, so it needs no room
+                continue
+            body = row.body + (b"" if Message.FromString(row.body).id else Message(id=place).SerializeToString()) + REPLAYED
+            if refusal := self._budgets.refusal_of_copy(policy, destination, tenant_scope_of(row.queue), len(body)):
+                break  # a later copy must not overtake this one
+            i = len(batch.names)
+            batch.options[i] = Option(0, 0, digest, now + REMEMBER_MS)
+            batch.add(i, row.queue.partition(PART)[0] + BULK + (b"" if policy.ordered else PART), body)
 
+        if batch.names:
+            await self._store(number, batch)
+        if refusal:
+            raise TooMuch(f"the replay has stopped: {refusal}. The copies so far stay queued. When they are delivered, repeat it within an "
+                          f"hour with request_id (--request-id) {request.request_id!r} to queue only the rest")
+
+    async def _store(self, number: int, batch: Batch) -> None:
         self._shards.led_here(number).enqueue(STREAM, batch)
         self._shards.wake(number)
-        await call.done
-        if call.errors:
+        await batch.call.done
+        if batch.call.errors:
             raise Unavailable(f"shard {number}: the leader changed; ask again")
 
 

@@ -79,6 +79,7 @@ def replay(
     since: Annotated[datetime | None, typer.Option(parser=_time, metavar="TIME", help=(
         "Only those produced from this time on: 2030-01-31T08:00:00Z, or 2h for two hours ago."))] = None,
     until: Annotated[datetime | None, typer.Option(parser=_time, metavar="TIME", help="Only those produced before this time.")] = None,
+    request_id: Annotated[str, typer.Option(metavar="ID", help="Continue a replay that stopped within the last hour.")] = "",
     dry_run: DryRun = False,
     yes: Yes = False,
     output: Format = Output.TABLE,
@@ -89,7 +90,7 @@ def replay(
         raise typer.BadParameter("it is empty; give an id, or leave the option out to send all messages again", param_hint="--id")
 
     async def work(admin: Admin) -> int:
-        call = partial(admin.replay, destination, tenant, key, since=since, until=until, message_id=message_id or "")
+        call = partial(admin.replay, destination, tenant, key, since=since, until=until, message_id=message_id or "", request_id=request_id)
         what = scope(destination, tenant, key)
         count = await call(dry_run=dry_run or not yes)
         if count and not dry_run and not yes:
