@@ -24,6 +24,7 @@ from spillway.client.dispatcher.connections import (
     IDLE_SECONDS,
     IDLE_SECONDS_MAX,
     Connections,
+    Pool,
     idle_seconds,
     raise_file_limit,
 )
@@ -328,6 +329,23 @@ async def test_who_waits_gets_a_connection() -> None:
         assert [answer.status for answer in answers] == [200] * 100
 
 
+async def test_admitting_does_not_scan(monkeypatch: pytest.MonkeyPatch) -> None:
+    """When a request ends, only a few pools are looked at, however many wait."""
+    with connecting(limit=16_384) as connections:
+        pools = [Pool(1) for _ in range(2000)]
+        for pool in pools:
+            await connections.enter(pool)
+        waiting = [asyncio.create_task(connections.enter(pool)) for pool in pools]
+        await asyncio.sleep(0)
+        asked: list[Pool] = []
+        may_enter = connections._may_enter
+        monkeypatch.setattr(connections, "_may_enter", lambda pool: asked.append(pool) or may_enter(pool))
+        for pool in reversed(pools):
+            connections.leave(pool)
+        await asyncio.gather(*waiting)
+        assert len(asked) <= 2 * len(pools)
+
+
 async def test_unused_connections_make_room() -> None:
     """There are never more connections than allowed. The one unused longest is closed for a new one."""
     async with receiving() as receiver:
@@ -402,18 +420,26 @@ async def test_own_delay_while_connecting() -> None:
         assert (await post(local(receiver.url(), timeout=0.5), check=lambda address, port: time.sleep(1.0))).status == 200
 
 
-async def test_time_passes_with_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However slow the event loop is, it looks at its sockets once for each tick of a limit before the limit is over."""
-    monkeypatch.setattr(ticks, "TICK_SECONDS", 0.001)
-    clock = ticks.Ticks()
-    turns = 0
-    with pytest.raises(TimeoutError):
-        async with clock.limit(clock.after(0.02)):
-            while True:
-                turns += 1
-                time.sleep(0.005)
-                await asyncio.sleep(0)
-    assert turns >= 20
+class _Waiter:
+    expired = False
+
+    def expire(self) -> None:
+        self.expired = True
+
+
+@pytest.mark.parametrize(("turns", "expires_at"), [([0.4] * 9, 6), ([1.5] * 9, 3), ([60.0] + [0.4] * 9, 7), ([60.0] * 9, 2)],
+                         ids=["slow", "very slow", "stopped", "stopped twice"])
+async def test_limits_are_seconds(turns: list[float], expires_at: int) -> None:
+    """However slow the event loop is, a limit ends one look at the sockets after its seconds. Only a single stall does not count."""
+    now = 0.0
+    clock, waiter = ticks.Ticks(lambda: now), _Waiter()
+    clock.watch(clock.after(2.0), waiter)
+    expired = []
+    for seconds in turns:
+        now += seconds
+        clock.tick()
+        expired.append(waiter.expired)
+    assert expired.index(True) == expires_at
 
 
 async def test_timeout() -> None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import resource
 import time
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Callable
 
 from spillway.client.dispatcher.connection import Connection, Outbox
@@ -53,8 +53,8 @@ class Pool:
     def __init__(self, busy_max: int) -> None:
         self.busy = 0  # requests under way; each has one connection at most
         self.busy_max = busy_max
-        self.idle: list[Connection] = []  # the one used last at the end
-        self.waiting: deque[asyncio.Future[None]] = deque()
+        self.idle: dict[Origin, dict[Connection, None]] = {}  # the one used last at the end
+        self.waiting: OrderedDict[asyncio.Future[None], None] = OrderedDict()
         self.closed = False
 
 
@@ -77,7 +77,9 @@ class Connections:
         self._clock = clock
         self._busy = 0
         self._idle: OrderedDict[Connection, Pool] = OrderedDict()  # the one unused longest first
-        self._waiting: OrderedDict[Pool, None] = OrderedDict()  # the pool that is next first
+        # Pools that wait for others to leave, by their requests under way; the one that is next first. As those add up to `limit` at
+        # most, there are fewer than 200 lines.
+        self._lines: dict[int, OrderedDict[Pool, None]] = {}
         self._made = 0
         self._sweeping = False
 
@@ -97,53 +99,65 @@ class Connections:
             return
 
         admitted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        pool.waiting.append(admitted)
-        self._waiting.setdefault(pool)
+        pool.waiting[admitted] = None
+        self._line_up(pool)
         try:
             await admitted
         except asyncio.CancelledError:
             if not admitted.cancelled():
                 self.leave(pool)  # it was admitted at the same moment
-            elif admitted in pool.waiting:
-                pool.waiting.remove(admitted)
+            else:
+                pool.waiting.pop(admitted, None)
                 if not pool.waiting:
-                    del self._waiting[pool]
+                    self._step_out(pool)
             raise
 
     def leave(self, pool: Pool) -> None:
         """Notes that a request is done, and admits the next one."""
+        if pool.waiting:
+            self._step_out(pool)
         pool.busy -= 1
         self._busy -= 1
-        if self._waiting:
+        if pool.waiting:
+            self._line_up(pool)
+        if self._lines:
             self._admit()
 
     def _admit(self) -> None:
-        """Admits a request if there is room: of the pools that may have one more, the one that has waited longest comes first."""
-        while (pool := next(filter(self._may_enter, self._waiting), None)) is not None:
-            admitted = pool.waiting.popleft()
-            if pool.waiting:
-                self._waiting.move_to_end(pool)
-            else:
-                del self._waiting[pool]
+        """Admits requests while there is room. The pool with the fewest under way comes first, then the one that has waited longest."""
+        while self._lines and self._may_enter(pool := next(iter(self._lines[min(self._lines)]))):
+            self._step_out(pool)
+            admitted, _ = pool.waiting.popitem(last=False)
             if not admitted.cancelled():
                 pool.busy += 1
                 self._busy += 1
                 admitted.set_result(None)
-                return
+            self._line_up(pool)
+
+    def _line_up(self, pool: Pool) -> None:
+        if pool.waiting and pool.busy < pool.busy_max:
+            self._lines.setdefault(pool.busy, OrderedDict()).setdefault(pool)
+
+    def _step_out(self, pool: Pool) -> None:
+        line = self._lines.get(pool.busy)
+        if line is not None:
+            line.pop(pool, None)
+            if not line:
+                del self._lines[pool.busy]
 
     # Connections
 
     def take(self, pool: Pool, origin: Origin) -> Connection | None:
         """Takes an idle connection to this origin out of the pool, or returns None. Takes the one used last, so that the others become old
         enough to close."""
-        idle = pool.idle
-        for at in range(len(idle) - 1, -1, -1):
-            connection = idle[at]
-            if connection.origin == origin:
-                del idle[at], self._idle[connection]
-                if connection.usable and self._clock() < connection.usable_until:
-                    return connection
-                connection.close()
+        while idle := pool.idle.get(origin):
+            connection, _ = idle.popitem()
+            del self._idle[connection]
+            if not idle:
+                del pool.idle[origin]
+            if connection.usable and self._clock() < connection.usable_until:
+                return connection
+            connection.close()
         return None
 
     def new(self, origin: Origin) -> Connection:
@@ -166,7 +180,7 @@ class Connections:
         if pool.closed or connection.usable_until <= now:
             connection.close()
             return
-        pool.idle.append(connection)
+        pool.idle.setdefault(connection.origin, {})[connection] = None
         self._idle[connection] = pool
         if not self._sweeping:
             self._sweeping = True
@@ -175,7 +189,7 @@ class Connections:
     def close(self, pool: Pool) -> None:
         """Closes a pool's idle connections now, and the others when their requests are done."""
         pool.closed = True
-        for connection in list(pool.idle):
+        for connection in [connection for idle in pool.idle.values() for connection in idle]:
             self._drop(connection)
 
     def _drop(self, connection: Connection) -> None:
@@ -186,7 +200,10 @@ class Connections:
         """Forgets a closed connection, if it was idle."""
         pool = self._idle.pop(connection, None)
         if pool is not None:
-            pool.idle.remove(connection)
+            idle = pool.idle[connection.origin]
+            del idle[connection]
+            if not idle:
+                del pool.idle[connection.origin]
 
     def _sweep(self) -> None:
         """Closes connections that were idle for too long."""

@@ -1,19 +1,21 @@
-"""Limits the time of others: it passes only while the event loop turns.
+"""Limits the time of others, in seconds that are rounded to ticks, so that thousands of limits need one timer.
 
-After a process was stopped, or had no processor for a while, all its time limits would have run out, although the answers wait in its
-sockets and nobody else was late. So limits are counted in ticks of the event loop instead of seconds: however long it takes from one tick
-to the next, it counts as one. Between two ticks the loop looks at its sockets, so everybody gets as many chances to be heard as the limit
-has ticks.
+After a process was stopped, or had no processor for a while, all its time limits would have run out, although the responses wait in its
+sockets and nobody else was late. Two rules prevent that. A limit ends only after the event loop has looked at its sockets once more. And a
+single long stall does not count, because connecting and sending need this process, too. A loop that is slow all the time stretches nothing.
 """
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+import time
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from math import ceil
 from typing import Protocol
 
 TICK_SECONDS = 0.05
+STALL_SECONDS = 0.5  # without a tick: the process was stopped or blocked
+STALLS_APART_SECONDS = 10.0  # a stall that follows another sooner counts in full
 
 
 class Expires(Protocol):
@@ -26,29 +28,43 @@ class Expires(Protocol):
 class Ticks:
     """Counts ticks, and tells those whose time is up. Sets no timer while nobody waits."""
 
-    def __init__(self) -> None:
-        self.now = 0
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._read_at = clock()
+        self._seconds = 0.0  # that have counted
+        self._stalled = -STALLS_APART_SECONDS  # `_seconds` at the last stall that did not count
         self._due: dict[int, set[Expires]] = {}  # by the tick at which their time is up
+        self._told = 0  # everybody up to this tick has expired
+        self._looked = 0  # the loop has looked at its sockets since this tick
         self._running = False
-        self._next = 0.0  # when the next tick is due, by the loop's clock
+
+    @property
+    def now(self) -> int:
+        """The present tick. Time passes only while somebody waits."""
+        at = self._clock()
+        passed, self._read_at = at - self._read_at, at
+        if self._running:
+            if passed > STALL_SECONDS and self._seconds - self._stalled >= STALLS_APART_SECONDS:
+                self._stalled = self._seconds
+            else:
+                self._seconds += passed
+        return int(self._seconds / TICK_SECONDS)
 
     def after(self, seconds: float) -> int:
-        """Returns the tick by which this much time has passed. The tick that has begun does not count, and one more is added, to look at
-        what arrived in time."""
-        return self.now + ceil(seconds / TICK_SECONDS) + 2
+        """Returns the tick by which this much time has passed. The tick that has begun does not count."""
+        return self.now + ceil(seconds / TICK_SECONDS) + 1
 
     def watch(self, tick: int, what: Expires) -> None:
-        """Calls `what.expire()` at this tick, unless `forget` is called before with the same arguments."""
+        """Calls `what.expire()` after this tick, which is not past, unless `forget` is called before with the same arguments."""
         due = self._due.get(tick)
         if due is not None:
             due.add(what)
             return
         self._due[tick] = {what}
         if not self._running:
+            self._told = self._looked = self.now - 1
             self._running = True
-            loop = asyncio.get_running_loop()
-            self._next = loop.time() + TICK_SECONDS
-            loop.call_at(self._next, self.tick, loop)
+            asyncio.get_running_loop().call_later(TICK_SECONDS, self.tick)
 
     def forget(self, tick: int, what: Expires) -> None:
         """Takes back `watch`."""
@@ -56,19 +72,18 @@ class Ticks:
         if due is not None:
             due.discard(what)
 
-    def tick(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Counts a tick, and sets the timer for the next one if anybody still waits."""
-        self.now += 1
-        for what in self._due.pop(self.now, ()):
-            what.expire()
-        if not self._due:
-            self._running = False
-            return
-        self._next += TICK_SECONDS
-        now = loop.time()
-        if self._next < now:  # late; missed ticks are not made up for
-            self._next = now + TICK_SECONDS
-        loop.call_at(self._next, self.tick, loop)
+    def tick(self) -> None:
+        """Tells those whose time was already up at the last call, and sets the timer again if anybody still waits."""
+        now = self.now
+        for tick in range(self._told + 1, self._looked + 1):
+            due = self._due.get(tick)
+            while due:
+                due.pop().expire()
+            self._due.pop(tick, None)
+        self._told, self._looked = self._looked, now
+        self._running = bool(self._due)
+        if self._running:
+            asyncio.get_running_loop().call_later(TICK_SECONDS, self.tick)
 
     @asynccontextmanager
     async def limit(self, tick: int) -> AsyncIterator[None]:
