@@ -4,7 +4,6 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import signal
 import time
 from collections import Counter
 from contextlib import suppress
@@ -18,6 +17,7 @@ from bench.children import Children
 from bench.nodes import Nodes
 from bench.processes import at_rest
 from bench.usage import rss_bytes
+from demo.signals import kill
 
 SHARDS = 192
 DESTINATIONS = 20  # each with a limit and a budget, so that nodes report on it
@@ -117,7 +117,7 @@ async def _one_at_a_time(client: Client) -> float:
 def _restart(cluster: Nodes) -> None:
     """Kills a process, then the node that leads the meta group. Then restarts each node in turn, as an upgrade does."""
     if others := [pid for name, pid in cluster.pids.items() if name not in cluster.children]:
-        os.kill(others[-1], signal.SIGKILL)
+        kill(others[-1])
     leader = cluster.children[cluster.settle().groups[0].leader]
     leader.kill()
     leader.start()

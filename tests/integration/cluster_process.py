@@ -13,8 +13,9 @@ import grpc
 from spillway.v1 import cluster_service_pb2 as pb
 from spillway.v1.cluster_service_pb2_grpc import ClusterServiceStub
 
+from demo import signals
 from demo.ports import free_ports
-from tests.integration import forked, signals
+from tests.integration import forked
 
 START_SECONDS = 30.0
 SHARDS = 6  # for clusters that give no number: each of three nodes leads two, and starts in half the time that sixteen shards take

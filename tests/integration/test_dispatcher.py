@@ -17,7 +17,7 @@ from spillway.client.dispatcher.broker import ClientBroker
 from spillway.client.dispatcher.dispatcher import Dispatcher
 from standardwebhooks import Webhook
 
-from tests.integration import signals
+from demo import signals
 from tests.integration.http_receiver import SECONDS_MAX, Receiver
 
 ROOT = Path(__file__).resolve().parents[2]

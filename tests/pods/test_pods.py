@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 import trustme
 
+from demo import signals
 from tests.helm.chart import Values, find, render
 from tests.helm.test_chart import SIGNED
-from tests.integration import signals
 from tests.pods.container import ROOT, Image, build, missing
 from tests.pods.kubelet import Kubelet, Pod, kubelet, until
 

@@ -13,7 +13,7 @@ import grpc
 from spillway.v1 import cluster_service_pb2 as pb
 from spillway.v1.cluster_service_pb2_grpc import ClusterServiceStub
 
-from tests.integration import signals
+from demo import signals
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
 from tests.torture.network import ROOT, Network
 

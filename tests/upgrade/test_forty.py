@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from spillway.client import Client
 
-from tests.integration import signals
+from demo import signals
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.traffic import settled, traffic, until
 from tests.upgrade.conftest import PARAMETERS
