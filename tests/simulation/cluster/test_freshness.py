@@ -10,6 +10,7 @@ import grpc
 import pytest
 from spillway.broker.core.features import PROCESSES
 from spillway.broker.runtime.freshness import GONE_SECONDS, LEADERLESS, LEADERLESS_SECONDS, SILENT, SILENT_SECONDS, STARTING
+from spillway.cluster.raft.host import RaftHost
 from spillway.contract.processes import address_of
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
@@ -89,18 +90,19 @@ async def refusal(call: Any) -> str:
 
 @pytest.mark.parametrize("fault", [SimNode.hang, SimNode.stop])
 def test_a_process_without_its_first_steps_aside(fault: Callable[[SimNode], None]) -> None:
-    """It ends the calls of stored tokens, then of everybody, and hands over its shards: so a pause that it never heard of holds.
+    """It holds new calls of stored tokens, then ends all calls and hands over its shards: so a pause that it never heard of holds.
     When the first is back, it serves and leads again."""
     async def script(scene: Scene) -> None:
         await asyncio.sleep(15)  # all groups sleep
         first, second = scene.follower().family
         other = scene.meta_leader()
-        with_token, without = (asyncio.ensure_future(refusal(scene.receive(second.name, 20, one))) for one in (STORED, ()))
+        without = asyncio.ensure_future(refusal(scene.receive(second.name, 20)))
         scene.later(0, partial(fault, first))
         await asyncio.sleep(SILENT_SECONDS + 0.5)
-        assert with_token.result() == SILENT and not without.done() and second.node.shards.outdated
+        with_token = asyncio.ensure_future(refusal(scene.receive(second.name, 0, STORED)))
+        assert not without.done() and second.node.shards.outdated
         await asyncio.sleep(GONE_SECONDS - SILENT_SECONDS + 0.5)
-        assert without.result() == SILENT == await refusal(scene.names_at(second.name))
+        assert with_token.result() == without.result() == SILENT == await refusal(scene.names_at(second.name))
         assert not second.node.shards.led()
 
         await asyncio.sleep(10)
@@ -116,7 +118,7 @@ def test_a_process_without_its_first_steps_aside(fault: Callable[[SimNode], None
     Scene(script, 3).run()
 
 
-@pytest.mark.parametrize(("stalled", "seconds"), [((0,), 0.9), ((1,), 10.0), ((0, 1), 10.0)])
+@pytest.mark.parametrize(("stalled", "seconds"), [((0,), 0.9), ((0,), 2.8), ((1,), 10.0), ((0, 1), 10.0)])
 def test_a_process_that_is_busy_disturbs_nobody(stalled: tuple[int, ...], seconds: float) -> None:
     """Nobody is refused because the first process is late again and again, or because the second one, or the whole machine, stood still."""
     async def script(scene: Scene) -> None:
@@ -127,6 +129,26 @@ def test_a_process_that_is_busy_disturbs_nobody(stalled: tuple[int, ...], second
                 scene.loop.pause(family[number].process, seconds)
             await asyncio.sleep(seconds + 0.05)
         assert await refusal(waiting) == ""
+    Scene(script, 3).run()
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize(("seconds", "expected"), [(LEADERLESS_SECONDS - 1, ""), (3 * LEADERLESS_SECONDS, LEADERLESS)])
+def test_a_slow_election_of_the_meta_group_moves_no_shard(seconds: float, expected: str) -> None:
+    """All nodes lack the leader, so none is a better place for a shard. Calls fail only if it lasts, and the nodes count as connected."""
+    async def script(scene: Scene) -> None:
+        others = [scene.nodes[name].family[1] for name in scene.names]
+        waiting = [scene.receive(one.name, 20, STORED) for one in others]
+        await asyncio.sleep(1)
+        before = [{number: status.term for number, status in one.host.status().items()} for one in others]
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(RaftHost, "is_led", lambda host, group: False)
+            await asyncio.sleep(seconds - 0.5)
+            held = [scene.receive(one.name, 0, STORED) for one in others]
+            await asyncio.sleep(0.5)
+            assert all(len(one.host.connected) == 2 for one in others)
+        assert {await refusal(call) for call in waiting + held} == {expected}
+        assert before == [{number: status.term for number, status in one.host.status().items()} for one in others]
     Scene(script, 3).run()
 
 

@@ -1,13 +1,15 @@
 """Knows whether this process's directory may be out of date, and keeps the process from acting on old pauses, policies and tokens.
 
-    the process                                          refuses         grants leases   hands over its shards
-    has not caught up since it started                   everybody       no              after LEADERLESS_SECONDS
-    lacks the meta group's leader, LEADERLESS_SECONDS    stored tokens   yes             yes
-    has not heard its first process, SILENT_SECONDS      stored tokens   no              no
-    has not heard its first process, GONE_SECONDS        everybody       no              yes
+    the process                                          calls of        are        grants leases   hands over its shards
+    has not caught up since it started                   everybody       held       no              after LEADERLESS_SECONDS
+    lacks the meta group's leader, ELECTION_SECONDS      stored tokens   held       yes             no
+    lacks the meta group's leader, LEADERLESS_SECONDS    stored tokens   refused    yes             yes
+    has not heard its first process, SILENT_SECONDS      stored tokens   held       no              no
+    has not heard its first process, GONE_SECONDS        everybody       refused    no              yes
 
-A node without the meta group's leader goes on granting: there may be none anywhere, and shards work without one. Shards are handed only to
-processes that do not hand over themselves.
+While new calls are held, open streams go on, so a slow election or a busy first process fails no call. A node without the meta group's
+leader goes on granting: there may be none anywhere, and shards work without one. It steps aside after ELECTION_SECONDS already, and shards
+are handed only to processes that do not. So they stay where they are if all nodes lack the leader.
 """
 from __future__ import annotations
 
@@ -27,7 +29,8 @@ log = logging.getLogger(__name__)
 LOOK_SECONDS, START_LOOK_SECONDS = 0.25, 0.02
 SILENT_SECONDS = 2.0  # other nodes give up on a silent process after 1.5 s, so one that is merely busy is heard sooner
 GONE_SECONDS = 4.0  # a process that died is back sooner, and changes of leader would only disturb
-LEADERLESS_SECONDS = 3.0  # longer than an election
+ELECTION_SECONDS = 2.5  # longer than an election that succeeds at once
+LEADERLESS_SECONDS = 5.0  # longer than one with a split vote, and as long as calls wait for any other leader
 
 STARTING = "this node has not caught up with the meta group since it started; ask another node"
 LEADERLESS = "this node has no contact with the meta group's leader, so it cannot tell whether a token is revoked; ask another node"
@@ -38,21 +41,24 @@ class Doubt(NamedTuple):
     """Says why the directory may be out of date, and what follows from that. Without a reason, nothing does."""
 
     why: str = ""
-    refuses_all: bool = False
+    concerns_all: bool = False
+    refuses: bool = False
     grants: bool = True
+    steps_aside: bool = False
     hands_over: bool = False
 
 
 def doubt_of(caught_up: bool, leaderless_seconds: float, silent_seconds: float) -> Doubt:
-    """Returns the row of the module's table that applies."""
-    leaderless = leaderless_seconds >= LEADERLESS_SECONDS
+    """Returns what the rows of the module's table that apply add up to."""
     if silent_seconds >= GONE_SECONDS:
-        return Doubt(SILENT, refuses_all=True, grants=False, hands_over=True)
+        return Doubt(SILENT, concerns_all=True, refuses=True, grants=False, steps_aside=True, hands_over=True)
+
+    aside, leaderless = leaderless_seconds >= ELECTION_SECONDS, leaderless_seconds >= LEADERLESS_SECONDS
     if not caught_up:
-        return Doubt(STARTING, refuses_all=True, grants=False, hands_over=leaderless)
-    if silent_seconds >= SILENT_SECONDS:
-        return Doubt(SILENT, grants=False, hands_over=leaderless)
-    return Doubt(LEADERLESS, hands_over=True) if leaderless else Doubt()
+        return Doubt(STARTING, concerns_all=True, grants=False, steps_aside=aside, hands_over=leaderless)
+    silent = silent_seconds >= SILENT_SECONDS
+    why = SILENT if silent else LEADERLESS if aside else ""
+    return Doubt(why, refuses=leaderless, grants=not silent, steps_aside=aside, hands_over=leaderless)
 
 
 class Freshness:
@@ -64,8 +70,8 @@ class Freshness:
         self._members = members
         self._shards = shards
         self.doubt = doubt_of(False, 0.0, 0.0)
-        self.caught_up = asyncio.Event()
-        """Is set once the directory has had all that was committed. After a start it has only what was saved, which may be nothing."""
+        self._caught_up = False
+        """Whether the directory has once had all that was committed. After a start it has only what was saved, which may be nothing."""
         self.led = False
         """Whether the node's replica of the meta group keeps up with a leader."""
         self.on_doubt: Callable[[], None] = lambda: None
@@ -86,7 +92,7 @@ class Freshness:
             if self.led and self._silent_seconds <= IDLE_SECONDS + LOOK_SECONDS:
                 await self._context.lull.pause(LOOK_SECONDS)
             else:
-                await asyncio.sleep(LOOK_SECONDS if self.caught_up.is_set() or self.doubt.hands_over else START_LOOK_SECONDS)
+                await asyncio.sleep(LOOK_SECONDS if self._caught_up or self.doubt.hands_over else START_LOOK_SECONDS)
             self._look()
             self.on_look()
 
@@ -98,31 +104,34 @@ class Freshness:
     def _look(self) -> None:
         host, now = self._host, self._context.clock.monotonic()
         # Time in which this process stood still does not count: what the others said meanwhile waits in its sockets.
-        passed, self._looked_at = min(now - self._looked_at, IDLE_SECONDS), now
+        # So a machine that is short of CPU time gives them longer.
+        passed = min(now - self._looked_at, IDLE_SECONDS if self._context.lull.idle() else 2 * LOOK_SECONDS)
+        self._looked_at = now
         if host.process.first:
             turns = host.turned is not None and now - host.turned < SILENT_SECONDS  # a disk that hangs stops turns, and not the loop
             self.led = turns and host.is_led(META_GROUP) and (self.led or host.groups[META_GROUP].caught_up)
 
         # A node that is alone misses nothing: without it, nothing changes.
-        if len(self._members) > 1 or not self.caught_up.is_set():
+        if len(self._members) > 1 or not self._caught_up:
             self._leaderless_seconds += passed
         if len(self._members) > 1 and not host.process.first:
             self._silent_seconds += min(passed, now - self._heard_at)
         self._decide()
         if not self._shards.stopping:
-            host.step_aside(self.doubt.hands_over)
+            host.step_aside(self.doubt.steps_aside)
+            if self.doubt.hands_over:
+                host.transfer_all()
 
     def _decide(self) -> None:
         if self.led:
-            self._leaderless_seconds = 0.0
-            self.caught_up.set()
-        doubt = doubt_of(self.caught_up.is_set(), self._leaderless_seconds, self._silent_seconds)
+            self._leaderless_seconds, self._caught_up = 0.0, True
+        doubt = doubt_of(self._caught_up, self._leaderless_seconds, self._silent_seconds)
         if doubt == self.doubt:
             return
 
-        if doubt.why not in ("", STARTING) and not self._shards.stopping:
-            log.warning("refusing %s: %s", "all clients" if doubt.refuses_all else "stored tokens", doubt.why.partition(";")[0])
-        elif not doubt.why and self.doubt.why != STARTING:
+        if doubt.refuses and not self._shards.stopping:
+            log.warning("refusing %s: %s", "all clients" if doubt.concerns_all else "stored tokens", doubt.why.partition(";")[0])
+        elif self.doubt.refuses and not doubt.refuses:
             log.info("serving all clients again")
         self.doubt, self._shards.outdated = doubt, not doubt.grants
         self._shards.take_turn()

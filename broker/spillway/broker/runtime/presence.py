@@ -19,7 +19,7 @@ class Presence:
 
     def look(self, now: float) -> None:
         """Notes who is connected now. A node that steps aside is not away: all do while the meta group has no leader."""
-        for node_id in (*self._host.present, self._own, *filter(self._host.in_touch, self._seen)):
+        for node_id in (*self._host.connected, self._own):
             self._seen[node_id] = now
 
     def in_touch(self, node_id: str) -> bool:

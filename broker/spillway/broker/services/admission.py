@@ -24,7 +24,7 @@ _ABOUT_NODES = {f"/spillway.v1.ClusterService/{name}" for name in ("GetTopology"
 
 
 class Admission(grpc.aio.ServerInterceptor):
-    """Refuses calls, and ends streams, with UNAVAILABLE."""
+    """Holds calls, or refuses them and ends streams with UNAVAILABLE."""
 
     def __init__(self, freshness: Freshness, tokens: bool) -> None:
         """`tokens`: whether callers need one."""
@@ -32,6 +32,7 @@ class Admission(grpc.aio.ServerInterceptor):
         self._tokens = tokens
         self._open: dict[asyncio.Task[Any], tuple[str, Any]] = {}  # task that serves a call -> (method, metadata)
         self._ended: dict[asyncio.Task[Any], str] = {}  # -> why
+        self._changed = asyncio.Event()
         freshness.on_doubt = self._recheck
 
     async def intercept_service(self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: Any) -> Any:
@@ -48,11 +49,7 @@ class Admission(grpc.aio.ServerInterceptor):
 
         @asynccontextmanager
         async def guard(request: Any, context: Any) -> AsyncIterator[Any]:
-            if self._refusal(method, metadata) == STARTING:  # usually a matter of milliseconds
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(WAIT_SECONDS):
-                        await self._freshness.caught_up.wait()
-            if why := self._refusal(method, metadata):
+            if self._objection(method, metadata) and (why := await self._hold(method, metadata)):
                 await abort(context, Unavailable(why))
 
             task = asyncio.current_task()
@@ -71,16 +68,29 @@ class Admission(grpc.aio.ServerInterceptor):
                 self._ended.pop(task, None)
         return around(handler, guard)
 
-    def _refusal(self, method: str, metadata: Any) -> str:
-        """Returns why a call is refused now; "" if it is not."""
+    async def _hold(self, method: str, metadata: Any) -> str:
+        """Waits while the doubt may still pass. Returns why the call is refused; "" if it is not."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(WAIT_SECONDS):
+                while self._objection(method, metadata) and not self._freshness.doubt.refuses:
+                    await self._changed.wait()
+        return self._objection(method, metadata)
+
+    def _objection(self, method: str, metadata: Any) -> str:
+        """Returns why a call cannot begin now; "" if it can."""
         doubt = self._freshness.doubt
-        if doubt.refuses_all:
+        if doubt.concerns_all:
             return "" if doubt.why == STARTING and method in _ABOUT_NODES else doubt.why
         # Reads stay possible, as a cluster without a quorum has no other node that could explain it.
         return doubt.why if doubt.why and self._tokens and not only_reads(method) and bears_stored_token(metadata) else ""
 
     def _recheck(self) -> None:
+        self._changed.set()
+        self._changed.clear()
+        if not self._freshness.doubt.refuses:
+            return
+
         for task, call in self._open.items():
-            if task not in self._ended and (why := self._refusal(*call)):
+            if task not in self._ended and (why := self._objection(*call)):
                 self._ended[task] = why
                 task.cancel()

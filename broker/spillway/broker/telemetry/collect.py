@@ -264,7 +264,7 @@ class Collector:
 
         tell(r.RAFT_LEADERLESS, sum(self._leaders.in_touch(n) is None for n in range(1, self._context.config.shards + 1)))
         tell(r.RAFT_CHANGES, meters.leader_changes)
-        tell(r.RAFT_PEERS, len(host.present))
+        tell(r.RAFT_PEERS, len(host.connected))
         tell(r.MEMBERS, len(self._members))
         tell(r.COMMIT, meters.commits)
         tell(r.FSYNC, host.store.syncs)

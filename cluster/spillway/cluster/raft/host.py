@@ -302,6 +302,11 @@ class RaftHost:
         return None if replica is None else _status(replica)
 
     @property
+    def connected(self) -> Set[str]:
+        """Node ids of the connected peers."""
+        return self._connected
+
+    @property
     def present(self) -> Set[str]:
         """Node ids of the connected peers, without those that are about to stop or step aside."""
         return self._present
@@ -327,13 +332,15 @@ class RaftHost:
             return False
         return replica.serving or self._claims.stands(self._peer_of(replica.leader, group), group, replica.engine.term)
 
-    def step_aside(self, aside: bool) -> bool:
-        """Tells peers whether to keep leaderships away from this process. If so, also tries once to hand over those that it has, and
-        returns whether there are any."""
+    def step_aside(self, aside: bool) -> None:
+        """Tells peers whether to keep leaderships away from this process."""
         if aside != self._hands_over:
             self._hands_over, self._claims_due = aside, True
             self._enqueue("", 0, lambda: None)
-        led = [n for n, g in self.groups.items() if g.serving and not g.alone] if aside else []
+
+    def transfer_all(self) -> bool:
+        """Tries once to hand over each leadership that another node could take. Returns whether there are any."""
+        led = [n for n, g in self.groups.items() if g.serving and not g.alone]
         for number in led:
             self.transfer(number)
         return bool(led)
@@ -818,8 +825,9 @@ class RaftHost:
         who leads."""
         loop = asyncio.get_running_loop()
         until = loop.time() + seconds
+        self.step_aside(True)
         while self._epochs and not self._stopping and loop.time() < until:
-            if not self.step_aside(True):
+            if not self.transfer_all():
                 break
             await asyncio.sleep(0.02)
 
