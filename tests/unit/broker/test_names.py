@@ -11,10 +11,10 @@ from spillway.broker.core.scheduler.names import NameQueue
 
 
 @settings(derandomize=True, deadline=None, database=None, max_examples=300)
-@given(st.lists(st.one_of(st.binary(max_size=40), st.integers(1, 9), st.none())))
+@given(st.lists(st.one_of(st.binary(max_size=40), st.integers(-4, 9), st.none()), max_size=80))
 def test_it_behaves_as_a_deque(steps: list[bytes | int | None]) -> None:
-    """The list behaves like a deque through any sequence of steps. Bytes are appended, a number takes that many names, and None drops every
-    other name."""
+    """The list behaves like a deque through any sequence of steps. Bytes are appended, a number takes that many names (from the end if it is
+    negative), 0 puts one first, and None drops every other name."""
     old, names.CHUNK_BYTES = names.CHUNK_BYTES, 64  # several buffers
     try:
         queue, model = NameQueue(), deque[bytes]()
@@ -25,9 +25,12 @@ def test_it_behaves_as_a_deque(steps: list[bytes | int | None]) -> None:
             elif step is None:
                 queue.retain(lambda name: len(name) % 2 == 0)
                 model = deque(n for n in model if len(n) % 2 == 0)
+            elif not step:
+                queue.appendleft(b"first")
+                model.appendleft(b"first")
             else:
-                for _ in range(min(step, len(model))):
-                    assert queue.popleft() == model.popleft()
+                for _ in range(min(abs(step), len(model))):
+                    assert queue.popleft() == model.popleft() if step > 0 else queue.pop() == model.pop()
             assert len(queue) == len(model) and list(queue) == list(model) and bool(queue) == bool(model)
     finally:
         names.CHUNK_BYTES = old

@@ -6,6 +6,7 @@ place that opens and closes them:
 - Failures: a shard's log says that the gate closed. After a while it is half open and lets a probe through; that one opens or closes it.
 - Operators pause and park; the meta group knows it.
 - Another node that keeps a gate closed says so several times a second, and probes. This one delivers nothing there meanwhile.
+  If that lasts, it probes, too: the other node may have only messages that will never succeed.
 """
 from __future__ import annotations
 
@@ -26,6 +27,7 @@ GATE = 0  # in place of a shard's number in timers
 TOLD_MS = 3_000  # how long other nodes are told that a gate was opened
 LINGER_MS = 1_500  # how long a gate stays closed after other nodes stop reporting it: its shard may be changing hands
 GRACE_MS = 2_000  # how much longer another node's gate stays closed here than there, unless that node reports that it is open
+ADOPT_MS = 3_000  # how long messages wait here for another node's probes to succeed
 PROBE_MS = 1_000  # how long a half-open gate without a probe is still reported to other nodes
 
 
@@ -92,28 +94,43 @@ class Gates:
         self._take_turn = take_turn
         self.failed: dict[bytes, tuple[int, int]] = {}
         """Closed by failures, of all shards that this node leads: scope -> (until in ms since 1970, how often in a row)."""
+        self._stepped_ms: dict[bytes, int] = {}  # those of them whose steps are counted here -> when the last one was
         self._emptied: set[bytes] = set()  # those of them that may have no messages left
         self._followed: dict[bytes, Hold] = {}  # operators' gates that the scheduler knows
         self._elsewhere: dict[bytes, int] = {}  # closed by other nodes -> until, as the scheduler knows it
         self._heard_ms: dict[bytes, int] = {}  # closed by other nodes -> when one of them last said so
+        self._held_ms: dict[bytes, int] = {}  # closed by other nodes -> since when
+        self._overruled: set[bytes] = set()  # closed by other nodes, while a probe from here has succeeded
         self._opened_ms: dict[bytes, int] = {}  # opened here -> when
 
     # Failures
 
-    def park_until(self, scope: bytes, now: int, delay_ms: int) -> int:
-        """Returns until when a scope is parked that was throttled or down; with `delay_ms` < 0 the policy decides."""
+    def park_until(self, scope: bytes, now: int, delay_ms: int, granted_ms: int) -> int:
+        """Returns until when a lease parks a scope that was throttled or down; with `delay_ms` < 0 the policy decides."""
         until, step = self.failed.get(scope, (0, 0))
         if delay_ms >= 0:
             return max(until, now + delay_ms)
-        if until > now:
+        if until > now or (until and self._is_counted(scope, granted_ms)):
             return until
         return now + park_ms(self._context.policy(scope.split(b"\0")[0]), step, self._context.random())
+
+    def count_failure(self, scope: bytes, granted_ms: int) -> None:
+        """Counts a step of a gate's backoff for a failed lease. All leases that were out together make one step, however late they end.
+        Shards count steps, too, for their next leader; but each sees only its own leases."""
+        if not self._is_counted(scope, granted_ms):
+            until, step = self.failed.get(scope, (0, 0))
+            self.failed[scope] = (until, step + 1)
+            self._stepped_ms[scope] = self._context.now_ms()
+
+    def _is_counted(self, scope: bytes, granted_ms: int) -> bool:
+        return scope in self._stepped_ms and granted_ms <= self._stepped_ms[scope]
 
     def close(self, scope: bytes, until: int, step: int) -> None:
         """Closes a gate because of failures, here or in a shard that this node now leads."""
         known_until, known_step = self.failed.get(scope, (0, 0))
         until = max(until, known_until)
-        self.failed[scope] = (until, max(step, known_step))
+        self.failed[scope] = (until, known_step if scope in self._stepped_ms else max(step, known_step))
+        self._overruled.discard(scope)
         self._tell(scope, Event.FAILED)
         self._timers.add(until, GATE, scope)
         if self._elsewhere.get(scope):
@@ -134,10 +151,13 @@ class Gates:
             state = self._scheduler.gate(scope)
             if scope in self.failed and state != OPEN and after(state, Event.PROBE_ACKNOWLEDGED) == OPEN:
                 self.open(scope)
+                if scope in self._heard_ms:
+                    self._overruled.add(scope)
 
     def open(self, scope: bytes) -> bool:
         """Opens a gate that failures closed, on this node; returns whether it was closed."""
         found = self.failed.pop(scope, None) is not None
+        self._stepped_ms.pop(scope, None)
         self._tell(scope, Event.RESET)
         for shard in self._shards.values():
             if shard.leading and scope in shard.gates:
@@ -173,6 +193,7 @@ class Gates:
         for scope in scopes:
             if scope in self.failed and not any(shard.leading and scope in shard.gates for shard in self._shards.values()):
                 until, _ = self.failed.pop(scope)
+                self._stepped_ms.pop(scope, None)
                 self._tell(scope, Event.RESET)
                 if not self._alone():
                     now = self._context.now_ms()
@@ -231,11 +252,17 @@ class Gates:
         for scope, at in list(self._heard_ms.items()):
             if scope not in closed and (scope in opened or now - at > LINGER_MS):
                 del self._heard_ms[scope]
+                self._held_ms.pop(scope, None)
+                self._overruled.discard(scope)
                 self._hold_elsewhere(scope, 0)
         for scope, until in closed.items():
             self._heard_ms[scope] = now
             # A node that has closed the gate itself probes. Were it held by the others, nobody would.
-            self._hold_elsewhere(scope, until if self._scheduler.gate(scope) == OPEN else 0)
+            held = self._scheduler.gate(scope) == OPEN and scope not in self._overruled
+            self._hold_elsewhere(scope, until if held else 0)
+            if held and now - self._held_ms.setdefault(scope, now) > ADOPT_MS and self._scheduler.has_ready(scope):
+                self._held_ms[scope] = now
+                self.close(scope, max(now, until - GRACE_MS), 1)
 
     def _hold_elsewhere(self, scope: bytes, until: int) -> None:
         if until == self._elsewhere.get(scope, 0):

@@ -163,7 +163,9 @@ class Settling:
         if outcome == e.DOWN and context.tenancy(queue.counters.name).traits & URLS:
             outcome = e.THROTTLED  # other tenants have other endpoints
         if (scope_of := OUTCOMES[outcome].closes) is not None:
-            return outcome, position, self._gates.park_until(scope_of(queue.key), now, delay_ms), reason[:REASON_CHARACTERS_MAX]
+            pick = self._leases.picks.get(queue.token)
+            until = self._gates.park_until(scope_of(queue.key), now, delay_ms, now if pick is None else pick.since_ms)
+            return outcome, position, until, reason[:REASON_CHARACTERS_MAX]
         if outcome == e.REJECT and context.policy(destination_of(queue.key)).discard:
             outcome = e.DISCARD
         return outcome, position, 0, reason

@@ -505,6 +505,7 @@ class ShardRuntime:
 
         stuck = self.stuck
         some_stuck = bool(stuck)
+        parked: set[bytes] = set()
         for token, name, outcome in effects.released:
             rules = OUTCOMES[outcome]
             if some_stuck or rules.is_attempt:
@@ -512,6 +513,9 @@ class ShardRuntime:
                 left = self.state.queues.get(name)
                 (stuck.failed if left is not None and left.attempts else stuck.well)(name)
             ended = self.picks.pop(token, None)
+            if rules.closes is not None:
+                parked.add(name)
+                gates.count_failure(rules.closes(name), self.led_since_ms if ended is None else ended.since_ms)
             if ended is not None:
                 scheduler.settled(ended, now, rules.destination_failed)
                 if ended.probe and outcome == e.ACK:
@@ -520,7 +524,7 @@ class ShardRuntime:
         for scope, until, step in effects.gates:
             if until:
                 gates.close(scope, until, step)
-        self._schedule_ready(effects.ready)
+        self._schedule_ready(effects.ready, parked)
         for due, name in effects.delayed:
             around.timers.add(due, self.number, name)
 
@@ -542,15 +546,16 @@ class ShardRuntime:
             if queue is None or max(queue.not_before, queue.front[0].deliver_ms if queue.front else 0) <= effects.now_ms:
                 self._around.timers.forget(name)
 
-    def _schedule_ready(self, ready: list[bytes]) -> None:
-        """Tells the scheduler of queues that have become ready, unless they were foreseen."""
+    def _schedule_ready(self, ready: list[bytes], parked: set[bytes]) -> None:
+        """Tells the scheduler of queues that have become ready, unless they were foreseen. Those that have `parked` their tenant or
+        destination keep their turn: probes try others, and these come first when the gate opens."""
         scheduler = self._around.scheduler
         arrivals, self.arrivals = self.arrivals, {}
         for name in ready:
             if name == OUTBOX:
                 self.copier.wake()
             elif name not in arrivals:
-                scheduler.add(name)
+                scheduler.add(name, name in parked)
         for granted in self._grants:  # some were picked while their messages were in flight
             if granted.pick.queue in arrivals and (queue := self.state.queues.get(granted.pick.queue)) is not None:
                 queue.granting = True

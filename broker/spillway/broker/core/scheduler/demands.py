@@ -61,9 +61,17 @@ class Demands(Index):
             destination.heap.clear()
         if not count or not destination.heap or destination.gate not in PASSABLE:
             return 0
+        if destination.limited and self._is_full(destination):
+            return 0
+
+        # What parked tenants have does not count. A consumer would keep slots for it that other nodes have work for.
+        count = 0
+        for _, _, tenant in destination.heap:
+            count += min(self._leasable(tenant), max(0, tenant.slots - tenant.held) if tenant.slots else DEMAND_LEASES_MAX)
+            if count >= DEMAND_LEASES_MAX:
+                break
+        count = max(1, count)  # only a pick takes a tenant out of the heap, and sets the timer that brings it back
         if destination.limited:
-            if self._is_full(destination):
-                return 0
             if destination.slots:
                 count = min(count, destination.slots - destination.held)
             if destination.bucket is not None:

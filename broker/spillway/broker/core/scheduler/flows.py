@@ -7,9 +7,10 @@ from typing import Final, NamedTuple
 
 from spillway.broker.core.gates import FOR_EVER, OPEN
 from spillway.broker.core.policy import UNLIMITED, Adaptive, Limit, Policy, TenantPolicy, tenant_limit
-from spillway.broker.core.scheduler.limits import Bucket, Congestion, slots
+from spillway.broker.core.scheduler.limits import Bucket, Congestion, lower, slots
 from spillway.broker.core.scheduler.names import NameQueue
 from spillway.broker.core.settings import UNIFORM, UNSET, Settings, SettingsSource, Tenancy
+from spillway.contract.concurrency import Concurrency, Round
 from spillway.contract.patterns import fits
 
 HOLD_MS_START = 1.0  # first guess of how long a lease is held
@@ -51,8 +52,9 @@ class FlowAccount:
 class Tenant(FlowAccount):
     """A tenant inside a destination."""
 
-    __slots__ = ("asleep_until", "blocked", "bucket", "destination", "gate", "hold", "leases_max", "limit_fraction", "limited", "name",
-                 "pressed", "prober", "queued", "ready", "settings", "slots", "waits_until", "weight")
+    __slots__ = ("asleep_until", "blocked", "bucket", "concurrency", "destination", "failing_until", "failures", "gate", "hold",
+                 "leases_max", "limit_fraction", "limited", "name", "pressed", "prober", "probes", "queued", "ready", "settings", "slots",
+                 "waits_until", "weight")
 
     def __init__(self, name: bytes, destination: Destination, hold: int, now_ms: int) -> None:
         super().__init__()
@@ -73,6 +75,10 @@ class Tenant(FlowAccount):
         self.limit_fraction = destination.fraction_of(name)  # this node's part of its limits
         self.pressed = False  # that part has been too small, and the tenant has not been idle since
         self.limited = False  # whether limits must be checked before it is picked
+        self.concurrency: Concurrency | None = None  # finds what its own URL bears, once it comes near the default
+        self.failures = 0  # grows with each failed lease, and shrinks with each that succeeds
+        self.failing_until = 0  # not 0: it is one of the failing tenants, until a success after this ms
+        self.probes = 0  # how many it has sent
         self.settings: Settings = UNSET
         self.waits_until = 0  # ms until which its batch may fill; FOR_EVER while its settings are unknown or stop it
         if destination.special or hold:
@@ -102,6 +108,8 @@ class Tenant(FlowAccount):
         """Updates how many leases may be out on this node."""
         self.slots = slots(self.leases_max, self.limit_fraction)
         if most := self.destination.tenancy.requests_max:
+            if self.concurrency is not None and self.destination.tenancy.requests_auto:
+                most = self.concurrency.limit
             self.slots = min(self.slots or most, most)
 
     def __repr__(self) -> str:
@@ -111,9 +119,9 @@ class Tenant(FlowAccount):
 class Destination:
     """A destination with work or leases."""
 
-    __slots__ = ("asleep_until", "blocked", "bucket", "congestion", "gate", "heap", "held", "hold", "light", "light_ms",
-                 "limit_fraction", "limited", "name", "policy", "prober", "ready", "slots", "source", "special", "subscriptions",
-                 "tenancy", "tenant_fractions", "tenants", "usual_ms", "virtual", "weight", "weights")
+    __slots__ = ("asleep_until", "blocked", "bucket", "congestion", "crowded", "failing_held", "gate", "heap", "held", "hold", "light",
+                 "light_ms", "limit_fraction", "limited", "name", "policy", "prober", "ready", "slots", "source", "special",
+                 "subscriptions", "tenancy", "tenant_fractions", "tenants", "usual_ms", "virtual", "weight", "weights", "well_ms")
 
     def __init__(self, name: bytes, policy: Policy, hold: int, limit_fraction: float, now_ms: int, source: SettingsSource) -> None:
         self.name = name
@@ -141,7 +149,10 @@ class Destination:
 
         self.limit_fraction = limit_fraction  # this node's part of the destination's limits
         self.tenant_fractions = WHOLE
-        self.congestion = Congestion()
+        self.congestion = Congestion()  # limits the failing tenants together, and no others
+        self.failing_held = 0  # leases that count for it
+        self.crowded: dict[Tenant, None] = {}  # tenants that wait for it, in order
+        self.well_ms = 0  # when a tenant that is not failing last had a success
         self.follow(policy, now_ms)
 
     def follow(self, policy: Policy, now_ms: int) -> None:
@@ -164,8 +175,8 @@ class Destination:
 
     def look(self) -> None:
         """Updates how many leases may be out on this node, and whether limits must be checked before it is picked."""
-        own, adaptive = slots(self.policy.limit.leases_max, self.limit_fraction), self.congestion.slots(self.limit_fraction)
-        self.slots = min(own, adaptive) if own and adaptive else own or adaptive
+        self.slots = lower(slots(self.policy.limit.leases_max, self.limit_fraction),
+                           slots(self.congestion.policy.pinned, self.limit_fraction))
         self.limited = self.hold != 0 or self.policy.limit != UNLIMITED or self.slots > 0
 
     def __repr__(self) -> str:
@@ -285,8 +296,8 @@ class Subscription:
 class Pick:
     """A queue that the scheduler chose for a consumer. Answer with `charge` or `discard`."""
 
-    __slots__ = ("account", "bundle", "bytes", "consumer", "counted", "credit", "due_ms", "endpoint", "failed", "hold_ms",
-                 "messages_max", "parts", "probe", "queue", "since_ms", "subscription", "tenant", "whole")
+    __slots__ = ("account", "bundle", "bytes", "consumer", "counted", "credit", "due_ms", "endpoint", "failed", "failing", "hold_ms",
+                 "messages_max", "parts", "probe", "queue", "round", "since_ms", "subscription", "tenant", "whole")
 
     def __init__(self, queue: bytes, tenant: Tenant, consumer: Consumer, probe: bool, subscription: Subscription,
                  account: FlowAccount) -> None:
@@ -301,6 +312,8 @@ class Pick:
         # `charge` sets the others.
         self.hold_ms = 0.0  # how long it was expected to be held; it was charged for that
         self.counted = False  # whether it is one of the subscription's probes
+        self.failing = False  # whether it counts for the limit of the failing tenants
+        self.round: Round | None = None  # of its tenant's `concurrency`
         self.credit = 0  # that it uses, in messages or, on demand, leases
         self.bytes = 0  # of credit
         self.since_ms = 0  # when it was granted

@@ -13,6 +13,7 @@ from heapq import heapify, heappop, heappush
 from spillway.broker.core.gates import CLOSED, FOR_EVER, HALF_OPEN, OPEN, PASSABLE, PROBING
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.scheduler.flows import WHOLE, Consumer, Destination, FlowAccount, Subscription, Tenant, TenantFractions
+from spillway.broker.core.scheduler.limits import lower
 from spillway.broker.core.scheduler.names import Lanes
 from spillway.broker.core.settings import NO_SETTINGS
 from spillway.contract.hashing import BULK
@@ -20,6 +21,7 @@ from spillway.contract.hashing import BULK
 _PLAIN = Policy()
 _UNDIVIDED = 1.0, WHOLE
 PRESSED_MS = 5_000  # a tenant keeps a part of its own of its limit for this long after its last lease
+WELL_MS = 2_000  # for which a success shows that a destination has a tenant that is not failing
 LINGER_MS = 60_000  # an empty flow is remembered for this long after one of its leases came back
 LINGERING_MAX = 32  # flows of a destination, or of a subscription, that are remembered so; among more, some always have something
 
@@ -60,8 +62,8 @@ class Index:
 
     # Queues
 
-    def add(self, queue: bytes) -> None:
-        """Adds a queue that may be leased, behind the others of its tenant."""
+    def add(self, queue: bytes, first: bool = False) -> None:
+        """Adds a queue that may be leased: behind the others of its tenant, or `first`, before them."""
         name, tenant_name, key = queue.split(b"\0", 2)
         destination = self.destinations.get(name)
         if destination is None:
@@ -71,7 +73,10 @@ class Index:
             tenant = self._tenant(destination, tenant_name)
         if BULK[0] in key and BULK in key and not isinstance(tenant.ready, Lanes):  # a single byte is found much faster
             tenant.ready = Lanes(tenant.ready)
-        tenant.ready.append(queue)
+        if first:
+            tenant.ready.appendleft(queue)
+        else:
+            tenant.ready.append(queue)
         destination.ready += 1
         if not tenant.queued and not tenant.blocked and tenant.gate in PASSABLE:
             self._queue_tenant(tenant)
@@ -429,7 +434,20 @@ class Index:
     def leases_limit(self, name: bytes) -> int:
         """Returns how many leases of a destination may be out at a time on this node; 0: no limit."""
         destination = self.destinations.get(name)
-        return 0 if destination is None else destination.slots
+        return 0 if destination is None else lower(destination.slots, self._adaptive(destination))
+
+    def _adaptive(self, destination: Destination) -> int:
+        """Returns the adaptive limit if it holds for all tenants that have work, else 0."""
+        if destination.well_ms and self._now_ms - destination.well_ms < WELL_MS and not destination.congestion.policy.pinned:
+            return 0
+        return destination.congestion.slots(destination.limit_fraction)
+
+    def has_ready(self, scope: bytes) -> bool:
+        """Returns whether a destination or a tenant has queues that could be leased but for gates and limits."""
+        if b"\0" not in scope:
+            return scope in self.destinations and self.destinations[scope].ready > 0
+        tenant = self.known_tenant(scope)
+        return tenant is not None and bool(tenant.ready)
 
     def consumers(self, destination: Destination) -> int:
         """Returns how many consumers lease from a destination."""
@@ -450,17 +468,22 @@ class Index:
         consumers = self.consumers(destination)
         credit = sum(s.free for s in destination.subscriptions)
         who: Destination | Tenant = destination
-        ready, adaptive = destination.ready, destination.congestion.slots(destination.limit_fraction)
+        ready, adaptive = destination.ready, self._adaptive(destination)
+        most = lower(destination.slots, adaptive)
+        full = 0 < most <= destination.held
         if separator:
             tenant = destination.tenants.get(tenant_name)
             if tenant is None:
                 return Waiting(hold_until=hold, consumers=consumers, credit=credit)
             who, ready, adaptive = tenant, len(tenant.ready), 0
+            crowded = tenant in destination.crowded
+            most = lower(tenant.slots, destination.congestion.slots(destination.limit_fraction) if crowded else 0)
+            full = crowded or 0 < most <= tenant.held
 
         bucket = who.bucket
         dry = bucket is not None and not bucket.available(self._now_ms, who.limit_fraction)
         return Waiting(ready, who.held, hold, who.gate, bucket.ready_ms(who.limit_fraction) if dry and bucket is not None else 0,
-                       who.slots, 0 < who.slots <= who.held, adaptive, consumers, credit)
+                       most, full, adaptive, consumers, credit)
 
     # Upkeep
 
@@ -507,6 +530,7 @@ class Index:
                     lingering += 1
                     continue
                 del destination.tenants[tenant.name]
+                destination.crowded.pop(tenant, None)
                 destination.weights -= tenant.weight
         if not destination.tenants:
             destination.weights = 0.0  # what rounding left behind

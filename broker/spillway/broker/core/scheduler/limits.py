@@ -61,8 +61,13 @@ def slots(limit: int, fraction: float) -> int:
     return max(1, int(limit * fraction + 0.5)) if limit else 0
 
 
+def lower(one: int, other: int) -> int:
+    """Returns the lower of two limits of leases; 0: no limit."""
+    return min(one, other) if one and other else one or other
+
+
 class Congestion:
-    """Limits the leases of a destination that are out at a time, by the part of deliveries that fail.
+    """Limits the leases that the failing tenants of a destination have out at a time, by the part of their deliveries that fail.
 
     The limit grows by one and shrinks by a factor (Chiu and Jain, "Analysis of the increase and decrease algorithms for congestion
     avoidance", 1989). Deliveries are judged in windows, so that those that fail together count as one sign. As in TCP, leases that were
@@ -126,6 +131,12 @@ class Congestion:
             if self.limit > used * UNBINDING and used < int(self.limit):
                 self.limit = math.inf
         self.watching = self.limit != math.inf
+
+    def forget_if_idle(self, now_ms: int) -> None:
+        """Drops a limit that was found long ago."""
+        if self.idle(now_ms):
+            self.limit = math.inf
+            self.watching = False
 
     def idle(self, now_ms: int) -> bool:
         """Returns whether nothing is known, or only what is old enough to be forgotten."""

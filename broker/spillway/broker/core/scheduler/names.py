@@ -75,6 +75,32 @@ class NameQueue:
             self._at = 0
         return name
 
+    def appendleft(self, name: bytes) -> None:
+        """Adds a name at the beginning."""
+        self._loose.insert(0, name)
+
+    def pop(self) -> bytes:
+        """Takes the last name. Reads a whole buffer, so it is not for every pick. Raises IndexError if there is none."""
+        if not self._count:
+            return self._loose.pop()
+        if not self._last:  # the one before takes new names again
+            if self._more:
+                self._last = bytearray(self._more.pop())
+            else:
+                self._first = self._last = bytearray(self._first)
+
+        last = self._last
+        at = end = self._at if last is self._first else 0
+        while end < len(last):
+            at = end
+            end = at + _LENGTH_BYTES + (last[at] << 8 | last[at + 1])
+        name = bytes(last[at + _LENGTH_BYTES:])
+        del last[at:]
+        self._count -= 1
+        if not self._count:
+            self._clear()
+        return name
+
     def _advance(self) -> None:
         """Goes on to the next buffer, as the first one is read to its end."""
         if self._more:
@@ -123,13 +149,24 @@ class Lanes(NameQueue):
         """Adds a name at the end of its lane."""
         (self._bulk if BULK in name else self._live).append(name)
 
+    def appendleft(self, name: bytes) -> None:
+        """Adds a name at the beginning of its lane."""
+        (self._bulk if BULK in name else self._live).appendleft(name)
+
     def popleft(self) -> bytes:
         """Takes the first name of the lane whose turn it is."""
+        return self._next_lane().popleft()
+
+    def pop(self) -> bytes:
+        """Takes the last name of the lane whose turn it is."""
+        return self._next_lane().pop()
+
+    def _next_lane(self) -> NameQueue:
         if self._live and (not self._bulk or self._passed < BULK_EVERY - 1):
             self._passed += 1
-            return self._live.popleft()
+            return self._live
         self._passed = 0
-        return self._bulk.popleft()
+        return self._bulk
 
     def __iter__(self) -> Iterator[bytes]:
         return iter([*self._live, *self._bulk])

@@ -35,6 +35,12 @@ others have nothing to give. And a flow that is alone, or among others that want
 Limits are checked when the turn of a destination or tenant comes: messages a second, leases at a time, and the limit that adapts to
 failures. If nothing is left, the flow leaves the index until a timer or the end of a lease brings it back. So a limit costs O(log n) once,
 whatever waits behind it, and never hides other flows.
+
+The limit that adapts to failures holds only for the tenants that have been failing lately, together. If a receiver is overloaded, that is
+all of them. If only some tenants fail, the others feel nothing of it.
+
+A probe should be what is most likely to succeed. Behind a gate wait the queues and tenants that closed it, and there may be thousands that
+will never succeed. So most probes are the queue that came last, of a tenant that has not failed.
 """
 from __future__ import annotations
 
@@ -42,7 +48,7 @@ from heapq import heappop, heappush, heapreplace
 from math import sqrt
 from typing import Final
 
-from spillway.broker.core.gates import HALF_OPEN, PASSABLE, Event, after
+from spillway.broker.core.gates import HALF_OPEN, OPEN, PASSABLE, Event, after
 from spillway.broker.core.scheduler.demands import Demands
 from spillway.broker.core.scheduler.flows import (
     HOLD_MS_START,
@@ -55,6 +61,8 @@ from spillway.broker.core.scheduler.flows import (
     Tenant,
 )
 from spillway.broker.core.settings import URLS
+from spillway.contract.concurrency import Concurrency
+from spillway.contract.limits import CONCURRENCY
 
 COST_PER_MESSAGE_MS: Final = 0.05  # what a message costs a consumer beside its bytes and time
 COST_PER_BYTE_MS: Final = 1 / 65_536  # 64 KiB cost as much as a millisecond of a consumer's time
@@ -69,6 +77,15 @@ VOTE_MS: Final = 1000  # a flow has one vote on what is usual in this time, howe
 USUAL_UP, USUAL_DOWN = 1.01, 1.3
 USE_MIN = 0.01  # messages of credit; nothing is kept free for flows that use less on average
 NAP_MS = 100  # after which a flow whose leases hang is looked at again
+# A failure counts as much as four successes, so a tenant's count rises if more than a fifth of its leases fail. It is failing from the
+# fourth failure in a row on, and until its count has stayed below that for a while.
+FAILURE: Final = 4
+FAILING: Final = 4 * FAILURE
+FAILING_MS = 10_000
+CROWDED_MS = 1000  # after which a failing tenant is looked at again, if no lease of the others ends
+OLDEST_EVERY = 3  # one probe in this many is the queue that has waited longest, or a quota that lets only probes pass would starve it
+TENANT_CONCURRENCY_MAX = 512  # with "auto", in each process; so a few endpoints that begin to hang cannot take a whole dispatcher
+PRESSURE = 1 / 3  # of a failed lease, which does not say whether its receiver was overloaded
 
 
 class Scheduler(Demands):
@@ -125,8 +142,8 @@ class Scheduler(Demands):
                         if tag > subscription.virtual:
                             subscription.virtual = tag
                         destination.ready -= 1
-                        found = Pick(tenant.ready.popleft(), tenant, consumer,
-                                     gate == HALF_OPEN or tenant.gate == HALF_OPEN, subscription, account)
+                        probe = gate == HALF_OPEN or tenant.gate == HALF_OPEN
+                        found = Pick(_probe_of(tenant) if probe else tenant.ready.popleft(), tenant, consumer, probe, subscription, account)
                         if destination.bucket is not None:
                             found.messages_max = destination.bucket.whole()
                         if tenant.bucket is not None:
@@ -147,6 +164,8 @@ class Scheduler(Demands):
         hold and still get some; -1: any part."""
         heap = destination.heap
         now = self._now_ms
+        if destination.gate == HALF_OPEN and (fresh := self._latest_well(destination)) is not None:
+            return fresh
         if ceiling >= 0 and (destination.light is None or now - destination.light_ms > LIGHT_MS):
             ceiling = -1
         restrained: list[tuple[float, int, Tenant]] | None = None  # fewer than HEADROOM tenants, as each holds more than 1/HEADROOM
@@ -156,7 +175,7 @@ class Scheduler(Demands):
             tag, _, tenant = heap[0]
             gate = tenant.gate
             if tenant.ready and gate in PASSABLE and not (tenant.limited and self._is_full(tenant)) and not (
-                    tenant.waits_until and self._waits(tenant)):
+                    tenant.waits_until and self._waits(tenant)) and not (tenant.failing_until and self._is_crowded(tenant)):
                 start = tenant.start
                 overdue = tenant.held * now - tenant.due_sum
                 if overdue > 0:
@@ -189,6 +208,28 @@ class Scheduler(Demands):
             if found is None:  # nothing else may bring the destination back when the headroom is no longer kept
                 self._sleep(destination, destination.light_ms + LIGHT_MS + 1)
         return found
+
+    def _latest_well(self, destination: Destination) -> Tenant | None:
+        """Returns the tenant that came last of those that have not failed and may have a lease, if other tenants have failed."""
+        found, latest, some_failed = None, -1, False
+        for _, order, tenant in destination.heap:
+            if tenant.failures:
+                some_failed = True
+            elif order > latest and tenant.ready and tenant.gate == OPEN and not tenant.waits_until and not tenant.blocked:
+                found, latest = tenant, order
+        return None if found is None or not some_failed or (found.limited and self._is_full(found)) else found
+
+    def _is_crowded(self, tenant: Tenant) -> bool:
+        """Returns whether the adaptive limit stops a failing tenant. Then it is out of the index until something wakes it. Probes are
+        not stopped: their gates pace them, and a tenant that is mended must not wait for all those that are not."""
+        destination = tenant.destination
+        if tenant.gate == HALF_OPEN or destination.failing_held + 1 <= destination.congestion.limit:
+            destination.crowded.pop(tenant, None)
+            return False
+        destination.crowded[tenant] = None
+        tenant.blocked = True
+        self._sleep(tenant, self._now_ms + CROWDED_MS)
+        return True
 
     def _hangs(self, flow: FlowAccount, usual_ms: float, others: bool, subscription: Subscription) -> bool:
         """Returns whether a flow must leave the free credit to others, because its leases hang or may hang. `others`: some wait now. The
@@ -259,6 +300,13 @@ class Scheduler(Demands):
             destination.bucket.take(messages)
         if tenant.bucket is not None:
             tenant.bucket.take(messages)
+        if tenant.failing_until and not pick.probe:
+            pick.failing = True
+            destination.failing_held += 1
+        if tenant.concurrency is None and 2 * tenant.held >= CONCURRENCY and destination.tenancy.requests_auto:
+            tenant.concurrency = Concurrency(TENANT_CONCURRENCY_MAX)
+        if tenant.concurrency is not None:
+            pick.round = tenant.concurrency.began(tenant.held, now_ms / 1000)
 
         if pick.probe:
             pick.counted = destination.gate == HALF_OPEN
@@ -284,11 +332,11 @@ class Scheduler(Demands):
 
         tenant, subscription, account, credit = pick.tenant, pick.subscription, pick.account, pick.credit
         destination = tenant.destination
-        if failed and destination.tenancy.traits & URLS:
-            failed = None  # one endpoint's trouble must not slow down the others
-        if failed is not None and (failed or destination.congestion.watching) and not subscription.internal:
-            destination.congestion.settled(pick.since_ms, now_ms, destination.held, failed)
-            destination.look()
+        if failed is not None and not subscription.internal:
+            self._learn(pick, now_ms, failed)
+        if pick.failing:
+            destination.failing_held -= 1
+            self._wake_crowded(destination)
 
         due = pick.due_ms
         pick.consumer.held -= 1
@@ -344,6 +392,41 @@ class Scheduler(Demands):
         if pick.probe:
             self._end_probe(pick)
 
+    def _learn(self, pick: Pick, now_ms: int, failed: bool) -> None:
+        """Adapts the limits of a tenant and of the failing tenants to how a lease ended."""
+        tenant = pick.tenant
+        destination = tenant.destination
+        if pick.failing:
+            destination.congestion.settled(pick.since_ms, now_ms, destination.failing_held, failed)
+        if tenant.concurrency is not None:
+            tenant.concurrency.ended(pick.round, (now_ms - pick.since_ms) / 1000, PRESSURE if failed else None, now_ms / 1000)
+            tenant.look()
+
+        if failed:
+            tenant.failures = min(2 * FAILING, tenant.failures + FAILURE)
+            if tenant.failures >= FAILING and not destination.tenancy.traits & URLS:  # own endpoints have nothing in common
+                destination.congestion.forget_if_idle(now_ms)
+                tenant.failing_until = now_ms + FAILING_MS
+            return
+        if tenant.failures:
+            tenant.failures -= 1
+        if now_ms >= tenant.failing_until:
+            if tenant.failing_until:
+                tenant.failing_until = 0
+                destination.crowded.pop(tenant, None)
+            destination.well_ms = now_ms
+
+    def _wake_crowded(self, destination: Destination) -> None:
+        """Brings back as many of the tenants that wait for the adaptive limit as it has room for."""
+        crowded = destination.crowded
+        room = destination.congestion.limit - destination.failing_held
+        while crowded and room >= 1:
+            tenant = next(iter(crowded))
+            del crowded[tenant]
+            self._unblock(tenant)
+            if tenant.queued:
+                room -= 1
+
     def _end_probe(self, pick: Pick) -> None:
         """Lets the next probe follow, unless the gate has changed since."""
         tenant, subscription = pick.tenant, pick.subscription
@@ -358,3 +441,9 @@ class Scheduler(Demands):
             tenant.prober = None
             tenant.gate = after(tenant.gate, Event.PROBE_ENDED)
         self._wake_tenant(tenant)
+
+
+def _probe_of(tenant: Tenant) -> bytes:
+    """Takes the queue of a tenant to probe with."""
+    tenant.probes += 1
+    return tenant.ready.pop() if tenant.probes % OLDEST_EVERY else tenant.ready.popleft()
