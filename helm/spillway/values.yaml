@@ -260,7 +260,7 @@ dispatcher:
       cpu: 250m
       memory: 128Mi
     limits:
-      memory: 512Mi
+      memory: 2Gi
   # -- Labels that a machine must have to run dispatchers.
   nodeSelector: {}
   # -- Taints that dispatchers tolerate.

@@ -4,7 +4,7 @@ from __future__ import annotations
 import asyncio
 import json
 import random
-from collections import defaultdict
+from collections import Counter, defaultdict
 
 import pytest
 from spillway.client import Batch
@@ -28,6 +28,10 @@ def bundle_of(*queues, tenant="t"):
     for key, payloads in enumerate(queues):
         broker.put("d", *payloads, tenant=tenant, key=f"k{key}")
     return [broker._lease(queue, 1000, 30.0) for queue in list(broker.queues.values())]
+
+
+def courier_of(connections, settings, broker):
+    return Courier(Callers(local("http://127.0.0.1/", batch=settings), Shared(Outside(HttpNetwork(connections)))), AttemptLog(broker))
 
 
 def bodies(batches, one_of_each=False):
@@ -104,7 +108,7 @@ async def test_live_events_go_first_and_do_not_wait_for_the_bulk_in_their_bundle
     monkeypatch.setattr(Sender, "post", post)
     monkeypatch.setattr("spillway.client.dispatcher.batching.SLICE_SECONDS", 3600)
     with connecting() as connections:
-        courier = Courier(Callers(local("http://127.0.0.1/", batch=settings), Shared(Outside(HttpNetwork(connections)))), AttemptLog(live.broker))
+        courier = courier_of(connections, settings, live.broker)
         await Batching(courier, settings).deliver(runs)
     assert seen == [(b'["live",1]', False), (b"[2,4]", True), (b"[3,5]", True), (b"[6]", True)]
     assert (live.broker.left("d"), len(live.broker.settlements), courier.counts.lost) == (0, 3, 0)
@@ -124,10 +128,52 @@ async def test_the_bulk_is_given_back_if_a_live_lease_turns_out_to_be_lost_after
     monkeypatch.setattr(Sender, "post", post)
     monkeypatch.setattr("spillway.client.dispatcher.batching.SLICE_SECONDS", 3600)
     with connecting() as connections:
-        courier = Courier(Callers(local("http://127.0.0.1/", batch=settings), Shared(Outside(HttpNetwork(connections)))), AttemptLog(live.broker))
+        courier = courier_of(connections, settings, live.broker)
         delivering = asyncio.create_task(Batching(courier, settings).deliver(runs))
         await asyncio.wait([delivering])
     assert bulk.ended and live.broker.left("d") == 1
+
+
+async def deliver(monkeypatch, runs, answer, settings=None):
+    """Delivers one bundle. Returns the events of each request."""
+    sent, settings = [], settings or Batch()
+
+    async def post(sender, body, headers):
+        sent.append(json.loads(body))
+        return answer(sent[-1])
+
+    monkeypatch.setattr(Sender, "post", post)
+    monkeypatch.setattr("spillway.client.dispatcher.batching.SLICE_SECONDS", 3600)
+    monkeypatch.setattr("spillway.client.dispatcher.batching.AGAIN_SECONDS", 0)
+    with connecting() as connections:
+        await Batching(courier_of(connections, settings, runs[0].broker), settings).deliver(runs)
+    return sent
+
+
+def settled(runs):
+    return Counter(one[1] for one in runs[0].broker.settlements)
+
+
+@pytest.mark.parametrize("failure", [Answer(500), Answer(502), Answer(0, failure=Failure.BROKEN), Answer(207, body=b"<html>")], ids=range(4))
+async def test_a_batch_that_fails_again_is_halved_and_only_the_event_that_failed_alone_counts_an_attempt(monkeypatch, failure):
+    runs = bundle_of(*[[b"%d" % i] for i in range(8)])
+    sent = await deliver(monkeypatch, runs, lambda events: failure if 5 in events else Answer(200))
+    assert [len(one) for one in sent] == [8, 8, 4, 4, 2, 1, 1, 2]
+    assert settled(runs) == {"ack": 7, "retry": 1}
+
+
+async def test_a_retry_does_not_spoil_the_next_batch(monkeypatch):
+    runs = bundle_of([b"1", b"2"], [b"3"], [b"4"])
+    runs[0].messages[0].attempt = 2
+    assert await deliver(monkeypatch, runs, lambda events: Answer(500 if 1 in events else 200)) == [[3, 4], [1]]
+
+
+@pytest.mark.parametrize("partial", [False, True])
+async def test_a_receiver_that_refuses_every_event_gets_few_requests_and_makes_few_dead_letters(monkeypatch, partial):
+    runs = bundle_of(*[[b"%d" % i] for i in range(100)])
+    refusal = Answer(207, body=json.dumps([400] * 100).encode()) if partial else Answer(400)
+    sent = await deliver(monkeypatch, runs, lambda events: refusal, Batch(partial=partial))
+    assert len(sent) < 20 and settled(runs)["reject"] == 4 and settled(runs)["throttled"] and not settled(runs)["retry"]
 
 
 REFUSALS = (*map(Answer, (429, 500, 503, 401)), Answer(0, failure=Failure.CONNECT), Answer(0, failure=Failure.TIMEOUT))
@@ -167,6 +213,7 @@ class RandomReceiver:
 @pytest.mark.parametrize("form", [{}, {"partial": True}, {"failed": "body.errors"}], ids=["all or nothing", "207", "expression"])
 async def test_random_answers_lose_double_and_reorder_nothing(form, monkeypatch):
     """Each event is applied exactly once and in its key's order, or is a dead letter if the receiver never takes it."""
+    monkeypatch.setattr("spillway.client.dispatcher.batching.AGAIN_SECONDS", 0)
     for seed in range(150):
         chance, broker, expected = random.Random(seed), FakeBroker(), defaultdict(list)
         settings = Batch(chance.choice((1, 3, 10, 100)), chance.choice((30, 200, 10_000)), lines=chance.random() < 0.5, **form)
@@ -178,8 +225,7 @@ async def test_random_answers_lose_double_and_reorder_nothing(form, monkeypatch)
             (receiver.poison.add if fate < 0.1 else expected[key].append)(number)
 
         with connecting() as connections:
-            callers = Callers(local("http://127.0.0.1/", batch=settings), Shared(Outside(HttpNetwork(connections))))
-            batching = Batching(courier := Courier(callers, AttemptLog(broker)), settings)
+            batching = Batching(courier := courier_of(connections, settings, broker), settings)
             for _ in range(2000):
                 if ready := [queue for queue in broker.queues.values() if queue.messages]:
                     chosen = chance.sample(ready, chance.randint(1, len(ready)))

@@ -183,20 +183,20 @@ MOVED = "redirects are not followed; set the destination's URL to the final one"
 @pytest.mark.parametrize(("answer", "settlement"), [
     (web.Response(status=500), ("retry", None, "HTTP 500")),
     (web.Response(status=500, headers={"Retry-After": "7"}), ("retry", 7.0, "HTTP 500")),
-    (web.Response(status=503), ("down", None, "HTTP 503")),
-    (web.Response(status=503, headers={"Retry-After": "7"}), ("down", 7.0, "HTTP 503")),
+    (web.Response(status=503), ("throttled", None, "HTTP 503")),
+    (web.Response(status=503, headers={"Retry-After": "7"}), ("throttled", 7.0, "HTTP 503")),
     (web.Response(status=429), ("throttled", None, "HTTP 429")),
     (web.Response(status=429, headers={"Retry-After": "7"}), ("throttled", 7.0, "HTTP 429")),
     (web.Response(status=422), ("reject", "HTTP 422")),
-    (web.Response(status=404), ("down", None, "HTTP 404")),
-    (web.Response(status=303, headers={"Location": "/elsewhere"}), ("down", None, f"HTTP 303: {MOVED}")),
-    (web.Response(status=302, headers={"Location": "/elsewhere"}), ("down", None, f"HTTP 302: {MOVED}")),
-    (web.Response(status=308, headers={"Location": "/elsewhere"}), ("down", None, f"HTTP 308: {MOVED}")),
+    (web.Response(status=404), ("throttled", None, "HTTP 404")),
+    (web.Response(status=303, headers={"Location": "/elsewhere"}), ("throttled", None, f"HTTP 303: {MOVED}")),
+    (web.Response(status=302, headers={"Location": "/elsewhere"}), ("throttled", None, f"HTTP 302: {MOVED}")),
+    (web.Response(status=308, headers={"Location": "/elsewhere"}), ("throttled", None, f"HTTP 308: {MOVED}")),
 ], ids=str)
 async def test_partial_run(receiver: Receiver, answer: web.Response, settlement: tuple[object, ...],
                            monkeypatch: pytest.MonkeyPatch) -> None:
     """If a message of a run fails, those before it are acknowledged, and it is settled with its outcome. The rest goes back untouched,
-    and is delivered in order later."""
+    and is delivered in order later. One tenant's refusal parks only that tenant."""
     monkeypatch.setattr("spillway.client.dispatcher.courier.SLICE_SECONDS", 1000.0)
     broker = FakeBroker(target(receiver, "a"))
     receiver.answers["/a"] += [web.Response(), web.Response(status=201), answer]
@@ -525,7 +525,7 @@ async def test_no_lease_is_asked_for_without_a_url(receiver: Receiver) -> None:
         await receiver.until(lambda: len(receiver.requests) == 1)
         assert broker.leases is not None
         broker.configure()
-        await spin(lambda: not dispatcher.destinations.active["a"].concurrency_max)
+        await spin(lambda: not dispatcher.destinations.active["a"].delivered)
         for wanted in (True, False):
             broker.leases.wants_stand_in = wanted
             await spin(lambda: dispatcher._stand_in.running is broker.leases.wants_stand_in)

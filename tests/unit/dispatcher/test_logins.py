@@ -174,8 +174,8 @@ async def test_a_traced_message_to_a_tenant_with_an_unusable_url_is_settled(api)
     ("http://own.example", "abcd", "retry retry throttled throttled"),
     ("http://own.example", "ababab", "retry " * 6),  # only these messages may hang it, so their attempts must count
     ("http://own.example", "abc+de", "retry retry throttled ack retry retry"),
-    ("", "abcd", "retry " * 4)])
-async def test_a_tenant_is_parked_when_its_own_endpoint_answers_no_message(api, monkeypatch, url, keys, outcomes):
+    ("", "abcd", "retry retry throttled throttled")])
+async def test_a_tenant_is_parked_when_none_of_its_messages_is_answered(api, monkeypatch, url, keys, outcomes):
     """Otherwise each of its queues would hold a request for a whole timeout, and a few hundred such tenants would hold all."""
     async def post(self, payload, headers):
         return Answer(204) if payload == b"+" else Answer(0, failure=Failure.TIMEOUT)
@@ -271,7 +271,7 @@ async def proxy_to(api, url, refusal=b""):
         await asyncio.gather(pipe(reader, onward), pipe(back, writer))
 
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
-    api.shared.connections.proxy = Proxy(f"http://u:p@127.0.0.1:{server.sockets[0].getsockname()[1]}")
+    api.shared.outside.network.connections.proxy = Proxy(f"http://u:p@127.0.0.1:{server.sockets[0].getsockname()[1]}")
     yield heads
     server.close()
 

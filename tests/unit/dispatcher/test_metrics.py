@@ -16,7 +16,7 @@ def courier(delivered: int = 0) -> Any:
     for _ in range(delivered):
         latency.add(3)
     return SimpleNamespace(counts=Counts(delivered=delivered), latency=latency, in_flight=1, circuit="closed", failures_in_a_row=0,
-                           target=SimpleNamespace(concurrency_max=4))
+                           slots=4)
 
 
 class Destinations:

@@ -1,7 +1,7 @@
 """The window of requests grows as far as receivers need it, and no further than the process can keep up."""
 from __future__ import annotations
 
-from spillway.client.dispatcher.pace import STEP_SECONDS, WINDOW_MIN, Pace
+from spillway.client.dispatcher.pace import STEP_SECONDS, WINDOW_MIN, YOUNG_SECONDS, Pace
 
 
 def after(pace: Pace, seconds: float, full: bool, turns: int) -> int:
@@ -27,4 +27,15 @@ def test_nothing_changes_without_need() -> None:
     """The window stays while it is not used up, and while turns are as long as they should be."""
     pace = Pace(2048)
     assert after(pace, 0.0001, False, 25) == after(pace, 0.008, True, 25) == WINDOW_MIN
-    assert Pace(10).window == 10 and not Pace(10).may_grow
+    assert Pace(10).window == 10
+
+
+def test_requests_that_wait_for_their_receiver_leave_the_window() -> None:
+    """So a thousand that hang do not keep others from beginning, even while the window is at its minimum."""
+    pace = Pace(2048)
+    pace.slots(1.0)
+    hanging = [pace.began() for _ in range(1000)]
+    assert [pace.slots(1.0 + 1.1 * YOUNG_SECONDS * i) for i in range(3)] == [WINDOW_MIN, WINDOW_MIN, WINDOW_MIN + 1000]
+    for generation in hanging:
+        pace.ended(generation)
+    assert pace.slots(2.0) == WINDOW_MIN

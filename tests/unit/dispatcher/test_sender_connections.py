@@ -309,12 +309,12 @@ async def test_hanging_destinations_leave_room() -> None:
     async with receiving() as healthy, receiving(hang) as hanging:
         with connecting(limit=90) as connections, many(3, local(hanging.url(), concurrency_max=90, timeout=60.0), connections) as stuck:
             tasks = [asyncio.create_task(sender.post(b"", MESSAGE)) for sender in stuck for _ in range(90)]
-            await hanging.until(lambda: len(hanging.requests) >= 27)
+            await hanging.until(lambda: len(hanging.requests) >= 71)
             for _ in range(5):
                 with Sender(local(healthy.url()), connections, "test") as sender:
                     answers = await asyncio.gather(*(sender.post(b"", MESSAGE) for _ in range(10)))
                 assert [answer.status for answer in answers] == [200] * 10
-            assert len(hanging.requests) == 10 + 9 + 8, "an eighth each of what the others left"
+            assert len(hanging.requests) == 45 + 23 + 3, "half, then all but the last quarter, then an eighth of what is left"
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)

@@ -8,6 +8,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 from spillway.client.dispatcher.slots import Demand, Slots
+from spillway.contract.limits import DEMAND_LEASES_MAX
 
 WINDOW = 10
 MANY = 10_000  # slots that the window could grow to
@@ -62,14 +63,30 @@ def test_many_that_hang_leave_room(hanging: int) -> None:
     assert demand.destination == "sound"
 
 
-def test_one_each() -> None:
-    """With `one_each`, only destinations without a slot get one."""
+def test_one_destination_gets_thousands_of_slots_and_leaves_half() -> None:
+    """A node is never asked for more at a time than it would grant."""
+    slots, taken = Slots(16_384), 0
+    slots.limit("a", 16_384)
+    slots.ready("n1", "a", 100_000)
+    while demands := slots.plan(16_384):
+        assert demands == [Demand("n1", "a", DEMAND_LEASES_MAX)]
+        for _ in range(DEMAND_LEASES_MAX):
+            slots.came("n1", "a")
+        taken += DEMAND_LEASES_MAX
+    assert taken == 8192
+
+
+def test_the_window_is_seen_to_be_full_after_requests_have_ended() -> None:
+    """Otherwise it would never grow where responses come at different times."""
     slots = Slots(MANY)
-    for name in "ab":
-        slots.limit(name, 16)
-        slots.ready("n1", name, 16)
-    assert sorted(slots.plan(WINDOW, one_each=True)) == [Demand("n1", "a", 1), Demand("n1", "b", 1)]
-    assert sorted(slots.plan(WINDOW)) == [Demand("n1", "a", 4), Demand("n1", "b", 4)]
+    slots.limit("a", 1000)
+    slots.ready("n1", "a", 1000)
+    slots.plan(WINDOW)
+    for _ in range(3):
+        slots.came("n1", "a")
+        slots.done("n1", "a")
+        slots.plan(WINDOW)
+        assert slots.full(WINDOW)
 
 
 def test_nodes_share_a_destination() -> None:

@@ -20,7 +20,8 @@ REPORT_SECONDS = 2.0
 WAITING_MAX = 32_768  # attempts; more are dropped
 AT_ONCE = 256  # attempts in one call, roughly
 HELD_BYTES = 512  # of an answer and of a payload, until the report is made
-_OUTCOMES = {action: queue_service_pb2.Outcome.Value(f"OUTCOME_{action.name}") for action in Action}
+# People read these, so a tenant that is parked is not called throttled.
+_OUTCOMES = {action: queue_service_pb2.Outcome.Value(f"OUTCOME_{'DOWN' if action is Action.PARK else action.name}") for action in Action}
 
 
 class Exchange(NamedTuple):

@@ -8,8 +8,8 @@ Three rules keep the order of each queue:
 
 Runs of the live lane come first, and need not stay leased while the bulk of their bundle is sent.
 
-A receiver that refuses a whole batch for good does not say which message it means. So the halves are sent, and their halves, until single
-messages are refused.
+A receiver that fails a whole batch does not say which message it means. So the halves are sent, and their halves, until single messages
+fail: only these count an attempt or become dead letters. They do not spoil the next batch, because retries go in a batch of their own.
 """
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ from spillway.contract.secrets import expanded
 LIVE = "live"
 JSON_LINES = "application/x-ndjson"
 NOT_JSON = Outcome(Action.REJECT, reason="the payload is not JSON, so it cannot be part of a batch")
+_OF_EVENTS = (Action.RETRY, Action.REJECT)
 _BOM = b"\xef\xbb\xbf"
 _check_json = msgspec.json.Decoder(msgspec.Raw).decode
 
@@ -65,6 +66,8 @@ class Batches:
         self._settings = settings
         self._halves: list[list[Item]] = []  # the next one last
         self._stopped = False
+        self._retried = [one for one in self.progress if one.events and one.run.message_at(0).attempt > 1]
+        self._whole: list[Item] = []  # the last batch of messages that have not failed before
 
         first = runs[0]
         self._headers = {"Content-Type": JSON_LINES if settings.lines else JSON, "Spillway-Destination": encode(first.destination),
@@ -97,10 +100,19 @@ class Batches:
             if items := [item for item in self._halves.pop() if item[0].failure is None]:
                 return items
 
-        items = []
+        # Retries come second: they must neither hold up the first batch, nor wait for ever behind a backlog.
+        retried = [one for one in self._retried if one.failure is None and not one.delivered]
+        waiting = set(retried)
+        self._whole = self._fill([one for one in self.progress if one not in waiting], one_of_each)
+        if retried:
+            self._halves.append(self._fill(retried, True))
+        return self._whole or (self._halves.pop() if retried else [])
+
+    def _fill(self, runs: list[Progress], one_of_each: bool) -> list[Item]:
+        items: list[Item] = []
         most = self._settings.messages_max or BATCH_MESSAGES
         room = (self._settings.bytes_max or BATCH_BYTES) - len(self._before) - len(self._after) + 1
-        for one in self.progress:
+        for one in runs:
             if one.failure is None:
                 events = one.events
                 for position in range(one.delivered, len(events)):
@@ -113,7 +125,7 @@ class Batches:
         return items
 
     def request(self, items: list[Item], content_type: str) -> tuple[bytes, dict[str, str]]:
-        """Returns the body and the headers for a batch. Its id is new each time, because a retry may have other messages."""
+        """Returns the body and the headers for a batch. Its id is new with each lease, because a retry may have other messages."""
         body = b"".join((self._before, self._between.join([one.events[position] for one, position in items]), self._after))
         first, position = items[0]
         name = f"batch-{first.run.shard}-{first.run.fencing_token}-{position}-{len(items)}"
@@ -128,18 +140,27 @@ class Batches:
             if one.failure is None:
                 if i in failures:
                     one.failure = failures[i]
-                    self._stopped |= one.failure.action is Action.THROTTLED
+                    self._stopped |= one.failure.action not in _OF_EVENTS
                 else:
                     one.delivered += 1
 
-    def failed(self, items: list[Item], outcome: Outcome) -> None:
-        """Notes that the receiver took nothing of a batch."""
-        if outcome.action is Action.REJECT and len(items) > 1:
+    def failed(self, items: list[Item], outcome: Outcome) -> bool:
+        """Notes that the receiver took nothing of a batch. Returns whether its messages will be sent again."""
+        if outcome.action not in _OF_EVENTS or len(items) == 1:
+            for one, _ in items:
+                one.failure = outcome
+            self._stopped = outcome.action not in _OF_EVENTS
+            return False
+
+        if self.repeats(items, outcome):
+            self._halves.append(list(items))
+        else:
             self._halves += items[len(items) // 2:], items[:len(items) // 2]
-            return
-        for one, _ in items:
-            one.failure = outcome
-        self._stopped = outcome.action is not Action.REJECT
+        return True
+
+    def repeats(self, items: list[Item], outcome: Outcome) -> bool:
+        """Returns whether a batch gets a second try as a whole: it has failed for the first time, soon, and in a way that may pass."""
+        return items is self._whole and outcome.action is Action.RETRY and not outcome.timed_out
 
 
 def message_of(item: Item) -> Message:

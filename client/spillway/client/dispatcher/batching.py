@@ -9,8 +9,9 @@ from weakref import WeakSet
 from spillway.client.dispatcher.answer import Answer
 from spillway.client.dispatcher.batch import NOT_JSON, Batches, Item, Progress, id_of, message_of
 from spillway.client.dispatcher.batch_answer import Refusal, Unreadable, refusals_in
+from spillway.client.dispatcher.blame import Event
 from spillway.client.dispatcher.callers import Caller
-from spillway.client.dispatcher.courier import Courier
+from spillway.client.dispatcher.courier import Courier, Sent
 from spillway.client.dispatcher.echo import without_echo
 from spillway.client.dispatcher.outcome import Action, Outcome, decide, readable
 from spillway.client.dispatcher.source import Run
@@ -20,6 +21,7 @@ from spillway.contract.limits import BATCH_BYTES, BATCH_MESSAGES, BUNDLE_BATCHES
 from spillway.v1.queue_service_pb2 import BundleDemand
 
 SLICE_SECONDS = 0.25  # for the batches of a bundle; longer than for a run, because a bundle has a lease for each queue
+AGAIN_SECONDS = 0.2  # before a batch that has failed once is sent again
 
 
 class Batching:
@@ -43,6 +45,8 @@ class Batching:
     async def deliver(self, runs: Sequence[Run]) -> None:
         """Sends the messages of a bundle, and settles each of its runs. If one lease is lost, the others are given back."""
         courier = self._courier
+        if courier.withholds(runs):
+            return
         caller = self._callers.of(runs[0].tenant, runs[0].endpoint)
         batches, bundle = Batches(runs, self._settings), runs
         shortest = min(runs, key=lambda run: run.seconds_left())
@@ -79,25 +83,46 @@ class Batching:
     async def _send(self, caller: Caller, batches: Batches, items: list[Item]) -> None:
         courier, first = self._courier, items[0]
         body, headers = batches.request(items, self._callers.target.content_type)
-        exchange, outcome = await courier.exchange(caller, first[0].run, message_of(first), body, headers)
-        status = exchange.answer.status
+        sent = await courier.exchange(caller, first[0].run.tenant, body, headers)
+        answer, outcome = sent.exchange.answer, sent.guess
         try:
-            failures = self._failures(caller, exchange.answer, items) if outcome.action is Action.ACK else None
+            failures = self._failures(caller, answer, items) if outcome.action is Action.ACK else None
         except Unreadable as error:
-            failures, outcome = None, Outcome(Action.RETRY, reason=f"HTTP {status}: {_shown(str(error), exchange.answer, body)}")
+            failures, outcome = None, Outcome(Action.RETRY, reason=f"HTTP {answer.status}: {_shown(str(error), answer, body)}")
 
         if failures is None:
-            batches.failed(items, outcome)
-            halved = outcome.action is Action.REJECT and len(items) > 1
-            courier.count(outcome, status, 0 if halved else len(items))
-            outcome = replace(outcome, action=Action.RETRY) if halved else outcome
+            await self._failed(sent, batches, items, outcome)
+            return
+        self._judge_each(sent, items, failures)
+        batches.answered(items, failures)
+        if len(failures) < len(items):
+            courier.count(outcome, answer.status, len(items) - len(failures))
+        for position in sorted(failures, reverse=True):
+            first, outcome = items[position], failures[position]
+            courier.count(outcome, answer.status)
+        courier.attempts.note(sent.exchange, first[0].run, message_of(first), outcome, len(items), len(failures))
+
+    async def _failed(self, sent: Sent, batches: Batches, items: list[Item], guess: Outcome) -> None:
+        """Handles a batch of which nothing was taken."""
+        courier, first = self._courier, items[0]
+        outcome = courier.judge(sent, guess, _event(first) if len(items) == 1 else None)
+        if len(items) > 1 and outcome.action is Action.RETRY and outcome.delay is not None:
+            outcome = replace(outcome, action=Action.PARK)  # the receiver has said when to come back, and halves would come sooner
+
+        again = batches.failed(items, outcome)
+        courier.count(outcome, sent.exchange.answer.status, 0 if again else len(items))
+        courier.attempts.note(sent.exchange, first[0].run, message_of(first), replace(outcome, action=Action.RETRY) if again else outcome,
+                              len(items), len(items))
+        if again and batches.repeats(items, outcome):
+            await asyncio.sleep(AGAIN_SECONDS)
+
+    def _judge_each(self, sent: Sent, items: list[Item], failures: dict[int, Outcome]) -> None:
+        """Notes what a batch's answer says of each message. If the receiver took some, the others' failures are their own."""
+        if len(failures) < len(items):
+            self._courier.taken(sent, (_event(item) for position, item in enumerate(items) if position not in failures))
         else:
-            batches.answered(items, failures)
-            courier.count(outcome, status, len(items) - len(failures))
-            for position in sorted(failures, reverse=True):
-                first, outcome = items[position], failures[position]
-                courier.count(outcome, status)
-        courier.attempts.note(exchange, first[0].run, message_of(first), outcome, len(items), len(items if failures is None else failures))
+            for position in sorted(failures):
+                failures[position] = self._courier.judge(sent, failures[position], _event(items[position]))
 
     def _failures(self, caller: Caller, answer: Answer, items: list[Item]) -> dict[int, Outcome]:
         """Returns the outcomes of the messages that an answer names as failed, by their positions. Raises Unreadable."""
@@ -114,6 +139,11 @@ class Batching:
             return Outcome(Action.RETRY, reason=f"refused in a batch: {text}".removesuffix(": "))
         outcome = decide(Answer(refusal.status, answer.headers, text=text), self._outside.wall(), self._callers.target.rules)
         return replace(outcome, action=Action.RETRY) if outcome.action is Action.DOWN else outcome
+
+
+def _event(item: Item) -> Event:
+    run = item[0].run
+    return Event(run.key, run.shard, message_of(item).sequence)
 
 
 def _shown(text: str, answer: Answer, payload: bytes) -> str:

@@ -14,7 +14,6 @@ from spillway.client.dispatcher.answer import Answer, Failure
 from spillway.client.dispatcher.endpoint import credentials
 from spillway.client.dispatcher.oauth import LoginFailed, Tokens
 from spillway.client.dispatcher.outside import Outside, Sends
-from spillway.client.dispatcher.refusals import Place
 from spillway.client.dispatcher.secrets import resolved
 from spillway.client.dispatcher.source import Target
 from spillway.client.endpoints import Certificates, Endpoint, OAuth2
@@ -22,10 +21,8 @@ from spillway.v1 import http_pb2
 
 SECRETS_SECONDS = 2.0  # for which a secret is used before it is read again
 CALLERS_MAX = 16_384  # of tenants, in all destinations; the one that was unused longest is forgotten first
-HANGING_MESSAGES = 3  # different ones that time out in a row; with fewer, the messages may be to blame
 _UNAUTHORIZED = 401
 _NOTHING_OWN = Endpoint()
-_NO_MESSAGES: frozenset[Place] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,13 +67,12 @@ class Callers:
 class Caller:
     """Sends the requests of one tenant, or of all that have no endpoint of their own."""
 
-    __slots__ = ("__weakref__", "_fresh_until", "_sender", "_timed_out", "callers", "own", "target")
+    __slots__ = ("__weakref__", "_fresh_until", "_sender", "callers", "own", "target")
 
     def __init__(self, callers: Callers, own: Endpoint) -> None:
         self.callers = callers
         self.own = own
         self.target = callers.target  # with the tenant's fields and all secrets, after `prepare`
-        self._timed_out = _NO_MESSAGES  # since the last answer
         self._sender: Sends | None = None
         self._fresh_until = -math.inf
 
@@ -127,24 +123,14 @@ class Caller:
         same_host = urlsplit(owner.url).hostname == urlsplit(login.token_url).hostname
         return owner.tls if owner.tls is None or same_host else replace(owner.tls, ca="")
 
-    def hangs(self, answer: Answer, message: Place) -> bool:
-        """Notes what came of a request. Returns whether it timed out because the tenant's own endpoint no longer answers anything."""
-        if answer.failure is not Failure.TIMEOUT or not self.own.url:
-            if answer.status:
-                self._timed_out = _NO_MESSAGES
-            return False
-        if len(self._timed_out) < HANGING_MESSAGES:
-            self._timed_out |= {message}
-        return len(self._timed_out) == HANGING_MESSAGES
+    @property
+    def has_endpoint(self) -> bool:
+        """Whether the tenant has a URL or certificates of its own, so that its failures say nothing about the destination."""
+        return bool(self.own.url or self.own.tls)
 
-    def is_to_blame(self, answer: Answer) -> bool:
-        """Returns whether a failure may come from the tenant's own settings, so that it says nothing about the destination."""
-        own = self.own
-        if own.url or own.tls:
-            return True
-        if answer.failure is Failure.LOGIN:
-            return bool(own.oauth2 or own.secrets)
-        return own is not _NOTHING_OWN and 300 <= answer.status <= 499
+    def cannot_log_in(self, answer: Answer) -> bool:
+        """Returns whether a request was not sent because of the tenant's own login or secrets."""
+        return answer.failure is Failure.LOGIN and bool(self.own.oauth2 or self.own.secrets)
 
 
 def _merged(target: Target, inherited: Endpoint, own: Endpoint) -> Target:

@@ -1,8 +1,8 @@
 """Keeps the connections of all destinations: how many may be open, and which destination may have one more.
 
 There may be ten thousand destinations, each allowed a thousand requests at a time, but a process can open only so many files. So the
-connections of all destinations together are bounded, and shared out as slots are (see `slots`): a destination may have one more request
-under way while it has less than an eighth of what is free. Idle connections count as free: the one that was unused longest is closed to
+connections of all destinations together are bounded, and shared out as slots are (see `slots`): a destination gets at most half,
+and of the last quarter less than an eighth of what is free. Idle connections count as free: the one that was unused longest is closed to
 make room for a new one.
 
 A connection belongs to the `Pool` that it was made for, and so to one destination. No destination gets a connection that was made under
@@ -20,7 +20,7 @@ from spillway.client.dispatcher.connection import Connection, Outbox
 from spillway.client.dispatcher.endpoint import Origin
 from spillway.client.dispatcher.proxy import Proxy
 from spillway.client.dispatcher.resolver import Resolver
-from spillway.client.dispatcher.slots import FREE_EACH
+from spillway.client.dispatcher.slots import room
 from spillway.client.dispatcher.ticks import Ticks
 
 CONNECTIONS_MAX = 16_384  # even if more files are allowed: with TLS each may take 50 KiB
@@ -89,7 +89,7 @@ class Connections:
     # Who may send
 
     def _may_enter(self, pool: Pool) -> bool:
-        return pool.busy < pool.busy_max and pool.busy * FREE_EACH < self.limit - self._busy
+        return pool.busy < pool.busy_max and room(pool.busy, self.limit - self._busy, self.limit) > 0
 
     async def enter(self, pool: Pool) -> None:
         """Waits until one more request of this pool may be under way. Call `leave` when it is done."""

@@ -15,20 +15,21 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable
-from dataclasses import replace
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Iterable, Sequence
+from typing import TYPE_CHECKING, NamedTuple
 
 from spillway.client.dispatcher.answer import Answer
 from spillway.client.dispatcher.attempts import AttemptLog, Exchange
+from spillway.client.dispatcher.blame import Blame, Event, Request
 from spillway.client.dispatcher.callers import Caller, Callers
 from spillway.client.dispatcher.counts import Counts
 from spillway.client.dispatcher.endpoint import parse
 from spillway.client.dispatcher.headers import request_headers, run_headers
-from spillway.client.dispatcher.outcome import DELIVERED, RELEASED, Action, Outcome, decide
-from spillway.client.dispatcher.refusals import Refusals
-from spillway.client.dispatcher.source import Message, Run
+from spillway.client.dispatcher.outcome import DELIVERED, RELEASED, Action, Outcome, decide, pressure
+from spillway.client.dispatcher.source import Message, Run, Target
 from spillway.client.errors import SpillwayError
+from spillway.contract.concurrency import WELL_SECONDS, Concurrency
+from spillway.contract.limits import CONCURRENCY_MAX
 from spillway.contract.telemetry.context import TRACEPARENT
 from spillway.contract.telemetry.metrics import Histogram
 from spillway.contract.telemetry.names import STATUS
@@ -46,6 +47,14 @@ LEASE_MARGIN_SECONDS = 5.0  # beyond a request's timeout, for clocks that differ
 LATENCY_GAIN = 0.2  # weight of a new observation in the moving average
 TENANTS_REMEMBERED_MAX = 1024  # throttled tenants
 CLOSED, OPEN, HALF_OPEN = "closed", "open", "half-open"  # states of a courier's circuit
+
+
+class Sent(NamedTuple):
+    """Holds a request that has ended, until it is judged."""
+
+    exchange: Exchange
+    guess: Outcome  # what the answer alone says
+    request: Request | None  # None if the target has changed meanwhile
 
 
 class Courier:
@@ -81,7 +90,9 @@ class Courier:
         self._open = False  # the latest request found the endpoint down
         self._probes = 0  # requests under way that began while the circuit was open
         self._throttled: dict[str, float | None] = {}  # tenant -> until when, by `monotonic`; None: the broker's backoff decides
-        self._refusals = Refusals()
+        self.blame = Blame()
+        self._auto = _auto_for(self.target)
+        self._overdue = 0  # requests that probably hang, as of the last `look`
 
     def __repr__(self) -> str:
         return f"<Courier {self.target.destination!r}: {self.in_flight} requests under way, {self.counts}>"
@@ -90,6 +101,13 @@ class Courier:
     def circuit(self) -> str:
         """CLOSED, OPEN or HALF_OPEN."""
         return CLOSED if not self._open else HALF_OPEN if self._probes else OPEN
+
+    @property
+    def slots(self) -> int:
+        """How many requests may be under way now. With a URL for each tenant, the broker limits each tenant."""
+        if self._auto is not None:
+            return self._auto.allowed(self._overdue)
+        return CONCURRENCY_MAX if self.target.url_per_tenant else self.target.concurrency_max
 
     @property
     def run_messages_max(self) -> int:
@@ -110,8 +128,15 @@ class Courier:
         self.callers = callers
         # What requests have shown was about the old target.
         self._throttled.clear()
-        self._refusals = Refusals()
+        self.blame = Blame()
+        self._auto = _auto_for(self.target)
         self._open = False
+
+    def look(self) -> None:
+        """Looks after what only time changes. Call it about once a second."""
+        now = self._monotonic()
+        self.blame.sweep(now)
+        self._overdue = 0 if self._auto is None else self.blame.waiting_since(now - self._auto.overdue_seconds)
 
     # One run
 
@@ -122,6 +147,8 @@ class Courier:
         """
         delivered = 0
         outcome = DELIVERED
+        if self.withholds((run,)):
+            return
         try:
             shared = run_headers(run)
             gap = run.gap
@@ -151,6 +178,14 @@ class Courier:
             outcome = RELEASED  # the lease could not be extended; without one, nothing is sent
 
         self.settle(run, delivered, outcome)
+
+    def withholds(self, runs: Sequence[Run]) -> bool:
+        """Parks the tenant of some runs without a request, if it would probably hang in a slot that others need. Returns whether it did."""
+        outcome = self.blame.withheld(runs[0].tenant, self.slots, self._monotonic())
+        if outcome is not None:
+            for run in runs:
+                self.settle(run, 0, outcome)
+        return outcome is not None
 
     def extend_if_short(self, run: Run) -> Awaitable[None] | None:
         """Extends a lease unless it outlives a request. Returns what to wait for."""
@@ -190,22 +225,31 @@ class Courier:
 
     async def _request(self, run: Run, message: Message, headers: dict[str, str], span: Span | None = None) -> Outcome:
         """Sends a message, decides what to do with it, and notes what the answer says of the destination."""
-        exchange, outcome = await self.exchange(self.callers.of(run.tenant, run.endpoint), run, message, message.payload, headers)
+        sent = await self.exchange(self.callers.of(run.tenant, run.endpoint), run.tenant, message.payload, headers)
+        exchange, outcome, event = sent.exchange, sent.guess, Event(run.key, run.shard, message.sequence)
+        if outcome.action is Action.ACK:
+            self.taken(sent, (event,))
+        else:
+            outcome = self.judge(sent, outcome, event)
         self.count(outcome, exchange.answer.status)
         self.attempts.note(exchange, run, message, outcome, 1, int(outcome.action is not Action.ACK))
         if span is not None:
             self._describe(span, exchange.answer, outcome)
         return outcome
 
-    async def exchange(self, caller: Caller, run: Run, first: Message, body: bytes, headers: dict[str, str]) -> tuple[Exchange, Outcome]:
-        """Sends a request that begins with a message of a run, and returns the outcome of the request as a whole."""
+    async def exchange(self, caller: Caller, tenant: str, body: bytes, headers: dict[str, str]) -> Sent:
+        """Sends a request. Say with `taken` or `judge` what became of its events."""
         begin = self._monotonic()
-        probe = self._open
+        blame, auto, probe = self.blame, self._auto, self._open
         self._probes += probe
         self.in_flight += 1
+        request = blame.begin(tenant, caller.has_endpoint, begin)
+        well = begin - request.account.failed_at > WELL_SECONDS
+        round_ = None if auto is None else auto.began(self.in_flight, begin)
         try:
             answer = await caller.post(body, headers)
         finally:
+            blame.end(request)
             self.in_flight -= 1
             self._probes -= probe
             seconds = self._monotonic() - begin
@@ -213,16 +257,26 @@ class Courier:
             self.request_seconds += LATENCY_GAIN * (seconds - self.request_seconds)
 
         now = self._wall()
-        outcome = decide(answer, now, self.target.rules, headers, body)
-        if caller.callers is self.callers:
-            place = run.shard, first.sequence
-            outcome = self._refusals.judge(outcome, run.tenant, place)
-            if caller.hangs(answer, place) or (outcome.action is Action.DOWN and caller.is_to_blame(answer)):
-                outcome = replace(outcome, action=Action.THROTTLED)
-            self._learn(run.tenant, outcome)
-        elif outcome.action in (Action.DOWN, Action.THROTTLED):
-            outcome = RELEASED  # the target has changed meanwhile, and the new one may take the message
-        return Exchange(answer, now - seconds, seconds), outcome
+        guess = decide(answer, now, self.target.rules, headers, body)
+        if auto is not None:
+            auto.ended(round_, seconds, pressure(guess, answer.status), begin + seconds, tenant, well)
+        if not answer.status and caller.cannot_log_in(answer):
+            request = request._replace(own=True)
+        return Sent(Exchange(answer, now - seconds, seconds), guess, request if caller.callers is self.callers else None)
+
+    def taken(self, sent: Sent, events: Iterable[Event]) -> None:
+        """Notes that the receiver took events."""
+        if sent.request is not None:
+            self.blame.taken(sent.request, events, self._monotonic())
+            self._learn(sent.request.account.name, DELIVERED)
+
+    def judge(self, sent: Sent, guess: Outcome, event: Event | None) -> Outcome:
+        """Returns what to do after a failure; see Blame.judge."""
+        if sent.request is None:
+            return RELEASED  # the new target may take the message
+        outcome = self.blame.judge(sent.request, guess, event, self._monotonic())
+        self._learn(sent.request.account.name, outcome)
+        return outcome
 
     def _describe(self, span: Span, answer: Answer, outcome: Outcome) -> None:
         """Adds to a request's span what came of the request."""
@@ -264,7 +318,7 @@ class Courier:
             counts.retried += messages
         elif action is Action.REJECT:
             counts.rejected += messages
-        elif action is Action.DOWN:
+        elif action is Action.DOWN or action is Action.PARK:
             counts.down += messages
         elif action is Action.THROTTLED:
             counts.throttled += messages
@@ -280,7 +334,7 @@ class Courier:
             run.ack(None if action is Action.ACK else run.message_at(delivered - 1).sequence)
         if action is Action.RETRY:
             run.retry(outcome.delay, outcome.reason)
-        elif action is Action.THROTTLED:
+        elif action is Action.THROTTLED or action is Action.PARK:
             run.throttled(outcome.delay, outcome.reason)
         elif action is Action.DOWN:
             run.down(outcome.delay, outcome.reason)
@@ -289,3 +343,8 @@ class Courier:
         elif action is Action.RELEASE:
             self.counts.released += self.stopping
             run.release()
+
+
+def _auto_for(target: Target) -> Concurrency | None:
+    """Returns what finds the number of requests for a shared URL. For tenants' own URLs, the broker finds it."""
+    return Concurrency(target.concurrency_max) if target.concurrency_auto and not target.url_per_tenant else None

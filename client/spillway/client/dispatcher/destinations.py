@@ -18,7 +18,7 @@ from spillway.client.dispatcher.courier import CLOSED, Courier
 from spillway.client.dispatcher.source import Broker, Target
 from spillway.client.dispatcher.totals import Totals
 from spillway.client.errors import SpillwayError
-from spillway.contract.limits import CONCURRENCY_MAX
+from spillway.contract.limits import PAYLOAD_BYTES_MAX
 
 if TYPE_CHECKING:
     from spillway.client.spans import Tracing
@@ -38,7 +38,11 @@ class ActiveDestination:
         self.etag = ""  # of the version in use; empty until it was read
         self.courier: Courier | None = None  # None until it has had a target that can be used
         self.batching: Batching | None = None  # None: each request has one message
-        self.concurrency_max = 0  # requests that it may have at a time; 0 while it is not delivered
+        self.delivered = False  # it has a target that can be used
+        self.slots = 0  # as `Slots` was last told
+        self.leases = 0  # that are being worked on
+        self.payload_bytes = 0  # of these
+        self.lease_bytes = PAYLOAD_BYTES_MAX  # the most that a lease had lately; at first the worst is assumed
         self.unusable = ""  # why its target cannot be used
         self.busy_at = now  # when a lease last came, or a node first had something
         self.reading: asyncio.Task[None] | None = None
@@ -49,7 +53,7 @@ class ActiveDestination:
         self.reported = Counts()  # of the courier, when its state was last looked at
 
     def __repr__(self) -> str:
-        return f"<ActiveDestination {self.name!r}: {self.state or 'new'}, {self.concurrency_max} requests at most>"
+        return f"<ActiveDestination {self.name!r}: {self.state or 'new'}, {self.slots} requests at most>"
 
 
 class Destinations:
@@ -151,7 +155,7 @@ class Destinations:
     def _use(self, one: ActiveDestination, target: Target | None) -> None:
         """Delivers to a target from now on. Requests under way are finished as they began."""
         one.unusable = ""
-        one.concurrency_max = 0
+        one.delivered = False
         if target is None:
             return
         if one.courier is None or target != one.courier.target:
@@ -162,7 +166,7 @@ class Destinations:
                 one.unusable = str(error)
                 return
             self._send_with(one, target, callers)
-        one.concurrency_max = CONCURRENCY_MAX if target.url_per_tenant else target.concurrency_max
+        one.delivered = True
 
     def _send_with(self, one: ActiveDestination, target: Target, callers: Callers) -> None:
         if one.courier is None:
@@ -180,8 +184,7 @@ class Destinations:
         stays."""
         before = self._shared.outside.monotonic() - IDLE_SECONDS
         for one in list(self.active.values()):
-            in_flight = one.courier is not None and one.courier.in_flight
-            if one.busy_at < before and one.reading is None and not in_flight and forget(one.name):
+            if one.busy_at < before and one.reading is None and not _needed(one.courier) and forget(one.name):
                 log.debug("destination=%s has nothing", one.name)
                 self._end(one)
 
@@ -197,3 +200,8 @@ class Destinations:
         if one.courier is not None:
             self.totals.ended(one.name, one.courier)
             one.courier.callers.close()
+
+
+def _needed(courier: Courier | None) -> bool:
+    """Returns whether a courier has requests under way, or knows of an outage that the next one would have to find again."""
+    return courier is not None and (courier.in_flight > 0 or courier.blame.doubts)

@@ -21,7 +21,7 @@ from spillway.client.dispatcher.pace import STEP_SECONDS, Pace
 from spillway.client.dispatcher.patterns import matcher
 from spillway.client.dispatcher.proxy import Proxy
 from spillway.client.dispatcher.reports import SUMMARY_SECONDS, Reporter
-from spillway.client.dispatcher.slots import Slots
+from spillway.client.dispatcher.slots import Slots, room
 from spillway.client.dispatcher.source import Broker, Leases, Run
 from spillway.client.dispatcher.stand_in import StandIn
 
@@ -30,8 +30,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("spillway.dispatcher")
 
-REQUESTS_MAX = 4096  # under way at a time, for all destinations; each takes some 20 KiB beside its payload, and a connection
-PAYLOAD_BYTES_MAX = 128 << 20  # of messages that are held; beyond that, only destinations without a request get a slot
+REQUESTS_MAX = 16_384  # under way at a time, for all destinations; each takes some 20 KiB beside its payload, and a connection
+PAYLOAD_BYTES_MAX = 256 << 20  # of messages that are held, shared out as slots are; a destination can always have one lease
+LEASE_BYTES_FADE = 0.95  # with each lease, of the size that is expected of the next ones
 WATCH_SECONDS = 1.0  # how often states are looked at
 GRACE_SECONDS = 15.0  # Kubernetes gives 30 s before SIGKILL, and the last settlements take up to 10 s of them
 SETTLE_SECONDS_MAX = 5.0  # for runs to settle after their requests were given up
@@ -68,13 +69,14 @@ class Dispatcher:
 
         outside = self._outside = outside or Outside(open_network(address_check, proxy))
         requests_max = min(requests_max, outside.network.requests_max)
-        self.destinations = Destinations(broker, Shared(outside, secrets_dir, Tokens(outside.monotonic)), self._changed, tracing)
+        self.destinations = Destinations(broker, Shared(outside, secrets_dir, Tokens(outside.monotonic)), self._limit, tracing)
         self._stand_in = StandIn(broker, matcher(patterns), self.destinations, self.deliver)
         self._reporter = Reporter(self.destinations, outside, summary_seconds)
 
         self._slots = Slots(requests_max)
         self._pace = Pace(requests_max)
         self._turns = outside.turns()  # each from the first event that calls for a plan to the plan
+        self._stepping = False  # a timer will call for one
 
         self._leases: Leases | None = None
         self._runs: dict[Run, asyncio.Task[None]] = {}
@@ -144,6 +146,10 @@ class Dispatcher:
             self._use_stand_in(leases.wants_stand_in)
             self._reporter.report(self.reachable)
             self.destinations.forget_idle(self._slots.forget)
+            for destination in self.destinations.active.values():
+                if destination.courier is not None:
+                    destination.courier.look()
+                    self._limit(destination)
             await self._pause(self._watch_seconds)
 
     async def _pause(self, seconds: float) -> None:
@@ -220,6 +226,11 @@ class Dispatcher:
         run = runs[0]
         size = sum([one.bytes for one in runs])  # read now, because it shrinks as messages are settled
         self._payload_bytes += size
+        destination.payload_bytes += size
+        destination.lease_bytes = max(size, int(destination.lease_bytes * LEASE_BYTES_FADE), 1)
+        destination.leases += 1
+        generation = self._pace.began()
+        self._limit(destination)
         try:
             if destination.batching is not None:
                 await destination.batching.deliver(runs)
@@ -230,7 +241,11 @@ class Dispatcher:
         except Exception:  # a bug in one courier must not stop the others; once the lease expires, the queue goes on
             log.exception("destination=%s shard=%d token=%d: a run was dropped", run.destination, run.shard, run.fencing_token)
         finally:
+            self._pace.ended(generation)
             self._payload_bytes -= size
+            destination.payload_bytes -= size
+            destination.leases -= 1
+            self._limit(destination)
             for one in runs:
                 del self._runs[one]
             self._reporter.unreported.add(destination)
@@ -251,28 +266,37 @@ class Dispatcher:
 
     def _plan(self) -> None:
         """Asks nodes for leases, as many as there are slots for."""
-        seconds = self._turns.end()
+        seconds, now = self._turns.end(), self._outside.monotonic()
         if seconds is not None:
-            self._pace.turn(seconds, self._slots.full(self._pace.window), self._outside.monotonic())
+            self._pace.turn(seconds, self._slots.full(self._pace.slots(now)), now)
         if self._leases is None or self.stopping:
             return
 
-        for node, name, leases in self._slots.plan(self._pace.window, self._payload_bytes > PAYLOAD_BYTES_MAX):
+        slots = self._pace.slots(now)
+        for node, name, leases in self._slots.plan(slots):
             destination = self.destinations.active[name]
             courier, batching = destination.courier, destination.batching
             assert courier is not None, "no slots are given without a target"
             self._leases.ask(node, name, leases, courier.run_messages_max, batching.demand() if batching else None)
 
-        if self._pace.may_grow and self._slots.full(self._pace.window):
-            asyncio.get_running_loop().call_later(STEP_SECONDS, self._plan_soon)
+        if not self._stepping and self._slots.full(slots):
+            self._stepping = True
+            asyncio.get_running_loop().call_later(STEP_SECONDS, self._step)
 
-    def _changed(self, destination: ActiveDestination) -> None:
-        """Notes that a destination is delivered in another way now."""
-        self._limit(destination)
+    def _step(self) -> None:
+        self._stepping = False
         self._plan_soon()
 
     def _limit(self, destination: ActiveDestination) -> None:
-        self._slots.limit(destination.name, 0 if self._stand_in.running else destination.concurrency_max)
+        """Tells `Slots` how many a destination may take now, by its requests and by the memory for their payloads."""
+        slots = 0
+        if destination.courier is not None and destination.delivered and not self._stand_in.running:
+            free = room(destination.payload_bytes, PAYLOAD_BYTES_MAX - self._payload_bytes, PAYLOAD_BYTES_MAX)
+            slots = min(destination.courier.slots, max(1, destination.leases + free // destination.lease_bytes))
+        if slots != destination.slots:
+            destination.slots = slots
+            self._slots.limit(destination.name, slots)
+            self._plan_soon()
 
     def _use_stand_in(self, wanted: bool) -> None:
         """Starts or stops the stand-in. While it runs, all leases come through it, and none is asked for."""

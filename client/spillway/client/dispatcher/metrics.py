@@ -64,7 +64,7 @@ class _Level:
     def add(self, courier: Courier) -> None:
         """Adds a courier."""
         self.in_flight += courier.in_flight
-        self.concurrency_max += courier.target.concurrency_max
+        self.concurrency_max += courier.slots
         self.circuit_open = max(self.circuit_open, int(courier.circuit != CLOSED))
         self.failures_in_a_row = max(self.failures_in_a_row, courier.failures_in_a_row)
 

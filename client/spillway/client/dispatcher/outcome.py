@@ -19,14 +19,13 @@ address or redirect not allowed     DOWN        the destination's owner must con
 DOWN parks the destination. Neither DOWN nor THROTTLED counts as an attempt.
 
 A destination's own rules (`http.statuses` of its policy) win over the table. Once there is a status, it decides, no matter what became of
-the rest of the answer. DOWN by a status is only the first guess: `refusals` finds out whether less than the whole destination is meant.
-Timeouts become THROTTLED when a tenant's own endpoint hangs (`callers`).
+the rest of the answer. All of this is only the first guess: `blame` finds out whether the event, the tenant or the destination is meant.
 """
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from types import MappingProxyType
 
@@ -44,6 +43,7 @@ class Action(Enum):
     ACK = "ack"
     RETRY = "retry"
     THROTTLED = "throttled"
+    PARK = "park"  # the tenant, which did not ask for it; only `blame` says so
     DOWN = "down"
     REJECT = "reject"
     RELEASE = "release"
@@ -57,6 +57,8 @@ class Outcome:
     delay: float | None = None  # seconds until the next try; None: the destination's backoff decides
     reason: str = ""  # for people, on one line, without payloads, URLs and the request's secrets
     by_status: bool = False  # whether an answer's status led to it
+    by_rule: bool = field(default=False, compare=False)  # whether the destination's own rule for that status did
+    timed_out: bool = field(default=False, compare=False)
 
 
 DELIVERED = Outcome(Action.ACK)
@@ -75,6 +77,8 @@ ACTIONS = MappingProxyType({"delivered": Action.ACK, "retry": Action.RETRY, "thr
                             "dead_letter": Action.REJECT})
 """The actions by the names that policies have for them."""
 
+MAYBE_OVERLOADED = 1 / 6  # many receivers fail now and then whatever their load
+_OVERLOADED = frozenset((503, 504))
 _TOO_LARGE = frozenset((400, 413, 431))  # what servers answer to large headers
 _MOVED = frozenset((301, 302, 303, 307, 308))
 # Error pages often repeat the URL, and the path of a webhook is often its secret. "and/or", "</p>" and dates do not match.
@@ -106,7 +110,8 @@ def decide(answer: Answer, now: float, rules: Rules = NO_RULES, sent: Mapping[st
         assert failure is not None, "an answer has a status or a failure"
         action = Action.RETRY if failure is Failure.TIMEOUT or failure is Failure.BROKEN else Action.DOWN
         reason = f"{failure.value}: {readable(detail)}" if detail else failure.value
-        return Outcome(action, None, reason + _too_much(sent) if failure is Failure.BROKEN else reason)
+        return Outcome(action, None, reason + _too_much(sent) if failure is Failure.BROKEN else reason,
+                       timed_out=failure is Failure.TIMEOUT or failure is Failure.CONNECT_TIMEOUT)
 
     own = rules.get(status) or rules.get(status // 100)
     action = own or RULES.get(status) or RULES.get(status // 100) or Action.RETRY
@@ -126,7 +131,16 @@ def decide(answer: Answer, now: float, rules: Rules = NO_RULES, sent: Mapping[st
     if status in _TOO_LARGE:
         reason += _too_much(sent)
     # A wait of 0 s would lead to a tight loop, so the destination's backoff decides then.
-    return Outcome(action, delay or None, reason, True)
+    return Outcome(action, delay or None, reason, True, own is not None)
+
+
+def pressure(outcome: Outcome, status: int) -> float | None:
+    """Returns how much a first guess looks like an overloaded receiver, from 0 to 1; None for a success."""
+    if outcome.action is Action.ACK:
+        return None
+    if outcome.timed_out or outcome.action is Action.THROTTLED or status in _OVERLOADED:
+        return 1.0
+    return MAYBE_OVERLOADED if status >= 500 or not status else 0.0
 
 
 def _too_much(sent: Mapping[str, str]) -> str:

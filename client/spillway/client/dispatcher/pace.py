@@ -7,23 +7,52 @@ The work in a turn of the event loop tells which it is. While turns have little 
 much to do, there are too many. So the window grows while it is used up and turns are short, and shrinks when they are long. It grows by a
 factor, because a thousand slow receivers would wait for seconds if it grew by a constant. Work is measured in processor time: a turn may
 also be long because other processes have the processors.
+
+A request that has waited for its receiver for a while makes no work, and leaves the window. So slow and hanging requests never keep
+others from beginning, however small the window is.
 """
 from __future__ import annotations
 
 WINDOW_MIN = 64
 LITTLE_SECONDS, MUCH_SECONDS = 0.005, 0.012  # of work in a turn; beyond the second, people notice the latency
 GROWTH, SHRINKING = 1.25, 0.8
+YOUNG_SECONDS = 0.05  # a request stays in the window for once to twice this time
 STEP_SECONDS = 0.02  # between changes, for the last one to show
 
 
 class Pace:
-    """Adapts the `window`. Call `turn` after each turn of the event loop. While the window is full and may grow, make a turn every
-    STEP_SECONDS, even if nothing happens: all requests may hang."""
+    """Adapts the `window`. Call `turn` after each turn of the event loop. While the window is full, make a turn every STEP_SECONDS,
+    even if nothing happens: all requests may hang."""
 
     def __init__(self, window_max: int) -> None:
         self.window = min(WINDOW_MIN, window_max)
         self._max = window_max
         self._changed_at = 0.0
+        self._generation = 0
+        self._generation_at = 0.0  # when it began
+        self._young = [0, 0]  # requests under way of this generation, and of the one before
+        self._old = 0
+
+    def began(self) -> int:
+        """Notes that a request has begun. Returns what to give to `ended`."""
+        self._young[0] += 1
+        return self._generation
+
+    def ended(self, generation: int) -> None:
+        """Notes that a request has ended."""
+        age = self._generation - generation
+        if age < len(self._young):
+            self._young[age] -= 1
+        else:
+            self._old -= 1
+
+    def slots(self, now: float) -> int:
+        """Returns how many slots may be taken now: the window, and those of the requests that have left it."""
+        if now - self._generation_at >= YOUNG_SECONDS:
+            self._generation, self._generation_at = self._generation + 1, now
+            self._old += self._young[1]
+            self._young = [0, self._young[0]]
+        return min(self._max, self.window + self._old)
 
     def turn(self, seconds: float, full: bool, now: float) -> None:
         """Adapts the window after a turn of the event loop.
@@ -39,11 +68,6 @@ class Pace:
             self._change(max(WINDOW_MIN, self.window * SHRINKING), now)
         elif full and seconds < LITTLE_SECONDS:
             self._change(self.window * GROWTH, now)
-
-    @property
-    def may_grow(self) -> bool:
-        """Whether the window can become larger."""
-        return self.window < self._max
 
     def _change(self, window: float, now: float) -> None:
         self.window = min(self._max, int(window))

@@ -23,16 +23,17 @@ BACKOFF = "backoff"  # instead of a time that only the broker knows
 DELIVERING, FAILING, THROTTLED, DOWN = "delivering", "failing", "throttled", "down"
 
 
-def state_of(recent: Counts) -> str | None:
+def state_of(recent: Counts, reachable: bool = False) -> str | None:
     """Returns a destination's state by what its courier did lately, or None if that was nothing, so that the state stays what it was.
 
-    One success outweighs any number of failures: some queues fail, but the destination works.
+    One success outweighs any number of failures: some queues fail, but the destination works. While it is `reachable`, only
+    tenants were parked.
     """
     if recent.delivered:
         return DELIVERING
-    if recent.down:
+    if recent.down and not reachable:
         return DOWN
-    if recent.retried or recent.rejected:
+    if recent.retried or recent.rejected or recent.down:
         return FAILING
     return THROTTLED if recent.throttled else None
 
@@ -96,9 +97,9 @@ class Reporter:
 def _report(destination: ActiveDestination, courier: Courier) -> None:
     """Logs a destination's state if it has changed."""
     counts = courier.counts.copy()
-    state = state_of(counts.since(destination.reported)) or destination.state
-    destination.reported = counts
     circuit = courier.circuit
+    state = state_of(counts.since(destination.reported), circuit == CLOSED) or destination.state
+    destination.reported = counts
     if (state, circuit) == (destination.state, destination.circuit):
         return
 
@@ -138,5 +139,5 @@ def _status(name: str, destination: ActiveDestination) -> dict[str, object]:
         **out, "circuit": courier.circuit, "failures_in_a_row": courier.failures_in_a_row, "last_status": courier.last_status,
         "last_error": courier.last_failure or None, "last_error_time": _moment(courier.last_failure_at),
         "throttled_tenants": len(throttled), "throttled_until": _moment(max(known, default=None)),
-        "in_flight": courier.in_flight, "concurrency_max": courier.target.concurrency_max,
+        "in_flight": courier.in_flight, "concurrency_max": courier.slots,
         "failed": counts["retried"] + counts["throttled"] + counts["down"] + counts["rejected"], "spared": 0, **counts}

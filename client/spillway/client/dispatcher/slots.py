@@ -5,9 +5,8 @@ A slot is the right to have one request under way. A destination has as many as 
 keeps it until it is worked off, so no lease has to wait here.
 
 - With fewer slots than work, the destination that has taken the fewest comes first.
-- Destinations that hang leave slots to the others, however many they are: a destination may take another slot only while it has less
-  than an eighth of the free ones (dynamic thresholds, Choudhury and Hahne 1998). So one that hangs holds a ninth at most, and ten leave
-  nearly half.
+- Destinations that hang leave slots to the others, however many they are. None gets more than half of all slots. And of the last quarter,
+  a destination may take another slot only while it has less than an eighth of the free ones (dynamic thresholds, Choudhury and Hahne 1998).
 - Of the nodes that have leases of a destination, the one that has taken the fewest of its slots comes first; among equals, the one that
   was asked longest ago.
 - Where events of a destination follow each other closely, the node that gave the last lease is asked again as soon as that one's slot is
@@ -19,8 +18,16 @@ from collections import defaultdict
 from heapq import heapify, heappop, heappush
 from typing import NamedTuple
 
-FREE_EACH = 8  # a destination may take another slot while there are this many free ones for each that it has
+from spillway.contract.limits import DEMAND_LEASES_MAX
+
+FREE_EACH = 8  # of the last slots, a destination may take another while there are this many free ones for each that it has
 OUTDATED_MAX = 1024  # outdated places in the queue before it is tidied up
+
+
+def room(held: int, free: int, total: int) -> int:
+    """Returns how much more somebody may take of what all share, who holds some of it already."""
+    plenty = min(total // 2 - held, free - total // 4)
+    return max(0, plenty, (free - held * FREE_EACH + FREE_EACH) // (FREE_EACH + 1))
 
 
 class Demand(NamedTuple):
@@ -50,6 +57,16 @@ class _Part:
         """How many slots its leases have taken."""
         return self.asked + self.running
 
+    @property
+    def has_more(self) -> bool:
+        """Whether the node has leases that can be asked for now. It would ignore too large a demand, whose slots would stay taken."""
+        return self.offered > 0 and self.asked < DEMAND_LEASES_MAX
+
+    @property
+    def may_have_more(self) -> bool:
+        """Whether a lease can be asked for in hope."""
+        return self.promising and self.asked < DEMAND_LEASES_MAX
+
     def answered(self, leases: int) -> None:
         """Notes that leases that were asked for have come, or will not."""
         self.asked -= leases
@@ -72,12 +89,12 @@ class _Claim:
 
     def wants_slot(self) -> bool:
         """Returns whether it could use another slot."""
-        return self.taken < self.limit and any(part.offered > 0 or part.promising for part in self.parts.values())
+        return self.taken < self.limit and any(part.has_more or part.may_have_more for part in self.parts.values())
 
     def ask(self, turn: int) -> str:
         """Chooses the node that the next lease is to come from, notes the demand, and returns the node's name."""
-        able = ([(node, part) for node, part in self.parts.items() if part.offered > 0]
-                or [(node, part) for node, part in self.parts.items() if part.promising])
+        able = ([(node, part) for node, part in self.parts.items() if part.has_more]
+                or [(node, part) for node, part in self.parts.items() if part.may_have_more])
         node, part = min(able, key=lambda one: (one[1].taken, one[1].asked_turn)) if len(able) > 1 else able[0]
         if part.offered > 0:
             part.offered -= 1
@@ -119,7 +136,10 @@ class Slots:
 
     def full(self, window: int) -> bool:
         """Returns whether a destination could use a slot, and none is left."""
-        return self._taken >= window and bool(self._queue) and not self._queue[0].outdated
+        queue = self._queue
+        while queue and queue[0].outdated:
+            heappop(queue)
+        return self._taken >= window and bool(queue)
 
     # What happens
 
@@ -145,6 +165,8 @@ class Slots:
         else:  # the demand was taken back, and the node heard of that too late
             self._take(claim, 1)
         claim.taking_back = False
+        if part.asked == DEMAND_LEASES_MAX - 1:
+            self._requeue(claim)
 
     def unused(self, node: str, destination: str, leases: int) -> None:
         """Notes that leases which were asked for will not come."""
@@ -190,13 +212,8 @@ class Slots:
 
     # Decisions
 
-    def plan(self, window: int, one_each: bool = False) -> list[Demand]:
-        """Returns what to ask for now, and counts it as asked for.
-
-        Args:
-            window: how many slots may be taken in all.
-            one_each: give slots only to destinations that have none.
-        """
+    def plan(self, window: int) -> list[Demand]:
+        """Returns what to ask for now, and counts it as asked for. `window` is how many slots may be taken in all."""
         asked: defaultdict[tuple[str, str], int] = defaultdict(int)
         queue = self._queue
         while queue and self._taken < window:
@@ -204,7 +221,7 @@ class Slots:
             if place.outdated:
                 heappop(queue)
                 continue
-            if place.taken and (one_each or place.taken * FREE_EACH >= self._max - self._taken):
+            if not room(place.taken, self._max - self._taken, self._max):
                 break  # those behind it have taken as many or more, so they get none either
 
             heappop(queue)
