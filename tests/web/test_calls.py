@@ -1,7 +1,6 @@
 """Tests the calls over HTTP with a real node that asks for tokens."""
 from __future__ import annotations
 
-import asyncio
 import gzip
 import json
 import socket
@@ -9,15 +8,11 @@ import ssl
 import zlib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from unittest.mock import Mock
 
 import jsonschema
 import pytest
 import trustme
-from aiohttp import StreamReader
-from aiohttp.test_utils import make_mocked_request
-from spillway.client.web import bodies, records
-from spillway.client.web.refusals import Refusal
+from spillway.client.web import records
 
 from tests.web.server import serving
 
@@ -67,6 +62,7 @@ def one(**fields):
     ("send", one(tenant="a\nb"), 400, "records[0].tenant"), ("send", one(delay="soon"), 400, "records[0].delay"),
     ("send", one(delay="8d"), 400, "records[0].delay"), ("send", one(ttl=1e30), 400, "records[0].ttl"),
     ("send", one(deliver_at=5), 400, "records[0].deliver_at"), ("send", one(lane="fast"), 400, "records[0].lane"),
+    ("send", one(ttl=[]), 400, "records[0].ttl"), ("receive", b"[" + b"[]," * 30_000 + b"1]", 413, "body"),
     ("send", one(message={"text": "a", "json": 1}), 400, "records[0].message"),
     ("send/d?tennant=a", b"", 400, "tennant"), ("send/d?key=%00", b"", 400, "key"), ("send/d", bytes(2 << 20), 400, "body"),
     ("send/d", bytes(5 << 20), 413, ""), ("send/d", bytes(9 << 20), 413, "body"),
@@ -178,23 +174,18 @@ def test_receivers_that_share_a_call_get_each_message_once(server):
     assert sorted((int(one["key"]), one["attempt"]) for some in got for one in some) == [(key, 1) for key in range(90)]
 
 
-async def test_a_customer_that_fills_its_share_of_the_memory_keeps_nobody_else_out(monkeypatch):
-    def read(size, customer):
-        content = StreamReader(Mock(), 1 << 20, loop=asyncio.get_running_loop())
-        content.feed_data(bytes(size))
-        content.feed_eof()
-        return held.read(make_mocked_request("POST", "/", payload=content), customer)
-
-    monkeypatch.setattr(bodies, "BODIES_BYTES_MAX", 800_000)
-    held = bodies.Bodies()
-    taken = [await read(100_000, ("token", tenant)) for tenant in "abcd"]
-    for size, tenant in ((100, "a"), (50_000, "e")):
-        with pytest.raises(Refusal, match="this token or tenant"):
-            await read(size, ("token", tenant))
-    assert await read(100, ("token", "e")) and await read(100_000, ("other", "a"))
-    held.release(taken[0], ("token", "a"))
-    assert await read(50_000, ("token", "a"))
-
-
 def test_a_token_is_checked_before_a_body_is_unpacked(server):
     assert server.request("/v1/receive", b"not gzip", {"Content-Encoding": "gzip"}, token="wrong")[0] == 401
+
+
+def test_a_token_is_checked_before_the_smallest_body_has_arrived(server):
+    with socket.create_connection(server.address.split(":")) as connection:
+        connection.sendall(b"POST /v1/send HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n")
+        assert b" 401 " in connection.recv(100)
+
+
+def test_a_write_key_in_the_body_is_checked_before_the_body_is_parsed(server):
+    path, event = "/segment/keys/acme/v1/batch", {"properties": {"writeKey": "of another service"}}
+    assert server.request(path, b'{"writeKey": "wrong", "batch": not JSON', token="")[0] == 401
+    assert server.request(path, {"writeKey": server.token, "batch": [event]}, token="")[0] == 200
+    assert server.request(path, {"writeKey": "wrong", "batch": [{"writeKey": server.token}]}, token="")[0] == 401

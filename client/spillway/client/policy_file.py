@@ -42,9 +42,9 @@ def parse_duration(value: str | float) -> float:
         return _finite(value)
     if re.fullmatch(r"\s*\d+(?:\.\d+)?\s*", value, re.ASCII):
         return _finite(value)
-    parts = re.findall(r"(\d+(?:\.\d+)?)\s*(ms|[smhd])\s*", value, re.ASCII)
-    if not re.fullmatch(r"\s*(?:\d+(?:\.\d+)?\s*(?:ms|[smhd])\s*)+", value, re.ASCII):
+    if len(value) > 100 or not re.fullmatch(r"\s*(?:\d+(?:\.\d+)?\s*(?:ms|[smhd])\s*)+", value, re.ASCII):
         raise ValueError(f"{value!r} is not a duration, such as \"30s\", \"5m\", \"1h\", \"7d\" or a number of seconds")
+    parts = re.findall(r"(\d+(?:\.\d+)?)\s*(ms|[smhd])\s*", value, re.ASCII)
     return round(sum(_finite(number) * _UNIT_SECONDS[unit] for number, unit in parts), 6)
 
 

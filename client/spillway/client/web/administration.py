@@ -12,6 +12,7 @@ from aiohttp import web
 from google.protobuf.message_factory import GetMessageClass
 from spillway.client.web.json_form import parse, plain
 from spillway.client.web.nodes import CALL_SECONDS, Nodes
+from spillway.client.web.parse_time import Work
 from spillway.client.web.recent import FRESH_SECONDS_MAX, Recent
 from spillway.client.web.refusals import Refusal
 from spillway.client.web.requests import token_of
@@ -35,13 +36,14 @@ class Administration:
         self._nodes = nodes
         self._recent = Recent()
 
-    async def call(self, request: web.Request, body: bytes) -> web.StreamResponse:
+    async def call(self, request: web.Request, body: bytes, work: Work) -> web.StreamResponse:
         """Makes the call that the path names. Raises Refusal."""
         name, token = request.match_info["method"], token_of(request)
         if (method := METHODS.get(name)) is None:
             alike = "".join(f"did you mean {one}? " for one in get_close_matches(name[:64], METHODS, 1))
             raise Refusal("NOT_FOUND", f"there is no call {name!r}; {alike}/openapi.json lists all")
-        parse(body, wanted := GetMessageClass(method.input_type)())
+        with work:
+            parse(body, wanted := GetMessageClass(method.input_type)())
         path, data, reads = f"{method.containing_service.name}/{name}", wanted.SerializeToString(), name.startswith(_READS)
 
         async def fetch() -> bytes:

@@ -7,44 +7,50 @@ from aiohttp import web
 from spillway.client.web import files
 from spillway.client.web.administration import Administration
 from spillway.client.web.bodies import Bodies
+from spillway.client.web.connections import note_head
 from spillway.client.web.hook_file import Hook
 from spillway.client.web.hooks import Hooks
 from spillway.client.web.joining import Joining
 from spillway.client.web.messages import Messages
 from spillway.client.web.nodes import Nodes
+from spillway.client.web.parse_time import ParseTime, Work
 from spillway.client.web.receiving import Receiving
 from spillway.client.web.refusals import Refusal, invalid, json_response
 from spillway.client.web.requests import check_origin, check_url, token_of
 from spillway.client.web.segment import Segment
-from spillway.client.web.shares import SMALL_BYTES, Customer
+from spillway.client.web.shares import Customer
 from spillway.client.web.tokens import Tokens
 
-Handler = Callable[[web.Request, bytes], Awaitable[web.StreamResponse]]
+Handler = Callable[[web.Request, bytes, Work], Awaitable[web.StreamResponse]]
 
 
 def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[], str], hosts: Sequence[str] | None) -> web.Application:
     """Makes the server. `hosts` are the names by which it may be called; None allows all, because callers need tokens."""
-    joining, bodies, tokens = Joining(nodes), Bodies(), Tokens(nodes)
-    receiving = Receiving(nodes, joining)
-    messages, segment = Messages(receiving, joining), Segment(joining)
+    joining, tokens, parse_time = Joining(nodes), Tokens(nodes), ParseTime()
+    receiving, bodies = Receiving(nodes, joining), Bodies(parse_time)
+    messages, segment = Messages(receiving, joining), Segment(joining, tokens, parse_time)
 
     def check(request: web.Request) -> None:
         if hosts is not None:
             check_origin(request, hosts)
 
-    async def admit(request: web.Request) -> Customer:
-        """Returns whose request it is. Checks its token if its body is more work than that. Raises Refusal."""
-        named, headers = request.match_info, request.headers
-        if (name := named.get("name")) is not None:
+    webhooks = Hooks(hooks, joining, parse_time, own_token, check)
+
+    async def admit(request: web.Request) -> tuple[bytes, Customer]:
+        """Returns the body of a request, and whose it is. A token in a header is checked before the body is read. Raises Refusal."""
+        name, tenant = request.match_info.get("name"), request.match_info.get("tenant")
+        if name is not None:
             if name not in hooks:
                 raise Refusal("NOT_FOUND", "there is no such hook; add it to the file of --hooks")
             if hooks[name].secrets:
-                return "", f"/hooks/{name}"
-        token = token_of(request, basic=name is not None or "tenant" in named)
-        costly = "Content-Encoding" in headers or "Transfer-Encoding" in headers or (request.content_length or 0) > SMALL_BYTES
-        if costly and (token or "tenant" not in named):  # Segment's write key may be in the body
+                return await bodies.read_unchecked(request, webhooks.identify)
+        token = token_of(request, basic=name is not None or tenant is not None)
+        if not tokens.knows(token):
+            if tenant is not None and not token:
+                return await bodies.read_unchecked(request, segment.identify)
             await tokens.check(token)
-        return token, name or named.get("tenant") or request.query.get("tenant", "")
+        customer = token, name or tenant or request.query.get("tenant", "")
+        return await bodies.read(request, customer), customer
 
     def post(path: str, handler: Handler, takes_query: bool = False, checks_origin: bool = False) -> web.RouteDef:
         async def serve(request: web.Request) -> web.StreamResponse:
@@ -57,9 +63,8 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
                     raise invalid(next(iter(request.query)), "belongs in the JSON body, not in the URL")
                 if not checks_origin:
                     check(request)
-                customer = await admit(request)
-                body = await bodies.read(request, customer)
-                return await handler(request, body)
+                body, customer = await admit(request)
+                return await handler(request, body, Work(parse_time, customer))
             except Refusal as refusal:
                 return refusal.response()
             finally:
@@ -75,12 +80,12 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
     async def stop(_: web.Application) -> None:
         receiving.stop()
 
-    made = web.Application(handler_args={"auto_decompress": False})
+    made = web.Application(middlewares=[note_head])
     made.on_shutdown.append(stop)
     made.add_routes([
         post("/v1/send", messages.send), post("/v1/send/{destination:(?s:.+)}", messages.send_one, takes_query=True),
         post("/v1/receive", messages.receive), post("/v1/settle", messages.settle), post("/v1/admin/{method}", Administration(nodes).call),
-        post("/hooks/{name}", Hooks(hooks, joining, own_token, check).take, takes_query=True, checks_origin=True),
+        post("/hooks/{name}", webhooks.take, takes_query=True, checks_origin=True),
         post("/segment/{destination:[^/]+}/{tenant:[^/]+}/v1/{call:batch/?|import/?}", segment.take),
         web.get("/livez", probe), web.get("/readyz", probe), *files.routes(), web.route("*", "/{rest:(?s:.*)}", unknown)])
     return made

@@ -2,76 +2,99 @@
 from __future__ import annotations
 
 import asyncio
-import gzip
-import io
-import zlib
+from collections.abc import Awaitable, Callable
 
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
+from spillway.client.web.parse_time import STRANGERS, ParseTime, Work, used_up
 from spillway.client.web.refusals import Refusal, invalid
 from spillway.client.web.shares import Customer, Shares
+from spillway.client.web.strangers import Strangers
+from spillway.client.web.unpacking import unpacked
 
 BODY_BYTES_MAX = 8 << 20  # unpacked; a full call of 4 MiB fits also in base64
 BODIES_BYTES_MAX = 256 << 20  # of all requests under way
-GZIP_MEMBERS_MAX = 4096  # each takes time, even if it is empty
 BODY_SECONDS = 60.0
+STALL_SECONDS = 10.0  # without a byte of a body
+UNPACK_SECONDS = 0.5  # of CPU time; the largest honest body takes a fifth of it
+BRIEF_SECONDS = 0.005  # the same for strangers who have used up their part: enough for Segment's 500 KB
+
+Identify = Callable[[web.Request, bytes], Awaitable[Customer]]  # finds out from a body whose it is; raises Refusal
 
 
 class Bodies:
     """Counts the bytes of all requests under way. The server must not unpack: aiohttp takes a part of a gzip file for the whole."""
 
-    def __init__(self) -> None:
+    def __init__(self, parse_time: ParseTime) -> None:
+        self._time = parse_time
         self._shares = Shares(BODIES_BYTES_MAX)
+        self._strangers = Strangers()
 
     async def read(self, request: web.Request, customer: Customer) -> bytes:
         """Returns a body, unpacked. Call `release` when its request is answered. Raises Refusal."""
-        body = await self._arrived(request, customer)
-        if body and (encoding := request.headers.get("Content-Encoding", "").lower()) not in ("", "identity"):
-            body = _unpacked(body, encoding)
-        self._take(customer, len(body), len(body))
+        held = 0
+
+        def hold(size: int) -> None:
+            nonlocal held
+            self._shares.take(customer, size - held, size)
+            held = size
+
+        try:
+            body = await _arrived(request, hold)
+        finally:
+            if held:
+                self._shares.give_back(customer, held)
+        body = self._unpacked(request, body, customer)
+        self._shares.take(customer, len(body), len(body))
         return body
+
+    async def read_unchecked(self, request: web.Request, identify: Identify) -> tuple[bytes, Customer]:
+        """Is like `read` for a body that must prove whose it is. Until then, it takes nothing of that customer's shares."""
+        async with self._strangers.room() as hold:
+            body = self._unpacked(request, await _arrived(request, hold), STRANGERS)
+            hold(len(body))
+            customer = await identify(request, body)
+        self._shares.take(customer, len(body), len(body))
+        return body, customer
 
     def release(self, body: bytes, customer: Customer) -> None:
         """Makes room for other bodies."""
         self._shares.give_back(customer, len(body))
 
-    async def _arrived(self, request: web.Request, customer: Customer) -> bytes:
-        body, content = bytearray(), request.content
-        if content.is_eof() and content.exception() is None:
-            return content.read_nowait()
-        try:
-            async with asyncio.timeout(BODY_SECONDS):
-                while more := await content.readany():
-                    self._take(customer, len(more), len(body) + len(more))
-                    body += more
-        except TimeoutError:
-            raise Refusal("TOO_SLOW", f"did not arrive within {BODY_SECONDS:g} s", "body") from None
-        except (web.RequestPayloadError, HttpProcessingError):
-            raise invalid("body", "is cut off") from None
-        finally:
-            self._shares.give_back(customer, len(body))
-        return bytes(body)
-
-    def _take(self, customer: Customer, size: int, whole: int) -> None:
-        if whole > BODY_BYTES_MAX:
-            raise Refusal("TOO_LARGE", f"has more than {BODY_BYTES_MAX} bytes; split it", "body")
-        self._shares.take(customer, size, whole)
+    def _unpacked(self, request: web.Request, body: bytes, customer: Customer) -> bytes:
+        if not body or (encoding := request.headers.get("Content-Encoding", "").lower()) in ("", "identity"):
+            return body
+        owed = self._time.owed(customer)
+        with Work(self._time, customer, checked=customer != STRANGERS):
+            whole = unpacked(body, encoding, BODY_BYTES_MAX, BRIEF_SECONDS if owed > 0 else UNPACK_SECONDS)
+        if whole is None:
+            raise used_up(owed) if owed > 0 else Refusal("TOO_LARGE", "takes too long to unpack; split it, or do not compress it", "body")
+        _check_size(len(whole))
+        return whole
 
 
-def _unpacked(body: bytes, encoding: str) -> bytes:
-    """Stops one byte above the limit. Raises Refusal."""
-    if encoding not in ("gzip", "x-gzip", "deflate"):
-        raise invalid("Content-Encoding", "must be gzip or deflate, or be left out")
+async def _arrived(request: web.Request, hold: Callable[[int], None]) -> bytes:
+    """Tells `hold` the size of a body as it grows. Raises Refusal."""
+    body, content = bytearray(), request.content
+    if content.is_eof() and content.exception() is None:
+        return content.read_nowait()
+    now = asyncio.get_running_loop().time
+    end = now() + BODY_SECONDS
     try:
-        if encoding != "deflate":
-            if body.count(b"\x1f\x8b\x08") > GZIP_MEMBERS_MAX:
-                raise invalid("body", f"has more than {GZIP_MEMBERS_MAX} gzip members; compress it as one")
-            with gzip.GzipFile(fileobj=io.BytesIO(body)) as file:
-                return file.read(BODY_BYTES_MAX + 1)
-        stream = zlib.decompressobj()
-        whole = stream.decompress(body, BODY_BYTES_MAX + 1)
-        if len(whole) > BODY_BYTES_MAX or (stream.eof and not stream.unused_data):
-            return whole
-    except (OSError, EOFError, zlib.error):
-        pass
-    raise invalid("body", "is cut off, or does not match its Content-Encoding")
+        async with asyncio.timeout(STALL_SECONDS) as patience:
+            while more := await content.readany():
+                _check_size(len(body) + len(more))
+                hold(len(body) + len(more))
+                body += more
+                if not content.is_eof():
+                    patience.reschedule(min(end, now() + STALL_SECONDS))
+    except TimeoutError:
+        raise Refusal("TOO_SLOW", f"stalled for {STALL_SECONDS:g} s, or did not arrive within {BODY_SECONDS:g} s", "body") from None
+    except (web.RequestPayloadError, HttpProcessingError):
+        raise invalid("body", "is cut off") from None
+    return bytes(body)
+
+
+def _check_size(size: int) -> None:
+    if size > BODY_BYTES_MAX:
+        raise Refusal("TOO_LARGE", f"has more than {BODY_BYTES_MAX} bytes; split it", "body")

@@ -5,7 +5,6 @@ import hashlib
 import logging
 import time
 from collections.abc import Callable, Mapping
-from typing import Any
 from urllib.parse import unquote_to_bytes
 
 import msgspec
@@ -13,11 +12,13 @@ from aiohttp import web
 from spillway.client.web.hook_file import Hook
 from spillway.client.web.joining import Joining
 from spillway.client.web.messages import answer_for_one
+from spillway.client.web.parse_time import STRANGERS, ParseTime, Work
 from spillway.client.web.records import header_text
 from spillway.client.web.refusals import Refusal
 from spillway.client.web.requests import token_of
 from spillway.client.web.senders import SENDERS, fault
-from spillway.contract.limits import NAME_BYTES_MAX
+from spillway.client.web.shares import Customer
+from spillway.contract.limits import FRAME_BYTES_MAX, NAME_BYTES_MAX
 from spillway.v1.simple_service_pb2 import SendRequest
 
 log = logging.getLogger("spillway.web")
@@ -25,30 +26,41 @@ log = logging.getLogger("spillway.web")
 # These have credentials, or describe only the way here.
 _LEFT_OUT = frozenset(("authorization", "proxy-authorization", "cookie", "host", "connection", "keep-alive", "expect", "content-length",
                        "transfer-encoding", "content-encoding", "accept-encoding"))
+_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode  # what is nested stays unparsed
+_scalar = msgspec.json.Decoder(str | int | float | bool | None).decode
 
 
 class Hooks:
     """Handles the requests."""
 
-    def __init__(self, hooks: Mapping[str, Hook], joining: Joining, own_token: Callable[[], str],
+    def __init__(self, hooks: Mapping[str, Hook], joining: Joining, parse_time: ParseTime, own_token: Callable[[], str],
                  check_origin: Callable[[web.Request], None]) -> None:
         self._hooks = hooks
         self._joining = joining
+        self._unchecked = Work(parse_time, STRANGERS, checked=False)
         self._own_token = own_token
         self._check_origin = check_origin
         self._logged: set[str] = set()  # the hooks whose last webhook failed for lack of a token
 
-    async def take(self, request: web.Request, body: bytes) -> web.Response:
-        """Stores one webhook. Without a secret, its sender needs a token like any other caller. Raises Refusal."""
+    async def identify(self, request: web.Request, body: bytes) -> Customer:
+        """Checks the signature of a request to a hook that has secrets. Raises Refusal."""
         hook = self._hooks[request.match_info["name"]]
-        headers = {name.lower(): header_text(", ".join(request.headers.getall(name))) for name in request.headers
-                   if name.lower() not in _LEFT_OUT}
+        with self._unchecked:
+            if why := fault(sender := SENDERS[hook.sender or ""], hook.secrets, _headers(request), body, time.time()):
+                raise Refusal("UNAUTHENTICATED", why, sender.header)
+        return "", f"/hooks/{hook.name}"
+
+    async def take(self, request: web.Request, body: bytes, work: Work) -> web.Response:
+        """Stores one webhook, which has passed `identify` if its hook has secrets. Otherwise its sender needs a token like any other
+        caller. Raises Refusal."""
+        hook = self._hooks[request.match_info["name"]]
         if not hook.secrets:
             self._check_origin(request)
-            return answer_for_one(await self._joining.send(_request(hook, headers, body), token_of(request, basic=True)))
-        if why := fault(sender := SENDERS[hook.sender or ""], hook.secrets, headers, body, time.time()):
-            raise Refusal("UNAUTHENTICATED", why, sender.header)
-        return await self._store_signed(hook, _request(hook, headers, body))
+        with work:
+            wanted = _request(hook, _headers(request), body)
+        if hook.secrets:
+            return await self._store_signed(hook, wanted)
+        return answer_for_one(await self._joining.send(wanted, token_of(request, basic=True)))
 
     async def _store_signed(self, hook: Hook, wanted: SendRequest) -> web.Response:
         """If the nodes refuse this program's token, that is the operator's to mend, and the sender should try again."""
@@ -66,24 +78,40 @@ class Hooks:
         return response
 
 
-def _event(body: bytes) -> Any:
-    """Returns the JSON of a body, or None. Unless told otherwise, GitHub sends it as a field of a form."""
+def _headers(request: web.Request) -> dict[str, str]:
+    names = dict.fromkeys(map(str.lower, request.headers))
+    return {name: header_text(", ".join(request.headers.getall(name))) for name in names if name not in _LEFT_OUT}
+
+
+def _event(body: bytes) -> dict[str, msgspec.Raw]:
+    """Returns the fields of a JSON body. Unless told otherwise, GitHub sends it as a field of a form."""
+    if len(body) > FRAME_BYTES_MAX // 2:  # no node takes such a payload
+        return {}
     if body.startswith(b"payload="):
         body = unquote_to_bytes(body.removeprefix(b"payload=").partition(b"&")[0].replace(b"+", b" "))
+    return _fields(body)
+
+
+def _fields(value: bytes | msgspec.Raw) -> dict[str, msgspec.Raw]:
     try:
-        return msgspec.json.decode(body)
+        return _object(value)
     except (ValueError, RecursionError):
-        return None
+        return {}
 
 
 def _request(hook: Hook, headers: dict[str, str], body: bytes) -> SendRequest:
-    event = _event(body) if hook.sender or hook.key_field else None
+    event = _event(body) if hook.sender or hook.key_field else {}
 
     def find(place: str) -> str:
-        value = event if place.startswith(".") else headers
-        for step in place.removeprefix(".").split("."):
-            value = value.get(step) if isinstance(value, dict) else None
-        return as_name(value)
+        if not place.startswith("."):
+            return _as_name(headers.get(place, ""))
+        fields, (*steps, last) = event, place[1:].split(".")
+        for step in steps:
+            fields = _fields(fields.get(step, b"{}"))
+        try:
+            return name_in(fields, last)
+        except ValueError:
+            return ""
 
     event_id = ""
     if hook.sender is not None:
@@ -94,7 +122,19 @@ def _request(hook: Hook, headers: dict[str, str], body: bytes) -> SendRequest:
     return request
 
 
-def as_name(value: Any) -> str:
-    """Returns a JSON value as a key or an id. One that nodes would refuse becomes its digest, as its sender could not change it."""
-    name = str(value) if isinstance(value, str | int | float) else ""
+def name_in(fields: Mapping[str, msgspec.Raw], field: str) -> str:
+    """Returns a field of a JSON object as a key or an id; "" if it is missing, null, an array or an object. Raises ValueError."""
+    if (written := fields.get(field)) is None:
+        return ""
+    try:
+        value = _scalar(written)
+    except msgspec.ValidationError:
+        if bytes(written).startswith((b"[", b"{")):
+            return ""
+        raise
+    return "" if value is None else _as_name(str(value))
+
+
+def _as_name(name: str) -> str:
+    """A name that nodes would refuse becomes its digest, as its sender could not change it."""
     return name if name.isprintable() and len(name.encode()) <= NAME_BYTES_MAX else hashlib.sha256(name.encode()).hexdigest()

@@ -16,18 +16,27 @@ from google.protobuf import json_format
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from spillway.client.policy_file import parse_duration
-from spillway.client.web.refusals import invalid
+from spillway.client.web.refusals import Refusal, invalid
 from spillway.client.web.shapes import misfit
 
 DURATION, TIMESTAMP, EVENT = "google.protobuf.Duration", "google.protobuf.Timestamp", "spillway.v1.Message"
 CONCURRENCY = "spillway.v1.HttpTarget.concurrency_max"  # may be "auto", as in policy files
 ITEMS_MAX = 10_000  # of a list or a map; nodes take no more
+VALUES_MAX = 50_000  # of a request without events; each takes microseconds, and 1,000 tenants with all their settings have fewer
+FIELDS_MAX = 500_000  # of a request with events: one in eight bytes of the largest call
 _WANTED = {FieldDescriptor.CPPTYPE_STRING: "a string", FieldDescriptor.CPPTYPE_BOOL: "true or false",
            FieldDescriptor.CPPTYPE_DOUBLE: "a number", FieldDescriptor.CPPTYPE_MESSAGE: 'a time such as "2030-01-31T08:00:00Z"'}
 _LONG = (FieldDescriptor.CPPTYPE_INT64, FieldDescriptor.CPPTYPE_UINT64)
 _ANY = msgspec.json.Decoder()
 
 T = TypeVar("T")
+
+
+def check_marks(body: bytes, marks: bytes, most: int) -> None:
+    """Raises Refusal if a body has more than `most` of these characters. Counting them bounds what a parser builds, and is far quicker."""
+    if len(body) > most and sum(map(body.count, marks)) > most:
+        raise Refusal("TOO_LARGE", f"has more than {most} of the characters {' '.join(marks.decode())} and is too much to parse; split it",
+                      "body")
 
 
 def decoded(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
@@ -46,6 +55,7 @@ def decoded(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
 
 def parse(body: bytes, message: Message) -> None:
     """Fills a message from a body. Raises Refusal."""
+    check_marks(body, b"[{,", VALUES_MAX)
     _fill(message, decoded(body, _ANY), "")
 
 
@@ -82,7 +92,7 @@ def _set_many(message: Any, field: Any, value: Any, path: str) -> None:
     item = field.message_type.fields_by_name["value"] if of_map else field
     if item.message_type is not None:
         for key, one in value.items() if isinstance(value, dict) else enumerate(value):
-            _fill(target[key] if of_map else target.add(), one, f"{path}[{key!r}]")
+            _fill(target[key] if of_map else target.add(), one, f"{path}[{key!r:.300}]")  # each field inside copies the path
     else:
         usual = {key: _usual(item, one, f"{path}[{key!r}]") for key, one in value.items()} if isinstance(value, dict) else value
         _set_plain(message, field, usual, path, f"{_wanted(item)} in each entry")

@@ -7,6 +7,7 @@ from aiohttp import web
 from spillway.client.web import records
 from spillway.client.web.joining import Joining, Result
 from spillway.client.web.json_form import parse, plain
+from spillway.client.web.parse_time import Work
 from spillway.client.web.receiving import Receiving
 from spillway.client.web.refusals import invalid, json_response, of_item
 from spillway.client.web.requests import token_of
@@ -21,28 +22,32 @@ class Messages:
         self._receiving = receiving
         self._joining = joining
 
-    async def send_one(self, request: web.Request, body: bytes) -> web.Response:
+    async def send_one(self, request: web.Request, body: bytes, work: Work) -> web.Response:
         """Stores the body as one message."""
         if request.rel_url.raw_path.endswith("/"):  # it would make a second destination, which nobody consumes
             raise invalid("destination", "ends with '/'; leave that out, or write %2F if it belongs to the name")
-        wanted = records.of_raw(request.match_info["destination"], request.query, request.headers, body)
+        with work:
+            wanted = records.of_raw(request.match_info["destination"], request.query, request.headers, body)
         return answer_for_one(await self._joining.send(wanted, token_of(request)))
 
-    async def send(self, request: web.Request, body: bytes) -> web.Response:
+    async def send(self, request: web.Request, body: bytes, work: Work) -> web.Response:
         """Stores many messages."""
-        wanted = records.of_json(body, request.headers)
+        with work:
+            wanted = records.of_json(body, request.headers)
         result = await self._joining.send(wanted, token_of(request))
         errors = _listed(result, len(wanted.records), wanted.list_errors)
         return json_response({"receipts": [_receipt(one) for one in result.receipts], "errors": errors})
 
-    async def receive(self, request: web.Request, body: bytes) -> web.Response:
+    async def receive(self, request: web.Request, body: bytes, work: Work) -> web.Response:
         """Leases messages."""
-        parse(body, wanted := pb.ReceiveRequest())
+        with work:
+            parse(body, wanted := pb.ReceiveRequest())
         return json_response({"messages": [plain(one) for one in await self._receiving.receive(wanted, token_of(request))]})
 
-    async def settle(self, request: web.Request, body: bytes) -> web.Response:
+    async def settle(self, request: web.Request, body: bytes, work: Work) -> web.Response:
         """Settles messages."""
-        parse(body, wanted := pb.SettleRequest())
+        with work:
+            parse(body, wanted := pb.SettleRequest())
         if not wanted.handles:
             raise invalid("handles", "is empty; list the handle of each message")
         result = await self._joining.settle(wanted, token_of(request))

@@ -12,6 +12,7 @@ import ssl
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from aiohttp import web
@@ -25,6 +26,7 @@ from spillway.client.exit_codes import EXIT_USAGE
 from spillway.client.security import Security
 from spillway.client.servers import event_loop, host_and_port
 from spillway.client.web.application import application
+from spillway.client.web.connections import Connection, close_late
 from spillway.client.web.hook_file import load_hooks
 from spillway.client.web.nodes import Nodes
 from spillway.contract.listening import bound_host
@@ -32,7 +34,6 @@ from spillway.contract.telemetry import logs
 
 LISTEN = "127.0.0.1:8070"
 GRACE_SECONDS = 2.5  # for requests under way at the end; aiohttp waits up to twice as long
-KEEPALIVE_SECONDS = 620.0  # longer than load balancers keep a connection
 
 
 def parser() -> argparse.ArgumentParser:
@@ -69,21 +70,24 @@ async def serve(options: argparse.Namespace) -> None:
     own = Security(token=connection.token or "", token_file=connection.token_file or "")
     nodes = Nodes(connection.address, channels, needs_tokens=public)
     made = application(nodes, load_hooks(options.hooks) if options.hooks else {}, own.token, None if public else options.host)
-    runner = web.AppRunner(made, access_log=None, handler_cancellation=True, shutdown_timeout=GRACE_SECONDS,
-                           keepalive_timeout=KEEPALIVE_SECONDS)
+    runner = web.AppRunner(made, handler_cancellation=True, shutdown_timeout=GRACE_SECONDS)
     stopped = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stopped.set)
     await runner.setup()
-    watching = asyncio.create_task(nodes.watch())
+    assert runner.server is not None
+    watching, closing = asyncio.create_task(nodes.watch()), asyncio.create_task(close_late(runner.server))
     try:
-        await web.TCPSite(runner, bound_host(host, port), port, ssl_context=tls, backlog=4096).start()
-        where = f"http{'s' if tls else ''}://{options.listen.rpartition(':')[0]}:{runner.addresses[0][1]}"
+        listener = await asyncio.get_running_loop().create_server(partial(Connection, runner.server), bound_host(host, port), port,
+                                                                  ssl=tls, backlog=4096)
+        where = f"http{'s' if tls else ''}://{options.listen.rpartition(':')[0]}:{listener.sockets[0].getsockname()[1]}"
         print(f"spillway: the console and the HTTP calls are at {where}", file=sys.stderr, flush=True)
         await stopped.wait()
+        listener.close()
     finally:
         await runner.cleanup()
         watching.cancel()
+        closing.cancel()
         await channels.close()
 
 

@@ -6,19 +6,22 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
-from spillway.client.web.json_form import decoded, set_field
-from spillway.client.web.refusals import invalid
+from spillway.client.web.json_form import FIELDS_MAX, check_marks, decoded, set_field
+from spillway.client.web.refusals import Refusal, invalid
 from spillway.contract.limits import RECORDS_PER_REQUEST_MAX
 from spillway.v1.queue_service_pb2 import LANE_BULK
 from spillway.v1.simple_service_pb2 import SendRequest
 
 OPTIONS = ("delay", "deliver_at", "ttl", "lane")
 QUERY = ("tenant", "key", "id", "dedup_id", *OPTIONS)
+HEADERS_MAX = 32 * RECORDS_PER_REQUEST_MAX  # of all messages of a request
 _KEPT_HEADERS = ("Content-Type", "traceparent", "tracestate")
 _CURL_DEFAULT = "application/x-www-form-urlencoded"  # says nothing about the body
+
+_Option = str | int | float | None  # not Any, which would build whatever is nested in it
 
 
 class JsonMessage(msgspec.Struct, forbid_unknown_fields=True, gc=False):
@@ -39,10 +42,10 @@ class JsonRecord(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     tenant: str | None = None
     key: str | None = None
     dedup_id: str | None = None
-    delay: Any = None
-    deliver_at: Any = None
-    ttl: Any = None
-    lane: Any = None
+    delay: _Option = None
+    deliver_at: _Option = None
+    ttl: _Option = None
+    lane: _Option = None
 
 
 class JsonRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -57,9 +60,10 @@ _REQUEST = msgspec.json.Decoder(JsonRequest)
 
 def of_json(body: bytes, headers: Mapping[str, str]) -> SendRequest:
     """Returns the request of a JSON body. Raises Refusal."""
+    check_marks(body, b":", FIELDS_MAX)
     given = decoded(body, _REQUEST)
     request, once = SendRequest(list_errors=given.list_errors), _idempotency(headers)
-    add = request.records.add
+    add, header_count = request.records.add, 0
     for i, one in enumerate(given.records):
         record = add(destination=one.destination, tenant=one.tenant, key=one.key, dedup_id=one.dedup_id or (once and f"{once}-{i}"))
         event, message = one.message, record.message
@@ -69,6 +73,8 @@ def of_json(body: bytes, headers: Mapping[str, str]) -> SendRequest:
         if event.id:
             message.id = event.id
         if event.headers:
+            if (header_count := header_count + len(event.headers)) > HEADERS_MAX:
+                raise Refusal("TOO_LARGE", f"have more than {HEADERS_MAX} headers in all; split them", "records")
             message.headers.update(event.headers)
         if one.lane == "bulk":  # imports are what large requests are for
             record.lane, one.lane = LANE_BULK, None

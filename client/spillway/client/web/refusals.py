@@ -22,11 +22,12 @@ _HEADERS = {401: {"WWW-Authenticate": "Bearer"}, 405: {"Allow": "POST"}, 429: {"
 class Refusal(SpillwayError):
     """A request fails. `code` is a key of STATUSES, or else the request failed by a bug."""
 
-    def __init__(self, code: str, description: str, field: str = "") -> None:
+    def __init__(self, code: str, description: str, field: str = "", retry_seconds: int = 0) -> None:
         super().__init__(f"{field}: {description}" if field else description)
         self.code = code
         self.description = description
         self.field = field
+        self.retry_seconds = retry_seconds  # 0: as usual for its status
 
     def content(self) -> dict[str, Any]:
         """Returns the body of the answer."""
@@ -35,7 +36,8 @@ class Refusal(SpillwayError):
     def response(self) -> web.Response:
         """Returns the answer."""
         status = STATUSES.get(self.code, 500)
-        return json_response(self.content(), status, _HEADERS.get(status))
+        headers = {"Retry-After": str(self.retry_seconds)} if self.retry_seconds else _HEADERS.get(status)
+        return json_response(self.content(), status, headers)
 
 
 def invalid(field: str, description: str) -> Refusal:

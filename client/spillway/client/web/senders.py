@@ -9,6 +9,7 @@ from typing import NamedTuple
 from spillway.contract.secrets import signing_key
 
 TOLERANCE_SECONDS = 300  # for the time in a signature
+SIGNATURES_BYTES_MAX = 8 << 10  # that are read; a header can be repeated until it has a megabyte
 
 Headers = Mapping[str, str]
 
@@ -58,7 +59,7 @@ def fault(sender: Sender, secrets: list[str], headers: Headers, body: bytes, now
     if sender.header not in headers:
         return "is missing; give the sender the secret"
     for secret in secrets:
-        given, expected, time = sender.signed(secret, headers[sender.header], headers, body)
+        given, expected, time = sender.signed(secret, headers[sender.header][:SIGNATURES_BYTES_MAX], headers, body)
         if any(hmac.compare_digest(one.encode(), expected.encode()) for one in given):
             if time is None or (time.isdecimal() and len(time) < 12 and abs(now - int(time)) <= TOLERANCE_SECONDS):
                 return ""

@@ -16,7 +16,7 @@ def misfit(error: msgspec.ValidationError, shape: Any) -> tuple[str, str]:
     place = _PLACE.fullmatch(str(error))
     assert place is not None
     said, path = place[1], place[2] or ""
-    wanted = _type_at(shape, path)
+    wanted = _type_at(shape, path[:1000])  # the name of an unknown field can pose as a path of any length
 
     if found := re.fullmatch(r"Object (missing required|contains unknown) field `(.*)`", said, re.DOTALL):
         names = ", ".join(field.encode_name for field in getattr(wanted, "fields", ()))

@@ -5,7 +5,7 @@ import time
 
 from spillway.client.web.nodes import Nodes
 
-VALID_SECONDS = 30.0
+VALID_SECONDS = 300.0  # so that thousands of tokens need only a few checks a second
 TOKENS_MAX = 10_000  # as many as a cluster has
 
 
@@ -16,10 +16,15 @@ class Tokens:
         self._nodes = nodes
         self._valid_until: dict[str, float] = {}
 
+    def knows(self, token: str) -> bool:
+        """Returns whether a token was valid lately."""
+        return self._valid_until.get(token, 0.0) > time.monotonic()
+
     async def check(self, token: str) -> None:
         """Raises Refusal unless the token is valid."""
-        if self._valid_until.get(token, 0.0) < time.monotonic():
+        if not self.knows(token):
             await self._nodes.call("AdminService/GetCaller", b"", token)
+            self._valid_until.pop(token, None)
             if len(self._valid_until) >= TOKENS_MAX:
-                self._valid_until.clear()
+                del self._valid_until[next(iter(self._valid_until))]
             self._valid_until[token] = time.monotonic() + VALID_SECONDS
