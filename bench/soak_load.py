@@ -15,7 +15,7 @@ from bench.counters import DELIVERED, PRODUCED, STOP, Counters
 from bench.ledger import FAILING, IMPORTING, REPLAYING, Customer, Ledger, trouble_of
 from bench.tools import Tools
 
-CUSTOMERS_PER_SECOND = 1.0
+CUSTOMERS_PER_SECOND = 0.5
 BATCHES = 2  # that a customer sends before it leaves
 USERS = 6  # in a batch: new ones, of which two have two events, and two users of the batch before
 IMPORT_EVENTS = 100
