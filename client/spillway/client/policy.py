@@ -102,7 +102,7 @@ class DeliveryPolicy:
     weight: float | None = None
     # Give some tenants rules of their own, by name (1 to 1,000)
     tenants: Mapping[str, TenantPolicy] = field(default_factory=dict, hash=False)
-    # Allow fewer leases at a time while the destination throttles or fails, and more again while it works
+    # Allow the tenants that keep failing fewer leases at a time, together, and more again as they succeed
     adaptive_limit: AdaptiveLimit | None = None
     # Recognise a record's dedup_id in its queue for this long (1 s to 7 days, default 10 min)
     dedup_window: float | None = None

@@ -136,7 +136,7 @@ _TABLE = {
         Field("tenants", TENANTS, 1, 1000, topic=PACE,  # a destination stays well below what one entry of the log takes
               help="Give some tenants rules of their own, by name"),
         Field("adaptive_limit", "AdaptiveLimit", default={}, topic=PACE,
-              help="Allow fewer leases at a time while the destination throttles or fails, and more again while it works"),
+              help="Allow the tenants that keep failing fewer leases at a time, together, and more again as they succeed"),
         Field("dedup_window", SECONDS, 1, 7 * DAY, 600.0, topic=KEPT,  # each id takes up a row for this long
               help="Recognise a record's `dedup_id` in its queue for this long"),
         Field("backoff_factor", NUMBER, 1, 10, 2.0, "backoff.factor", FAILURES,
