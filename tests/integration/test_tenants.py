@@ -173,10 +173,12 @@ async def test_a_customer_breaks_its_endpoint_mends_it_and_asks_for_a_replay(nod
     await admin.update_tenants(name, [tenant("broken", receiver.url)])
     await eventually(all_kept)
     assert "thanks" in await asyncio.to_thread(spillway, *["attempts", name, "good"])
-    assert "1 message would be" in await asyncio.to_thread(spillway, *["replay", name, "--id evt-1 --since 1h --dry-run"])
+    said = await asyncio.to_thread(spillway, *["replay", name, "--id evt-1 --since 1h --dry-run"])
+    assert "1 message would be queued again; kept messages reach back to 20" in said
     killed = nodes.leader(passed.shard)
     killed.kill()
-    assert await admin.replay(name, "broken") == 36
+    replayed = await admin.replay(name, "broken")
+    assert replayed == 36 and replayed.oldest_time is not None and replayed.evicted_time is None
     await receiver.until(lambda: len(receiver.bodies("broken")) == 72)
     assert all([body[-1] for body in receiver.bodies("broken") if body[:-2] == key] == list("012012") for key in keys)
     assert all(headers["X-Who"] == headers["Spillway-Tenant"] for _, headers in receiver.requests)

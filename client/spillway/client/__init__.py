@@ -78,6 +78,7 @@ if TYPE_CHECKING:
         Receipt,
         Record,
         RedriveProgress,
+        Replayed,
         ReplicaReport,
         Retried,
         Route,
@@ -117,7 +118,7 @@ _HOMES = {
         "BackupProgress ClusterStatus DeadLetter Destination DestinationOrder DestinationReport DestinationStats DestinationsReport "
         "Explanation Failure FailureKind FoundMessage Gap Gate GateCause GivenUp GroupReport HttpTarget MessageFate NodeReport NodeState "
         "Peek PeekedMessage Problem ProcessReport Purged Receipt Record RedriveProgress ReplicaReport Retried Route RouteTarget "
-        "Attempt BulkRecord "
+        "Attempt BulkRecord Replayed "
         "StallCause StuckQueue Tenant TenantChange TenantStats Token TokenScope TopTenants WaitingQueue WayOut WayOutKind"),
     "spillway.client.outcomes": "Down Outcome Reject Release Retry Throttled",
     "spillway.client.policy": "AdaptiveLimit DeliveryPolicy Limit NackPolicy Retention TenantPolicy",
@@ -208,6 +209,7 @@ __all__ = [
     "RedriveProgress",
     "Reject",
     "Release",
+    "Replayed",
     "ReplicaReport",
     "ResourceExhausted",
     "Retention",

@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 from datetime import datetime
 from itertools import islice
 
-from spillway.client.admin_wire import attempt_from_pb, tenant_from_pb, tenant_to_pb
+from spillway.client.admin_wire import attempt_from_pb, replayed_from_pb, tenant_from_pb, tenant_to_pb
 from spillway.client.calls import TIMEOUT_SECONDS, Calls
 from spillway.client.errors import InvalidArgument, wrong_type
-from spillway.client.model import Attempt, Tenant, TenantChange
+from spillway.client.model import Attempt, Replayed, Tenant, TenantChange
 from spillway.contract.ids import unique_id
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX, TENANTS_PER_REQUEST_MAX
 from spillway.v1 import admin_service_pb2 as pb
@@ -77,7 +77,7 @@ class TenantCalls(Calls):
 
     async def replay(self, destination: str, tenant: str | None = None, key: str | None = None, *, since: datetime | None = None,
                      until: datetime | None = None, message_id: str = "", dry_run: bool = False,
-                     request_id: str = "", timeout: float = REPLAY_TIMEOUT_SECONDS) -> int:
+                     request_id: str = "", timeout: float = REPLAY_TIMEOUT_SECONDS) -> Replayed:
         """Queues delivered messages again, in their original order, and returns how many. `dry_run` only counts.
 
         Takes those that the broker accepted from `since` and before `until`, or those with a `message_id`. Raises InvalidArgument unless
@@ -94,7 +94,7 @@ class TenantCalls(Calls):
             raise InvalidArgument("until", "must be later than since")
         await self.attempts(destination, tenant or "", timeout=min(timeout, TIMEOUT_SECONDS))  # fails soon if no node can serve it
         response = await self._call(lambda stub, seconds: stub.ReplayMessages(request, timeout=seconds), timeout, timeout)
-        return int(response.messages)
+        return replayed_from_pb(response)
 
 
 def _in_calls(tenants: Iterable[Tenant]) -> Iterator[list[pb.Tenant]]:

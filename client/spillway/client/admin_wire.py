@@ -33,6 +33,7 @@ from spillway.client.model import (
     MessageFate,
     PeekedMessage,
     Problem,
+    Replayed,
     Route,
     RouteTarget,
     StallCause,
@@ -296,6 +297,13 @@ def tenant_from_pb(found: pb.Tenant) -> Tenant:
     """Translates the settings of a tenant."""
     return Tenant(found.name, endpoint_from_pb(found.http) if found.HasField("http") else None,
                   _policy_from_pb("TenantPolicy", found.policy) if found.HasField("policy") else None, found.disabled, found.filter)
+
+
+def replayed_from_pb(response: history_pb2.ReplayMessagesResponse) -> Replayed:
+    """Converts the result of a replay."""
+    replayed = Replayed(response.messages)
+    replayed.oldest_time, replayed.evicted_time = _moment_of(response, "oldest_time"), _moment_of(response, "evicted_time")
+    return replayed
 
 
 def attempt_from_pb(one: history_pb2.Attempt) -> Attempt:

@@ -116,6 +116,15 @@ class TenantChange:
     warnings: tuple[str, ...]  # what was stored but will not work
 
 
+class Replayed(int):
+    """The number of messages that a replay has queued. It also says how far back the replay reaches."""
+
+    oldest_time: datetime | None = None
+    """When the oldest kept message of the destination or tenant was accepted; None if none is kept."""
+    evicted_time: datetime | None = None
+    """Set if the replay may be incomplete: messages delivered up to this time were evicted, as `keep_delivered_bytes_max` was reached."""
+
+
 @dataclass(frozen=True, slots=True)
 class Attempt:
     """Describes one request to a receiver. Of a batch it names the first message that failed, or else the first one."""

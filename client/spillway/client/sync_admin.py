@@ -27,6 +27,7 @@ from spillway.client.model import (
     Purged,
     Receipt,
     RedriveProgress,
+    Replayed,
     Retried,
     Route,
     StuckQueue,
@@ -241,7 +242,7 @@ class Admin:
 
     def replay(self, destination: str, tenant: str | None = None, key: str | None = None, *, since: datetime | None = None,
                until: datetime | None = None, message_id: str = "", dry_run: bool = False, request_id: str = "",
-               timeout: float = REPLAY_TIMEOUT_SECONDS) -> int:
+               timeout: float = REPLAY_TIMEOUT_SECONDS) -> Replayed:
         """See `spillway.client.Admin.replay`."""
         return self._loop.run(self._admin.replay(destination, tenant, key, since=since, until=until, message_id=message_id, dry_run=dry_run,
                                                  request_id=request_id, timeout=timeout))

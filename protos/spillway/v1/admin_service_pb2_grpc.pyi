@@ -142,8 +142,10 @@ class AdminServiceStub:
     ListAttempts: _grpc.UnaryUnaryMultiCallable[_history_pb2.ListAttemptsRequest, _history_pb2.ListAttemptsResponse]
     """Lists the last attempts of a tenant, as long as it had one in the last seven days."""
     ReplayMessages: _grpc.UnaryUnaryMultiCallable[_history_pb2.ReplayMessagesRequest, _history_pb2.ReplayMessagesResponse]
-    """Appends copies of delivered messages to their queues, in their original order. INVALID_ARGUMENT
-    unless the destination's policy has `keep_delivered`.
+    """Appends copies of delivered messages to the bulk lanes of their queues, in their original order.
+    INVALID_ARGUMENT unless the destination's policy has `keep_delivered`. RESOURCE_EXHAUSTED if
+    some did not fit into their tenant's budget or half of the destination's. The others stay
+    queued, and a call with the same `request_id` queues the rest.
     """
     CreateRoute: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.CreateRouteRequest, _admin_service_pb2.CreateRouteResponse]
     """Creates a route. ALREADY_EXISTS if its source has one; INVALID_ARGUMENT if a filter does not
@@ -286,8 +288,10 @@ class AdminServiceAsyncStub(AdminServiceStub):
     ListAttempts: _aio.UnaryUnaryMultiCallable[_history_pb2.ListAttemptsRequest, _history_pb2.ListAttemptsResponse]  # type: ignore[assignment]
     """Lists the last attempts of a tenant, as long as it had one in the last seven days."""
     ReplayMessages: _aio.UnaryUnaryMultiCallable[_history_pb2.ReplayMessagesRequest, _history_pb2.ReplayMessagesResponse]  # type: ignore[assignment]
-    """Appends copies of delivered messages to their queues, in their original order. INVALID_ARGUMENT
-    unless the destination's policy has `keep_delivered`.
+    """Appends copies of delivered messages to the bulk lanes of their queues, in their original order.
+    INVALID_ARGUMENT unless the destination's policy has `keep_delivered`. RESOURCE_EXHAUSTED if
+    some did not fit into their tenant's budget or half of the destination's. The others stay
+    queued, and a call with the same `request_id` queues the rest.
     """
     CreateRoute: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.CreateRouteRequest, _admin_service_pb2.CreateRouteResponse]  # type: ignore[assignment]
     """Creates a route. ALREADY_EXISTS if its source has one; INVALID_ARGUMENT if a filter does not
@@ -619,8 +623,10 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _history_pb2.ReplayMessagesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_history_pb2.ReplayMessagesResponse, _abc.Awaitable[_history_pb2.ReplayMessagesResponse]]:
-        """Appends copies of delivered messages to their queues, in their original order. INVALID_ARGUMENT
-        unless the destination's policy has `keep_delivered`.
+        """Appends copies of delivered messages to the bulk lanes of their queues, in their original order.
+        INVALID_ARGUMENT unless the destination's policy has `keep_delivered`. RESOURCE_EXHAUSTED if
+        some did not fit into their tenant's budget or half of the destination's. The others stay
+        queued, and a call with the same `request_id` queues the rest.
         """
 
     @_abc_1.abstractmethod

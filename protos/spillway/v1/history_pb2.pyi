@@ -279,16 +279,32 @@ class ReplayMessagesResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     MESSAGES_FIELD_NUMBER: _builtins.int
+    OLDEST_TIME_FIELD_NUMBER: _builtins.int
+    EVICTED_TIME_FIELD_NUMBER: _builtins.int
     messages: _builtins.int
     """Number of messages queued again. With `validate_only`, the number that would be."""
+    @_builtins.property
+    def oldest_time(self) -> _timestamp_pb2.Timestamp:
+        """How far back a replay reaches: when the broker accepted the oldest kept message of the
+        destination, or of the tenant if the request names one. Not set if none is kept.
+        """
+
+    @_builtins.property
+    def evicted_time(self) -> _timestamp_pb2.Timestamp:
+        """Set if the replay may be incomplete: messages that were delivered up to this time were evicted
+        before `keep_delivered` had passed, as `keep_delivered_bytes_max` was reached.
+        """
+
     def __init__(
         self,
         *,
         messages: _builtins.int = ...,
+        oldest_time: _timestamp_pb2.Timestamp | None = ...,
+        evicted_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["evicted_time", b"evicted_time", "oldest_time", b"oldest_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted_time", b"evicted_time", "messages", b"messages", "oldest_time", b"oldest_time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

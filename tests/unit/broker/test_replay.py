@@ -82,3 +82,18 @@ async def test_a_replay_stops_at_a_budget_and_goes_on_in_order(leader, consumer,
     assert await replay(leader, tenant="v", request_id="once") == 5
     runs = [run for run in runs + await leader.drain(consumer) if run.tenant == "v"]
     assert payloads(runs) == many and {run.lane for run in runs} == {LANE_BULK}
+
+
+async def test_a_replay_says_how_far_back_it_reaches(leader, consumer):
+    async def reach(**fields):
+        response = await leader.admin("ReplayMessages", ReplayMessagesRequest(destination="d", validate_only=True, **fields))
+        return [getattr(response, name).seconds - START if response.HasField(name) else None for name in ("oldest_time", "evicted_time")]
+
+    assert [await reach(), await reach(tenant="u"), await reach(tenant="nobody")] == [[0, None], [4, None], [None, None]]
+    await leader.change(policy={"keep_delivered": {"seconds": 3600}, "keep_delivered_bytes_max": 1 << 20})
+    for _ in range(3):
+        leader.tick(1000)
+        await leader.put("d", bytes(300_000), tenant="large")
+        await leader.drain(consumer)
+    assert [await reach(), await reach(tenant="large"), await reach(tenant="t")] == [[0, 6], [7, 6], [0, None]]
+    assert await reach(tenant="large", start_time={"seconds": START + 7}) == [7, None]

@@ -56,9 +56,9 @@ class Replay:
             total.Clear()
             plan = await self._shards.plan(context)
             for shard in self._shards.own_part(plan):
-                total.messages += await self._replay(shard.number, request)
+                _add(total, await self._replay(shard.number, request))
             async for part in self._shards.others_of(plan, "ReplayMessages", request):
-                total.messages += part.messages
+                _add(total, part)
 
         await self._shards.insist(once)
         note(messages=total.messages)
@@ -76,19 +76,26 @@ class Replay:
             raise RequestError("destination", f"{request.destination!r} keeps no delivered messages; set keep_delivered (--keep-delivered) "
                                               "to keep those from now on")
 
-    async def _replay(self, number: int, request: pb.ReplayMessagesRequest) -> int:
-        """Queues the chosen messages of a shard, each page after the one before is stored. Returns their number. Raises Unavailable."""
-        count, after = 0, b""
+    async def _replay(self, number: int, request: pb.ReplayMessagesRequest) -> pb.ReplayMessagesResponse:
+        """Queues the chosen messages of a shard, each page after the one before is stored. Raises Unavailable."""
+        part, after = pb.ReplayMessagesResponse(), b""
         while page := self._page(number, gate_of(request), after):
             after = page[-1][0]
             chosen = [(place, row) for key, row in page if _fits(request, place := f"{number}-{sequence_of(key)}", row)]
-            count += len(chosen)
+            found = pb.ReplayMessagesResponse(messages=len(chosen))
+            found.oldest_time.FromMilliseconds(min(row.enqueue_ms for _, row in page))
+            _add(part, found)
             if chosen and not request.validate_only:
                 if (quota := current_quota()) is not None:
                     await quota.wait_for_records(len(chosen))
                 await self._queue(number, request, chosen)
             await asyncio.sleep(0)
-        return count
+
+        evicted_ms = self._shards.led_here(number).state.kept.dropped_ms(gate_of(request))
+        expired_ms = self._context.now_ms() - self._context.policy(request.destination.encode()).keep_delivered_ms
+        if evicted_ms > max(0, expired_ms, _ms(request.start_time) - 1):  # what was accepted later was also delivered later
+            part.evicted_time.FromMilliseconds(evicted_ms)
+        return part
 
     def _page(self, number: int, scope: bytes, after: bytes) -> list[tuple[bytes, KeptRow]]:
         page, size = [], 0
@@ -131,6 +138,14 @@ class Replay:
         await batch.call.done
         if batch.call.errors:
             raise Unavailable(f"shard {number}: the leader changed; ask again")
+
+
+def _add(total: pb.ReplayMessagesResponse, part: pb.ReplayMessagesResponse) -> None:
+    total.messages += part.messages
+    if part.HasField("oldest_time") and (not total.HasField("oldest_time") or _ms(part.oldest_time) < _ms(total.oldest_time)):
+        total.oldest_time.CopyFrom(part.oldest_time)
+    if _ms(part.evicted_time) > _ms(total.evicted_time):
+        total.evicted_time.CopyFrom(part.evicted_time)
 
 
 def _fits(request: pb.ReplayMessagesRequest, place: str, row: KeptRow) -> bool:

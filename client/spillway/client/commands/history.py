@@ -22,7 +22,7 @@ from spillway.client.commands.options import (
     seconds,
 )
 from spillway.client.commands.phrases import plural, scope, when
-from spillway.client.commands.printing import print_done, print_json, say
+from spillway.client.commands.printing import print_done, print_json, remark, say
 from spillway.client.commands.running import confirmed, run_admin
 from spillway.client.commands.tables import print_table
 
@@ -93,11 +93,15 @@ def replay(
         call = partial(admin.replay, destination, tenant, key, since=since, until=until, message_id=message_id or "", request_id=request_id)
         what = scope(destination, tenant, key)
         count = await call(dry_run=dry_run or not yes)
+        if count.evicted_time is not None:
+            remark(f"warning: some messages delivered up to {when(count.evicted_time)} are no longer kept; to keep more from now on, raise "
+                   "keep_delivered_bytes_max")
         if count and not dry_run and not yes:
             confirmed(f"send {plural(count, 'message')} of {what} again?", False)
             count = await call()
-        print_done(f"{what}: {plural(count, 'message')} {'would be ' if dry_run else ''}queued again", output, messages=count,
-                   dry_run=dry_run)
+        reach = f"kept messages reach back to {when(count.oldest_time)}" if count.oldest_time else "none are kept" if not count else ""
+        print_done(f"{what}: {plural(count, 'message')} {'would be ' if dry_run else ''}queued again{reach and '; '}{reach}", output,
+                   messages=int(count), dry_run=dry_run, oldest_time=plain(count.oldest_time), evicted_time=plain(count.evicted_time))
         return 0
 
     run_admin(connection, work)

@@ -1,6 +1,6 @@
 // Describes each change that the console can make. `counts` names the field that a dry run fills; `final` means it cannot be undone.
-// An `impossible` one only says why.
-import { name, plural, scopeName } from "./words.js";
+// An `impossible` one only says why. `adds` gives more words from the response of the dry run.
+import { name, plural, scopeName, time } from "./words.js";
 
 const REDRIVE_PER_SECOND = 1000;
 
@@ -60,7 +60,9 @@ export const remove = (scope, only) => ({
 export const replay = (scope, id) => ({
   label: "Send again", method: "ReplayMessages", request: { ...scope, message_id: id }, counts: "messages",
   nothing: "This message is no longer kept.",
-  says: (count) => `This adds ${plural(count, "message")} with the id “${name(id)}” to the end of ${scopeName(scope)}.`,
+  says: (count) => `This adds ${plural(count, "message")} with the id “${name(id)}” to the bulk lane of ${scopeName(scope)}.`,
+  adds: ({ oldest_time: oldest, evicted_time: evicted }) => (oldest ? ` Kept messages reach back to ${time(oldest)}.` : "")
+    + (evicted ? ` Some that were delivered up to ${time(evicted)} were evicted to make room.` : ""),
   did: (answer) => `Queued ${plural(answer.messages, "message")} again.`,
 });
 

@@ -20,9 +20,9 @@ export function Confirmations() {
 
 async function count(change, signal) {
   try {
-    return Number((await call(change.method, { ...change.request, validate_only: true }, { signal }))[change.counts]);
+    return await call(change.method, { ...change.request, validate_only: true }, { signal });
   } catch (error) {
-    if (error.code === "NOT_FOUND") return 0;
+    if (error.code === "NOT_FOUND") return {};
     throw error;
   }
 }
@@ -31,7 +31,10 @@ function Dialog({ change }) {
   const dialog = useRef();
   const stop = useRef(new AbortController()).current;
   const [state, setState] = useState(change.counts ? { text: "Counting …" } : { text: change.says(), ready: !change.impossible });
-  const counted = (count) => setState({ text: count ? change.says(count) : change.nothing, ready: count > 0 });
+  const counted = (answer) => {
+    const found = Number(answer[change.counts] ?? 0);
+    setState({ text: (found ? change.says(found) : change.nothing) + (change.adds?.(answer) ?? ""), ready: found > 0 });
+  };
   const failed = (error) => setState({ text: failure(error), tone: "notice bad" });
   useLayoutEffect(() => {
     dialog.current.showModal();
