@@ -12,7 +12,7 @@ import pytest
 from hypothesis import example, given, reject
 from hypothesis import strategies as st
 from spillway.broker.core import filters
-from spillway.broker.core.filters import FILTER_BYTES_MAX, FilterError, compile_filter
+from spillway.broker.core.filters import COMPILED_BYTES_MAX, FILTER_BYTES_MAX, Filter, FilterCache, FilterError, compile_filter
 
 HEADERS = {"kind": "order", "n": "3", "empty": ""}
 
@@ -153,6 +153,22 @@ def test_one_text_is_compiled_once() -> None:
     assert compile_filter("tenant == 'once'") is compile_filter("tenant == 'once'")
 
 
+def test_the_filters_of_many_tenants_stay_compiled() -> None:
+    texts = [f'has(headers.type) && headers.type in ["a", "b", "c{i}"] && key != "test"' for i in range(4400)]
+    cache = FilterCache(COMPILED_BYTES_MAX // 10)
+    first = [cache.compile(text) for text in texts]
+    assert all(cache.compile(one.text) is one for one in first)
+
+
+def test_large_filters_take_more_of_the_cache_and_those_in_use_stay() -> None:
+    cache = FilterCache(1 << 20)
+    used, idle = cache.compile("key == 'used'"), cache.compile("key == 'idle'")
+    for i in range(12):
+        cache.compile(f"size(key) in [{'1,' * 1000}{i}]")
+        assert cache.compile(used.text) is used
+    assert cache.compile(idle.text) is not idle
+
+
 class Panic(BaseException):
     """Stands for pyo3's PanicException, which is no Exception."""
 
@@ -167,14 +183,14 @@ def test_no_panic_of_the_library_escapes(error: BaseException, monkeypatch: pyte
     def compile_badly(text: str) -> Any:
         raise error
 
-    good = compile_filter.__wrapped__("tenant == 'x'")
+    good = Filter("tenant == 'x'")
     monkeypatch.setattr(good, "_program", Program())
     with pytest.raises(FilterError) as caught:
         good.matches({}, "", "", "")
     assert len(str(caught.value)) < 400
     monkeypatch.setattr(filters, "compile_expression", compile_badly)
     with pytest.raises(FilterError):
-        compile_filter.__wrapped__("tenant == 'x'")
+        Filter("tenant == 'x'")
 
 
 @pytest.mark.parametrize("signal", [KeyboardInterrupt, SystemExit, MemoryError])
@@ -184,7 +200,7 @@ def test_signals_of_the_process_are_not_swallowed(signal: type[BaseException]) -
         def execute(self, variables: dict[str, Any]) -> Any:
             raise signal
 
-    filter = compile_filter.__wrapped__("tenant == 'x'")
+    filter = Filter("tenant == 'x'")
     filter._program = Program()
     with pytest.raises(signal):
         filter.matches({}, "", "", "")
@@ -204,7 +220,7 @@ WORDS = ["headers", "tenant", "key", "id", "headers['a']", "headers.b", "'a'", '
 def test_anything_compiles_or_is_refused(text: str) -> None:
     """Compiling and matching raise nothing but FilterError, whatever the text."""
     try:
-        filter = compile_filter.__wrapped__(text)
+        filter = Filter(text)
     except FilterError:
         return
     for headers in ({}, {"a": "1", "b": "x"}, {"a": "", "k": "ü"}):

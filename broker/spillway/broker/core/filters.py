@@ -10,8 +10,8 @@ A filter gets only the headers that it names. One that looks at all headers take
 from __future__ import annotations
 
 import re
+from collections import OrderedDict
 from collections.abc import Mapping
-from functools import lru_cache
 from typing import Any, NamedTuple, NoReturn
 
 from spillway.contract.expressions import compile_expression
@@ -26,7 +26,7 @@ HEADERS_MAX = 256  # of a message, for filters that look at all headers
 SCAN_BYTES_MAX = 16 << 10  # of the headers' values, for filters that search them with macros or regular expressions
 REGEX_COST_MAX = 1000  # for all regular expressions of a filter; see _regex_cost
 ERROR_CHARS_MAX = 300
-COMPILED_MAX = 32_768  # filters that stay compiled; a usual one takes 4 KB
+COMPILED_BYTES_MAX = 128 << 20  # of the filters that stay compiled; a usual one takes 3 KB, the largest 300 KB
 VARIABLES = ("headers", "tenant", "key", "id")
 MACROS = frozenset(("all", "exists", "exists_one", "existsOne"))
 METHODS = MACROS | frozenset((
@@ -81,6 +81,7 @@ class Filter:
         self._names = found.headers  # that it reads; None: all
         self._scans = found.scans
         self.unpaid = 100 + 10 * len(found.tokens)  # microseconds that compiling took, roughly, until somebody counts them as work
+        self.size = 500 + 70 * len(found.tokens) + 3 * len(text)  # bytes of memory, fitted to measurements
         self.cost = found.cost  # of one evaluation, at most; see _Checker._cost
 
         program = _compile(text)
@@ -121,10 +122,27 @@ class Filter:
         return f"<Filter {self.text!r}>"
 
 
-@lru_cache(COMPILED_MAX)
-def compile_filter(text: str) -> Filter:
-    """Compiles a filter. Raises FilterError saying what is wrong with it, and where."""
-    return Filter(text)
+class FilterCache:
+    """Keeps the filters that were used last, up to a total size."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._room = bytes_max
+        self._filters: OrderedDict[str, Filter] = OrderedDict()
+
+    def compile(self, text: str) -> Filter:
+        """Returns a compiled filter. Raises FilterError saying what is wrong with it, and where."""
+        found = self._filters.get(text)
+        if found is not None:
+            self._filters.move_to_end(text)
+            return found
+        found = self._filters[text] = Filter(text)
+        self._room -= found.size
+        while self._room < 0:
+            self._room += self._filters.popitem(last=False)[1].size
+        return found
+
+
+compile_filter = FilterCache(COMPILED_BYTES_MAX).compile
 
 
 def check_over_json(text: str, variables: tuple[str, ...]) -> None:
