@@ -42,7 +42,7 @@ async def listed(world: World, **fields: Any) -> list[tuple[str, str, int]]:
 @pytest.mark.parametrize("page", [0, 1, 2, 7])
 async def test_queues_come_in_order(world: World, page: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Queues come in order, whatever the size of a page, and however many queues of a shard are read at once."""
-    monkeypatch.setattr(queues, "PAGE", 2)
+    monkeypatch.setattr(queues, "SCAN_PAGE", 2)
     for i, key in enumerate(("c", "a", "b", "", "e")):
         world.now += 1000
         await world.put("d", *[b"x"] * (i + 1), tenant="t", key=key)
@@ -68,7 +68,7 @@ async def test_what_a_queue_holds(world: World) -> None:
 @pytest.mark.parametrize("longest", [False, True])
 async def test_an_unordered_queue_is_one(world: World, longest: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """An unordered queue is listed as one, although each of its messages is stored as a queue of its own."""
-    monkeypatch.setattr(queues, "PAGE", 2)
+    monkeypatch.setattr(queues, "SCAN_PAGE", 2)
     world.know("d", policy=Policy(ordered=False))
     await world.put("d", *[b"x"] * 5, tenant="t", key="a")
     world.now += 1000

@@ -11,10 +11,9 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from spillway.broker.core.shard import Shard
-from spillway.broker.runtime.spare_time import SpareTime
+from spillway.broker.runtime.spare_time import SCAN_PAGE, SpareTime
 
 AT_ONCE_MAX = 256  # queues of a destination that are looked at in a row
-PAGE = 64  # of a search: well below a millisecond
 LOOK_MS = 1000  # a search is not repeated sooner
 
 
@@ -92,12 +91,12 @@ class Ages:
         best: tuple[bytes, int] | None = None
         start = b""
         while self._leads():
-            names = state.queue_names(destination + b"\0", start, PAGE)
+            names = state.queue_names(destination + b"\0", start, SCAN_PAGE)
             for name in names:
                 head = state.head_ms(name)
                 if head and (best is None or head < best[1]):
                     best = name, head
-            if len(names) < PAGE:
+            if len(names) < SCAN_PAGE:
                 self._note(destination, best, begun)
                 return
             start = names[-1] + b"\0"

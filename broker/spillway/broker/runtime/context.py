@@ -43,7 +43,7 @@ class Context:
     instruments: Instruments = field(default_factory=Instruments)
     lull: Lull = field(default_factory=Lull)
     searches: SpareTime = field(default_factory=lambda: SpareTime(lambda: 0.0))
-    """Paces the searches of all shards for their oldest messages."""
+    """Paces all scans of backlogs: for ages, lists and dry runs."""
     tenancy: Callable[[bytes], Tenancy] = NO_SETTINGS.tenancy
     """Returns how the tenants of a destination differ."""
     feature: Callable[[int], bool] = lambda level: True

@@ -2,16 +2,14 @@
 is."""
 from __future__ import annotations
 
-import asyncio
-
 from spillway.broker.core.policy import UNBOUNDED, UNLIMITED, Policy
 from spillway.broker.core.settings import AGES, BUDGETS, LIMITS
 from spillway.broker.runtime.lull import Lull
 from spillway.broker.runtime.meta import MetaRuntime
 from spillway.broker.runtime.shards import Shards
+from spillway.broker.runtime.spare_time import SCAN_PAGE, SpareTime
 
 AGES_SECONDS = 1.0
-AGES_PAGE = 512  # queues looked at before others get a turn
 
 
 def is_shared(policy: Policy) -> bool:
@@ -29,7 +27,8 @@ def has_age(policy: Policy) -> bool:
 class Holdings:
     """Looks at the shards that this node leads. Scopes are `destination` and `destination NUL tenant`."""
 
-    def __init__(self, shards: Shards, meta: MetaRuntime) -> None:
+    def __init__(self, shards: Shards, meta: MetaRuntime, spare_time: SpareTime) -> None:
+        self._spare_time = spare_time
         self._shards = shards
         self._meta = meta
         self.oldest: dict[bytes, int] = {}
@@ -68,15 +67,15 @@ class Holdings:
             for shard in list(self._shards.values()):
                 start = b""
                 while shard.leading:
-                    names = shard.state.queue_names(prefix, start, AGES_PAGE)
-                    for queue in names:
-                        head = shard.state.head_ms(queue)
-                        scope = queue[:queue.index(b"\0", len(prefix))]
-                        for key in (name, scope):
-                            if head and head < found.get(key, 1 << 62):
-                                found[key] = head
-                    await asyncio.sleep(0)
-                    if len(names) < AGES_PAGE:
+                    async with self._spare_time.page():
+                        names = shard.state.queue_names(prefix, start, SCAN_PAGE) if shard.leads() else []
+                        for queue in names:
+                            head = shard.state.head_ms(queue)
+                            scope = queue[:queue.index(b"\0", len(prefix))]
+                            for key in (name, scope):
+                                if head and head < found.get(key, 1 << 62):
+                                    found[key] = head
+                    if len(names) < SCAN_PAGE:
                         break
                     start = names[-1] + b"\0"
         self.oldest = found

@@ -106,7 +106,7 @@ class Node:
         self.on_demand = OnDemand(scheduler, meta.get, shards.take_turn)
         self.granting = Granting(context, scheduler, shards, unscheduled, self.timers, gates, self.on_demand)
         self.network = Network(members, links, self.reroute, scheduler)
-        self.holdings = Holdings(shards, meta)
+        self.holdings = Holdings(shards, meta, context.searches)
         self.reports = PeerReports(context, self.holdings, scheduler, gates, members, links, news,
                                    Pool(context, members, leaders, links, news), self._pooled)
         self.crowding = Crowding(context, shards, host.process.of)

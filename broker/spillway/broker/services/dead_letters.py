@@ -11,6 +11,7 @@ from spillway.broker.core import features
 from spillway.broker.core.rows import DeadRow, sequence_of
 from spillway.broker.errors import NotFound, RequestError, Unavailable
 from spillway.broker.runtime.shard import ShardRuntime
+from spillway.broker.runtime.spare_time import SCAN_PAGE
 from spillway.broker.services.audit import note
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.names import check_name
@@ -74,10 +75,7 @@ class DeadLetters:
         bytes_left = PAGE_BYTES_MAX
         more = True
         while more and len(response.dead_letters) < size and bytes_left > 0:
-            runtime = self._shards.shards[shard]
-            if not runtime.leading:
-                raise Unavailable(f"shard {shard}: the leader changed; ask again")
-            found = runtime.state.dead_letters(request.destination.encode(), None if tenant is None else tenant.encode(), after, AT_ONCE)
+            found = await self._read(self._shards.shards[shard], request.destination, tenant, after, AT_ONCE)
             more = len(found) == AT_ONCE
             for key, row in found:
                 if len(response.dead_letters) == size or bytes_left <= 0:
@@ -86,7 +84,6 @@ class DeadLetters:
                 response.dead_letters.append(_dead_letter(shard, key, row))
                 bytes_left -= len(row.body)
                 after = key
-            await asyncio.sleep(0)
 
         if more:
             response.next_page_token = shard_token(shard, after)
@@ -238,18 +235,23 @@ class DeadLetters:
         destination, tenant, key = scope_of_request(request)
         wanted = None if key is None else queue_key(destination, tenant or "", key)
         only = request.only if request.HasField("only") else None
-        after = b""
+        after, size = b"", SCAN_PAGE if request.validate_only else PAGE
         while only is None or only.shard == runtime.number:
-            if not runtime.leading:
-                raise Unavailable(f"shard {runtime.number}: the leader changed; ask again")
-            page = runtime.state.dead_letters(destination.encode(), None if tenant is None else tenant.encode(), after, PAGE)
+            page = await self._read(runtime, destination, tenant, after, size)
             if found := [(k, row) for k, row in page if (wanted is None or row.queue.partition(PART)[0] == wanted)
                          and (only is None or sequence_of(k) == only.sequence)]:
                 yield found
-            if len(page) < PAGE:
+            if len(page) < size:
                 return
             after = page[-1][0]
-            await asyncio.sleep(0)
+
+    async def _read(self, runtime: ShardRuntime, destination: str, tenant: str | None, after: bytes,
+                    size: int) -> list[tuple[bytes, DeadRow]]:
+        """Reads a page of dead letters in spare time. Raises Unavailable."""
+        async with self._shards.page():
+            if not runtime.leading:
+                raise Unavailable(f"shard {runtime.number}: the leader changed; ask again")
+            return runtime.state.dead_letters(destination.encode(), None if tenant is None else tenant.encode(), after, size)
 
     async def _redrive(self, led: list[ShardRuntime], request: pb.RedriveDeadLettersRequest, rate: float) -> AsyncIterator[int]:
         """Puts back the dead letters of shards that this node leads, at a rate. Yields how many are back. While a queue is leased, all its

@@ -6,6 +6,7 @@ from typing import Any
 
 from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.shard import ShardRuntime
+from spillway.broker.runtime.spare_time import SCAN_PAGE
 from spillway.broker.services.audit import note
 from spillway.broker.services.failures import failure_proto
 from spillway.broker.services.meta_leader import MetaLeader
@@ -61,26 +62,24 @@ class Messages:
         return total
 
     async def _purge(self, shard: ShardRuntime, request: pb.PurgeMessagesRequest, total: pb.PurgeMessagesResponse) -> None:
+        size = SCAN_PAGE if request.validate_only else PAGE
         for prefix, exact in prefixes_of(request):
             start = b""
             while True:
-                if not shard.leading:
-                    raise Unavailable(f"shard {shard.number}: the leader changed; ask again")
-                names = shard.state.queue_names(prefix, start, PAGE)
-                if exact:
-                    names = [name for name in names if name == prefix]
-                if request.validate_only:
-                    counts = [queue.count for name in names if (queue := shard.state.open(name)) is not None]
-                else:
+                async with self._shards.page():
+                    if not shard.leading:
+                        raise Unavailable(f"shard {shard.number}: the leader changed; ask again")
+                    names = [name for name in shard.state.queue_names(prefix, start, size) if not exact or name == prefix]
+                    counts = [queue.count for name in names if request.validate_only and (queue := shard.state.open(name)) is not None]
+                if not request.validate_only:
                     waiting = [shard.chores.purge(name) for name in names]
                     self._shards.wake(shard.number)
                     counts = await asyncio.gather(*waiting)
                 total.messages += sum(counts)
                 total.queues += sum(count > 0 for count in counts)
-                if exact or len(names) < PAGE:
+                if exact or len(names) < size:
                     break
                 start = names[-1] + b"\0"
-                await asyncio.sleep(0)
 
 
 def _peek(shard: ShardRuntime, name: bytes, limit: int) -> pb.PeekMessagesResponse:

@@ -5,14 +5,11 @@ page.
 """
 from __future__ import annotations
 
-import asyncio
-import heapq
-from collections.abc import AsyncIterator
-from itertools import chain
 from typing import Any
 
 from spillway.broker.runtime.shard import ShardRuntime
-from spillway.broker.services.messages import PAGE, PEEK_PARTS_MAX
+from spillway.broker.runtime.spare_time import SCAN_PAGE
+from spillway.broker.services.messages import PEEK_PARTS_MAX
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.pages import no_token, page_size, token, token_bytes
 from spillway.broker.services.scopes import parts_of
@@ -20,7 +17,7 @@ from spillway.broker.services.shard_leaders import ShardLeaders
 from spillway.contract.hashing import PART, queue_key
 from spillway.v1 import admin_service_pb2 as pb
 
-LIST_SECONDS = 30.0  # for another node's answer: a million queues take some seconds
+LIST_SECONDS = 120.0  # for another node's answer: a million queues take most of a minute, with the pauses
 _AFTER_PARTS = bytes([PART[0] + 1])  # appended to a queue's name, this sorts after all its parts and before the next queue
 
 Place = tuple[int, bytes]  # when the first message came, or 0 in a list by name; the queue's name
@@ -41,7 +38,7 @@ class Queues:
         after = _place_of_token(request.page_token)
         found: list[pb.WaitingQueue] = []
         for runtime in self._shards.shards.led():
-            found += await _listed(runtime, request, after, size + 1)  # one more tells whether there are others
+            found += await self._listed(runtime, request, after, size + 1)  # one more tells whether there are others
         elsewhere, more = await self._shards.list_elsewhere("ListQueues", request, response, LIST_SECONDS)
         found += elsewhere
         found.sort(key=lambda one: _place(request, one))
@@ -51,43 +48,37 @@ class Queues:
             response.next_page_token = token(since.to_bytes(8, "big") + name)
         return response
 
+    async def _listed(self, runtime: ShardRuntime, request: pb.ListQueuesRequest, after: Place, size: int) -> list[pb.WaitingQueue]:
+        """Returns the first `size` queues of a shard after a place. Returns fewer only if there are no more, though some may become empty
+        meanwhile."""
+        found: list[pb.WaitingQueue] = []
+        while len(found) < size and (places := await self._places(runtime, request, after, size - len(found))):
+            for i in range(0, len(places), SCAN_PAGE):
+                async with self._shards.page():
+                    if runtime.leading:
+                        found += [one for since, name in places[i:i + SCAN_PAGE] if (one := _described(runtime, name, since)) is not None]
+            after = places[-1]
+        return found
 
-async def _listed(runtime: ShardRuntime, request: pb.ListQueuesRequest, after: Place, size: int) -> list[pb.WaitingQueue]:
-    """Returns the first `size` queues of a shard after a place. Returns fewer only if there are no more, though some may become empty
-    meanwhile."""
-    found: list[pb.WaitingQueue] = []
-    while len(found) < size and (places := await _places(runtime, request, after, size - len(found))):
-        found += [one for since, name in places if (one := _described(runtime, name, since)) is not None]
-        after = places[-1]
-    return found
-
-
-async def _places(runtime: ShardRuntime, request: pb.ListQueuesRequest, after: Place, size: int) -> list[Place]:
-    """Returns up to `size` places after a given one, in the order of the request."""
-    prefix = request.destination.encode() + b"\0" + (request.tenant.encode() + b"\0" if request.HasField("tenant") else b"")
-    found: list[Place] = []
-    if not request.longest_waiting_first:
-        async for page in _queues(runtime, prefix, after[1] + _AFTER_PARTS if after[1] else b""):
-            found += [(0, whole) for whole in page]
-            if len(found) >= size:
+    async def _places(self, runtime: ShardRuntime, request: pb.ListQueuesRequest, after: Place, size: int) -> list[Place]:
+        """Returns up to `size` places after a given one, in the order of the request."""
+        prefix = request.destination.encode() + b"\0" + (request.tenant.encode() + b"\0" if request.HasField("tenant") else b"")
+        by_age = request.longest_waiting_first
+        start = after[1] + _AFTER_PARTS if after[1] and not by_age else b""
+        found: list[Place] = []
+        while by_age or len(found) < size:
+            async with self._shards.page():
+                page: dict[bytes, bytes] = {}  # name -> name of the first part
+                for name in runtime.state.queue_names(prefix, start, SCAN_PAGE) if runtime.leading else ():
+                    page.setdefault(name.partition(PART)[0], name)
+                places = ((runtime.state.head_ms(first) if by_age else 0, whole) for whole, first in page.items())
+                found += [place for place in places if not by_age or place > after]
+                found.sort()
+                del found[size:]
+            if not page:
                 break
-        return found[:size]
-    async for page in _queues(runtime, prefix, b""):
-        places = ((runtime.state.head_ms(first), whole) for whole, first in page.items())
-        found = heapq.nsmallest(size, chain(found, (place for place in places if place > after)))
-    return found
-
-
-async def _queues(runtime: ShardRuntime, prefix: bytes, start: bytes) -> AsyncIterator[dict[bytes, bytes]]:
-    """Yields pages of queues whose names begin with `prefix`, in the order of their names from `start` on: name -> name of the first
-    part."""
-    while runtime.leading and (names := runtime.state.queue_names(prefix, start, PAGE)):
-        page: dict[bytes, bytes] = {}
-        for name in names:
-            page.setdefault(name.partition(PART)[0], name)
-        yield page
-        start = next(reversed(page)) + _AFTER_PARTS
-        await asyncio.sleep(0)
+            start = next(reversed(page)) + _AFTER_PARTS
+        return found
 
 
 def _described(runtime: ShardRuntime, name: bytes, since: int) -> pb.WaitingQueue | None:

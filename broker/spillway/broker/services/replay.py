@@ -79,9 +79,13 @@ class Replay:
     async def _replay(self, number: int, request: pb.ReplayMessagesRequest) -> pb.ReplayMessagesResponse:
         """Queues the chosen messages of a shard, each page after the one before is stored. Raises Unavailable."""
         part, after = pb.ReplayMessagesResponse(), b""
-        while page := self._page(number, gate_of(request), after):
+        while True:
+            async with self._shards.page():
+                page = self._page(number, gate_of(request), after)
+                chosen = [(place, row) for key, row in page if _fits(request, place := f"{number}-{sequence_of(key)}", row)]
+            if not page:
+                break
             after = page[-1][0]
-            chosen = [(place, row) for key, row in page if _fits(request, place := f"{number}-{sequence_of(key)}", row)]
             found = pb.ReplayMessagesResponse(messages=len(chosen))
             found.oldest_time.FromMilliseconds(min(row.enqueue_ms for _, row in page))
             _add(part, found)
@@ -89,7 +93,6 @@ class Replay:
                 if (quota := current_quota()) is not None:
                     await quota.wait_for_records(len(chosen))
                 await self._queue(number, request, chosen)
-            await asyncio.sleep(0)
 
         evicted_ms = self._shards.led_here(number).state.kept.dropped_ms(gate_of(request))
         expired_ms = self._context.now_ms() - self._context.policy(request.destination.encode()).keep_delivered_ms

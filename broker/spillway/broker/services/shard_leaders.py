@@ -34,6 +34,7 @@ class ShardLeaders:
         self.count = context.config.shards
         self.shards = shards
         self.wake = context.wake
+        self.page = context.searches.page
         self.peer = peer
         self._leaders = leaders
         self._links = links

@@ -54,8 +54,9 @@ class StuckQueues:
         after = _place_of_token(request.page_token)
         found: list[pb.StuckQueue] = []
         for runtime in self._shards.shards.led():
-            found += _listed(runtime, request, after, size + 1)  # one more tells whether there are others
-            await asyncio.sleep(0)
+            async with self._shards.page():
+                if runtime.leading:
+                    found += _listed(runtime, request, after, size + 1)  # one more tells whether there are others
         elsewhere, more = await self._shards.list_elsewhere("ListStuckQueues", request, response, CALL_SECONDS)
         found += elsewhere
         found.sort(key=lambda one: _place(request.destination, one))
@@ -153,15 +154,18 @@ class StuckQueues:
     async def _stuck(self, runtime: ShardRuntime, request: Any, attempts_min: int, stuck_ms: int) -> AsyncIterator[list[Queue]]:
         """Yields the stuck queues of a shard that a request means, in pages. They have failed at least `attempts_min` times, and for at
         least `stuck_ms`. Raises Unavailable once another node leads."""
-        async for names in _names(runtime, request):
+        def among(names: list[bytes]) -> list[Queue]:
             if not runtime.leading:
                 raise Unavailable(f"shard {runtime.number}: the leader changed; ask again")
             now = self._now_ms()
-            found = [queue for name in names if (queue := runtime.state.open(name)) is not None and queue.attempts >= attempts_min
-                     and _since(runtime, name, now) <= now - stuck_ms]
-            if found:
+            return [queue for name in names if (queue := runtime.state.open(name)) is not None and queue.attempts >= attempts_min
+                    and _since(runtime, name, now) <= now - stuck_ms]
+
+        async for names in _names(runtime, request):
+            async with self._shards.page():
+                found = among(names)
+            if found := among([queue.key for queue in found]):  # they may have moved on during the pause
                 yield found
-            await asyncio.sleep(0)
 
 
 async def _names(runtime: ShardRuntime, request: Any) -> AsyncIterator[list[bytes]]:

@@ -1,7 +1,6 @@
 """Serves AdminService.ListTopTenants: finds the tenants of a destination that have the most messages."""
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 import grpc
@@ -30,12 +29,12 @@ class TopTenants:
 
         sums: dict[str, list[int]] = {}
         for shard in self._shards.shards.led():
-            # Take more of each shard than asked for: a tenant that is large in all of them may be first in none.
-            for messages, size, scope in _top(shard, request.destination, only):
-                one = sums.setdefault(scope.split(b"\0")[1].decode(), [0, 0])
-                one[0] += messages
-                one[1] += size
-            await asyncio.sleep(0)
+            async with self._shards.page():
+                # Take more of each shard than asked for: a tenant that is large in all of them may be first in none.
+                for messages, size, scope in _top(shard, request.destination, only) if shard.leading else ():
+                    one = sums.setdefault(scope.split(b"\0")[1].decode(), [0, 0])
+                    one[0] += messages
+                    one[1] += size
         response = pb.ListTopTenantsResponse()
         if not self._shards.peer:
             await self._add_others(request.destination, only, sums, response)

@@ -1,0 +1,91 @@
+"""Tests that scans of a backlog read it in small pages, and pause between them."""
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from spillway.broker.runtime.spare_time import AT_ONCE_SECONDS, PAUSES, SCAN_PAGE
+from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1.queue_service_pb2 import ProduceRecord
+
+QUEUES = 1500
+ROW_SECONDS = AT_ONCE_SECONDS / SCAN_PAGE
+
+
+class Work:
+    """Counts the rows that a node reads between its pauses. Only reading moves its clock."""
+
+    def __init__(self, world, monkeypatch):
+        self.rows, self.paused, self.stretches = 0, 0.0, [0]
+        real_sleep = asyncio.sleep
+
+        async def sleep(seconds):
+            if seconds:
+                self.paused += seconds
+                self.stretches.append(0)
+            await real_sleep(0)
+
+        monkeypatch.setattr(asyncio, "sleep", sleep)
+        monkeypatch.setattr(world.node.context.searches, "_clock", lambda: self.rows * ROW_SECONDS)
+        for shard in world.node.shards.values():
+            for name in ("queue_names", "dead_letters"):
+                monkeypatch.setattr(shard.state, name, self._counted(getattr(shard.state, name)))
+
+    def _counted(self, read):
+        def counted(*arguments):
+            found = read(*arguments)
+            self.rows += len(found)
+            self.stretches[-1] += len(found)
+            return found
+        return counted
+
+    def check(self, rows):
+        assert self.rows >= rows and max(self.stretches) <= 2 * SCAN_PAGE
+        assert self.paused >= PAUSES * (self.rows - 2 * SCAN_PAGE) * ROW_SECONDS
+
+
+@pytest.fixture
+async def backlog(leader):
+    await leader.change(policy={"tenant_retention": {"age_max": {"seconds": 3600}}, "ttl": {"seconds": 60}})
+    call = leader.ingest(*(ProduceRecord(destination="d", tenant="t", key=str(i), message={}) for i in range(QUEUES)))
+    while not call.done.done():
+        leader.host.turn()
+        await asyncio.sleep(0)
+    return leader
+
+
+@pytest.mark.parametrize(("method", "asked"), [
+    ("GetDestinationStats", pb.GetDestinationStatsRequest(name="d")),
+    ("ListQueues", pb.ListQueuesRequest(destination="d", longest_waiting_first=True)),
+    ("PurgeMessages", pb.PurgeMessagesRequest(destination="d", validate_only=True))])
+async def test_scans_of_queues_pause(backlog, monkeypatch, method, asked):
+    work = Work(backlog, monkeypatch)
+    await backlog.admin(method, asked)
+    work.check(QUEUES)
+
+
+async def test_scans_at_the_same_time_share_their_time(backlog, monkeypatch):
+    work = Work(backlog, monkeypatch)
+    await asyncio.gather(*(backlog.node.holdings.look_at_ages() for _ in range(3)))
+    work.check(3 * QUEUES)
+
+
+async def test_the_oldest_message_is_searched_once(backlog, monkeypatch):
+    await backlog.admin("GetDestinationStats", pb.GetDestinationStatsRequest(name="d"))
+    backlog.tick(5000)
+    work = Work(backlog, monkeypatch)
+    await backlog.admin("GetDestinationStats", pb.GetDestinationStatsRequest(name="d"))
+    assert work.rows == 0
+
+
+@pytest.mark.parametrize(("method", "asked"), [
+    ("ListDeadLetters", pb.ListDeadLettersRequest(destination="d", page_size=500)),
+    ("PurgeDeadLetters", pb.PurgeDeadLettersRequest(destination="d", validate_only=True)),
+    ("RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d", validate_only=True))])
+async def test_scans_of_dead_letters_pause(backlog, monkeypatch, method, asked):
+    for _ in range(30):
+        backlog.tick(61_000)
+    assert backlog.totals("d").dead == QUEUES
+    work = Work(backlog, monkeypatch)
+    await backlog.admin(method, asked)
+    work.check(500)
