@@ -11,7 +11,19 @@ from aiohttp import web
 from cluster_process import ClusterProcesses
 from doc_page import ROOT
 from doc_page import blocks as blocks_of
-from spillway.client import Batch, Client, DeliveryPolicy, Destination, Endpoint, HttpTarget, Record, Tenant, cli
+from spillway.client import (
+    Batch,
+    Client,
+    DeliveryPolicy,
+    Destination,
+    Endpoint,
+    HttpTarget,
+    Record,
+    ResourceExhausted,
+    Retention,
+    Tenant,
+    cli,
+)
 from spillway.client.dispatcher.broker import ClientBroker
 from spillway.client.dispatcher.dispatcher import Dispatcher
 
@@ -201,3 +213,24 @@ def test_the_lane_of_a_line_wins_over_the_option(spillway, tmp_path):
     spillway(f"produce lanes --json --lane bulk -f {tmp_path / 'events'}")
     got = [json.loads(line) for line in spillway("consume lanes --count 2 -o jsonl").splitlines() if line.startswith("{")]
     assert {one["payload"]: one.get("lane") for one in got} == {"old": "bulk", "new": None}
+
+
+async def test_a_full_tenant_stops_no_replay_of_others_on_any_node(nodes):
+    async with Client(nodes.addresses) as client, client.producer() as producer:
+        admin = client.admin
+        await admin.create_destination(Destination("full", DeliveryPolicy(keep_delivered=3600)))
+        await producer.send_many([Record("full", bytes(size), tenant, str(key)) for tenant, size in (("a", 2000), ("b", 1))
+                                  for key in range(30)])
+        async with asyncio.timeout(SECONDS_MAX), client.consumer("full") as consumer:
+            count = 0
+            async for run in consumer:
+                await run.ack()
+                if (count := count + 1) == 60:
+                    break
+        await admin.update_destination(Destination("full", DeliveryPolicy(keep_delivered=3600, tenant_retention=Retention(bytes_max=1500))))
+        async with asyncio.timeout(SECONDS_MAX):
+            while await admin.replay("full", dry_run=True) != 60:
+                await asyncio.sleep(0.05)
+        with pytest.raises(ResourceExhausted, match="incomplete: tenant 'a'"):
+            await admin.replay("full")
+        assert len([queue async for queue in admin.list_queues("full", "b", longest_waiting_first=True)]) == 30

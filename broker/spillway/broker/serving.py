@@ -77,7 +77,8 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
     return AdminService(
         Catalogue(leader, node.context.config.payload_bytes_max, overview.report, tenants.exist), stats, overview, explain,
         Find(leader, shards, explain, node.spare_time, now_ms), Messages(leader, shards), Queues(leader, shards),
-        StuckQueues(leader, shards, gates, node.levels, now_ms), DeadLetters(leader, shards), TopTenants(leader, shards),
+        StuckQueues(leader, shards, gates, node.levels, now_ms), DeadLetters(node.context, leader, shards, node.budgets),
+        TopTenants(leader, shards),
         OperatedGates(leader, shards, gates, now_ms), Routes(leader), Tokens(leader, now_ms), tenants, Attempts(leader, shards, now_ms),
         Replay(node.context, leader, shards, node.disk, node.budgets))
 

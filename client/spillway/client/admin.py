@@ -29,7 +29,7 @@ from spillway.client.admin_wire import (
     token_from_pb,
     waiting_from_pb,
 )
-from spillway.client.calls import TIMEOUT_SECONDS, translated
+from spillway.client.calls import ATTEMPT_SECONDS_MAX, TIMEOUT_SECONDS, translated
 from spillway.client.connection import Channels, answers
 from spillway.client.errors import (
     DestinationNotFound,
@@ -241,12 +241,14 @@ class Admin(TenantCalls):
         DestinationNotFound. If shards do not answer, raises Unavailable after the queues of the others."""
         request = pb.ListQueuesRequest(destination=destination, tenant=tenant, longest_waiting_first=longest_waiting_first,
                                        page_size=PAGE_SIZE if longest_waiting_first else STATS_PAGE_SIZE)
-        async for one in self._queues(lambda stub: stub.ListQueues, request, timeout):
+        attempt_seconds_max = timeout if longest_waiting_first else ATTEMPT_SECONDS_MAX  # another node would only begin the scan again
+        async for one in self._queues(lambda stub: stub.ListQueues, request, timeout, attempt_seconds_max):
             yield waiting_from_pb(one)
 
-    async def _queues(self, method: Callable[[Any], Any], request: Any, timeout: float) -> AsyncIterator[Any]:
+    async def _queues(self, method: Callable[[Any], Any], request: Any, timeout: float,
+                      attempt_seconds_max: float = ATTEMPT_SECONDS_MAX) -> AsyncIterator[Any]:
         missing: set[int] = set()
-        async for page in self._pages(method, request, timeout):
+        async for page in self._pages(method, request, timeout, attempt_seconds_max):
             missing.update(page.shards_missing)
             for one in page.queues:
                 yield one

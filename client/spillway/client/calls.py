@@ -53,11 +53,12 @@ class Calls:
                 await asyncio.sleep(min(backoff.next(), max(deadline - loop.time(), 0)))
         raise last
 
-    async def _pages(self, method: Callable[[Any], Any], request: Any, timeout: float) -> AsyncIterator[Any]:
+    async def _pages(self, method: Callable[[Any], Any], request: Any, timeout: float,
+                     attempt_seconds_max: float = ATTEMPT_SECONDS_MAX) -> AsyncIterator[Any]:
         """Yields the pages of a list, each with a `timeout` of its own. A caller who asks for the second page probably wants the rest, too.
         So from then on, the next page is fetched while the caller works on the present one."""
         def fetch() -> Awaitable[Any]:
-            return self._call(lambda stub, seconds: method(stub)(request, timeout=seconds), timeout)
+            return self._call(lambda stub, seconds: method(stub)(request, timeout=seconds), timeout, attempt_seconds_max)
 
         page = await fetch()
         yield page

@@ -335,6 +335,8 @@ class AdminServiceServicer:
         messages, at a limited rate. Their age starts again from zero, and they lose the TTL that their
         producer gave them. Runs as long as the caller listens. What was put back stays there, and a
         later call continues. NOT_FOUND if the destination does not exist or has no such dead letter.
+        Waits for room in the tenant's budget and in half of the destination's. RESOURCE_EXHAUSTED if
+        some stay dead letters, because there was none for 10 s.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -76,6 +76,8 @@ class AdminServiceStub:
     messages, at a limited rate. Their age starts again from zero, and they lose the TTL that their
     producer gave them. Runs as long as the caller listens. What was put back stays there, and a
     later call continues. NOT_FOUND if the destination does not exist or has no such dead letter.
+    Waits for room in the tenant's budget and in half of the destination's. RESOURCE_EXHAUSTED if
+    some stay dead letters, because there was none for 10 s.
     """
     ListQueues: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.ListQueuesRequest, _admin_service_pb2.ListQueuesResponse]
     """Lists queues that have messages, in pages: by name, or those whose first message has waited
@@ -222,6 +224,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     messages, at a limited rate. Their age starts again from zero, and they lose the TTL that their
     producer gave them. Runs as long as the caller listens. What was put back stays there, and a
     later call continues. NOT_FOUND if the destination does not exist or has no such dead letter.
+    Waits for room in the tenant's budget and in half of the destination's. RESOURCE_EXHAUSTED if
+    some stay dead letters, because there was none for 10 s.
     """
     ListQueues: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.ListQueuesRequest, _admin_service_pb2.ListQueuesResponse]  # type: ignore[assignment]
     """Lists queues that have messages, in pages: by name, or those whose first message has waited
@@ -431,6 +435,8 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         messages, at a limited rate. Their age starts again from zero, and they lose the TTL that their
         producer gave them. Runs as long as the caller listens. What was put back stays there, and a
         later call continues. NOT_FOUND if the destination does not exist or has no such dead letter.
+        Waits for room in the tenant's budget and in half of the destination's. RESOURCE_EXHAUSTED if
+        some stay dead letters, because there was none for 10 s.
         """
 
     @_abc_1.abstractmethod

@@ -9,9 +9,9 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 from node_world import Refused, World, payloads
 from spillway.broker.core.directory import Hold
-from spillway.broker.core.policy import Policy
+from spillway.broker.core.policy import Policy, Retention
 from spillway.broker.runtime import chores
-from spillway.broker.services import dead_letters
+from spillway.broker.services import redrive
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_REJECT, OUTCOME_RETRY, OUTCOME_THROTTLED
 
@@ -188,6 +188,35 @@ async def test_redrive_of_one_queue_or_tenant_leaves_the_others(world: World) ->
     assert (world.totals("d").dead, world.totals("d").messages) == (2, 2)
 
 
+@pytest.mark.parametrize("policy", [Policy(retention=Retention(6000)), Policy(retention=Retention(6000), tenant_retention=Retention(2000))])
+async def test_a_redrive_leaves_room_for_the_neighbours(world: World, policy: Policy, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A tenant that does not fit is skipped, with its later dead letters, however small. Other tenants' are put back."""
+    monkeypatch.setattr(redrive, "ROOM_SECONDS", 0)
+    await kill(world, "d", *[bytes(900)] * 8, b"last", tenant="a")
+    await kill(world, "d", b"b", tenant="b")
+    world.know("d", policy=policy)
+    world.clock_runs = True
+    with pytest.raises(Refused, match=r"RESOURCE_EXHAUSTED.*the redrive is incomplete"):
+        await world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d", messages_per_second=1e5))
+    await world.put("d", bytes(1500), tenant="neighbour")
+    assert set(payloads(await world.drain(world.consumer(100)))) == {bytes(900), b"b", bytes(1500)}
+
+
+async def test_a_redrive_goes_on_as_deliveries_make_room(world: World) -> None:
+    many = [b"%0900d" % i for i in range(6)]
+    await kill(world, "d", *many)
+    world.know("d", policy=Policy(tenant_retention=Retention(2000)))
+    world.clock_runs = True
+    running = asyncio.ensure_future(world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(
+        destination="d", messages_per_second=1e5)))
+    consumer, runs = world.consumer(100), []
+    while not running.done():
+        assert world.totals("d").size <= 2000
+        runs += await world.drain(consumer)
+        world.tick(100)
+    assert (await running)[-1].done and payloads(runs + await world.drain(consumer)) == many
+
+
 async def test_redrive_waits_for_a_leased_queue_and_keeps_its_order(world: World) -> None:
     """A redrive waits for a leased queue, and then keeps its order. Other queues do not wait."""
     world.clock_runs = True
@@ -197,13 +226,13 @@ async def test_redrive_waits_for_a_leased_queue_and_keeps_its_order(world: World
     consumer = world.consumer(1)
     run, = await world.take(consumer)
     assert payloads([run]) == [b"3"]
-    redrive = asyncio.ensure_future(world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(
+    redriving = asyncio.ensure_future(world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(
         destination="d", messages_per_second=1e5)))
     for _ in range(50):
         await asyncio.sleep(0.002)
-    assert not redrive.done() and world.totals("d").dead == 3
+    assert not redriving.done() and world.totals("d").dead == 3
     world.settle(run)
-    answers = await redrive
+    answers = await redriving
     assert answers[-1].redriven == 4
     runs = await world.take(world.consumer(10))
     assert {r.key: payloads([r]) for r in runs} == {"busy": [b"0", b"1", b"2", b"4"], "free": [b"9"]}
@@ -217,7 +246,7 @@ async def test_redrive_keeps_the_order_of_a_queue_that_was_leased_for_a_moment(w
     await world.put("d", b"3", key="busy")
     consumer = world.consumer(1)
     run, = await world.take(consumer)
-    redrive = asyncio.ensure_future(world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(
+    redriving = asyncio.ensure_future(world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(
         destination="d", messages_per_second=20)))  # one at a time
     await asyncio.sleep(0.02)
     world.settle(run)
@@ -227,24 +256,24 @@ async def test_redrive_keeps_the_order_of_a_queue_that_was_leased_for_a_moment(w
         for run in await world.take(consumer):
             got += payloads([run])
             world.settle(run)
-        if redrive.done():
+        if redriving.done():
             break
-    await redrive
+    await redriving
     got += payloads(await world.take(world.consumer(10)))
     assert got == [b"0", b"1", b"2"]
 
 
 async def test_redrive_keeps_its_rate(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """A redrive at 10 messages a second puts back at most four in three tenths of a second."""
-    monkeypatch.setattr(dead_letters, "REDRIVE_SLICE_SECONDS", 0.01)
+    monkeypatch.setattr(redrive, "SLICE_SECONDS", 0.01)
     world.clock_runs = True
     await kill(world, "d", *[b"%d" % i for i in range(20)])
-    redrive = asyncio.ensure_future(world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(
+    redriving = asyncio.ensure_future(world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(
         destination="d", messages_per_second=10)))
     await asyncio.sleep(0.3)
     assert 1 <= world.totals("d").redriven <= 4
-    redrive.cancel()
-    await asyncio.gather(redrive, return_exceptions=True)
+    redriving.cancel()
+    await asyncio.gather(redriving, return_exceptions=True)
     before = world.totals("d").redriven
     await asyncio.sleep(0.2)
     world.host.turn()

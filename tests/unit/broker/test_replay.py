@@ -1,8 +1,14 @@
 """Tests that delivered messages are sent again as they were asked for."""
 from __future__ import annotations
 
+import asyncio
+from types import SimpleNamespace
+
 import pytest
 from node_world import Refused, payloads
+from spillway.broker.services.quotas import enter_quota
+from spillway.broker.services.shard_leaders import ShardLeaders, parse_shards
+from spillway.broker.serving import admin_service
 from spillway.v1.history_pb2 import ReplayMessagesRequest
 from spillway.v1.queue_service_pb2 import LANE_BULK
 
@@ -97,3 +103,60 @@ async def test_a_replay_says_how_far_back_it_reaches(leader, consumer):
         await leader.drain(consumer)
     assert [await reach(), await reach(tenant="large"), await reach(tenant="t")] == [[0, 6], [7, 6], [0, None]]
     assert await reach(tenant="large", start_time={"seconds": START + 7}) == [7, None]
+
+
+async def test_a_full_tenant_does_not_stop_the_replay_of_the_others(leader, consumer):
+    for key in "0123":
+        await leader.put("d", *[bytes(100)] * 300, bytes(1), tenant="a-full", key=key)
+        await leader.put("d", key.encode(), tenant="z", key=key)
+    await leader.drain(consumer)
+    await leader.change(policy={"keep_delivered": {"seconds": 3600}, "tenant_retention": {"bytes_max": 3000}})
+    with pytest.raises(Refused, match="incomplete: tenant 'a-full'"):
+        await replay(leader)
+    runs = await leader.drain(consumer)
+    assert sorted(payloads([run for run in runs if run.tenant != "a-full"])) == sorted([b"0", b"1", b"2", b"3"] * 2 + [b"u"])
+    assert set(payloads([run for run in runs if run.tenant == "a-full"])) == {bytes(100)}  # the small one has not overtaken
+
+
+async def test_without_a_budget_a_replay_leaves_room_on_the_disk(leader, consumer):
+    async def look():
+        spare = (1 << 20) - leader.totals("d").size
+        await leader.node.crowding.look(1 << 40, leader.node.context.config.disk_free_bytes_min + spare)
+
+    await leader.put("d", *[bytes(10_000)] * 100, tenant="v")
+    await leader.drain(consumer)
+    for _ in range(3):
+        await look()
+        with pytest.raises(Refused, match="half of its room on the disk"):
+            await replay(leader, tenant="v")
+    await look()
+    assert leader.totals("d").size > 250_000
+    await leader.put("d", b"new", tenant="neighbour")
+
+
+@pytest.mark.parametrize("elsewhere", [False, True])
+async def test_copies_count_towards_the_rate_of_the_caller(leader, consumer, monkeypatch, elsewhere):
+    """It does not matter which node leads their shard. Dry runs are free."""
+    paid = []
+
+    async def pay(count):
+        assert leader.totals("d").messages <= sum(paid)
+        paid.append(count)
+
+    async def plan(self, context):
+        return {"n2": [1, 2]} if not isinstance(context, list) else {self.own: context}
+
+    async def at(self, node, method, request, timeout, metadata):
+        async def there():
+            enter_quota(None)
+            return await admin_service(leader.node).ReplayMessages(request, parse_shards(metadata[0][1]))
+        return await asyncio.create_task(there())
+
+    await leader.put("d", *[b"x"] * 700, tenant="v")
+    await leader.drain(consumer)
+    if elsewhere:
+        monkeypatch.setattr(ShardLeaders, "plan", plan)
+        monkeypatch.setattr(ShardLeaders, "at", at)
+    enter_quota(SimpleNamespace(rated=True, wait_for_records=pay))
+    assert await replay(leader, tenant="v", validate_only=True) == 700 and not paid
+    assert await replay(leader, tenant="v") == sum(paid) == leader.totals("d").messages == 700

@@ -41,9 +41,11 @@ class Budgets:
         `size` bytes more. They then count, and `charged` is told where. What is judged with the same `now` adds up."""
         if (why := self._crowding.refusal(destination)) is not None:
             return why
-        budgets = self._of(policy, destination, scope)
+        return self._charge(self._of(policy, destination, scope), size, now or self._context.now_ms(), charged)
+
+    def _charge(self, budgets: list[tuple[bytes, Retention]], size: int, now: int, charged: list[Usage] | None) -> str | None:
         for name, budget in budgets:
-            if (why := self._exceeded(name, budget, size, now or self._context.now_ms())) is not None:
+            if (why := self._exceeded(name, budget, size, now)) is not None:
                 return f"{_words(name)} is over its retention budget{why}"
         for name, _ in budgets:
             usage = self._usage[name]
@@ -72,12 +74,18 @@ class Budgets:
         return [one for one in ((destination, policy.retention), (scope, own)) if one[1] != UNBOUNDED]
 
     def refusal_of_copy(self, policy: Policy, destination: bytes, scope: bytes, size: int) -> str | None:
-        """Does what `refusal` does for a replay, which must leave half of the destination's budget to new messages."""
+        """Does what `refusal` does for a message that is replayed or redriven. These must leave half of the destination's budget, or of its
+        room on the disk, to new messages. Budgets of age do not apply: such a message starts at age 0, and makes nothing else older."""
+        now = self._context.now_ms()
         if most := policy.retention.bytes_max:
-            half = Retention(max(1, most // 2))
-            if self._exceeded(destination, half, size, self._context.now_ms()) is not None:
+            # An empty destination takes one of any size, or a large one would never fit.
+            if self._exceeded(destination, Retention(max(1, most // 2)), size, now) is not None and self._usage[destination].size:
                 return f"{_words(destination)} keeps half of its retention budget for new messages"
-        return self.refusal(policy, destination, scope, size)
+        elif not self._crowding.takes_copy(destination, size):
+            return f"{_words(destination)} keeps half of its room on the disk for new messages"
+
+        budgets = [(name, Retention(budget.bytes_max)) for name, budget in self._of(policy, destination, scope)]
+        return self._charge(budgets, size, now, None)
 
     def _exceeded(self, scope: bytes, budget: Retention, size: int, now: int) -> str | None:
         usage = self._usage.get(scope)

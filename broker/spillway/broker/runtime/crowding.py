@@ -29,6 +29,7 @@ class Crowding:
         self._context = context
         self._shards = shards
         self._room = 0
+        self._copies_room = 1 << 62
         self.sizes: dict[bytes, int] = {}  # bytes of the messages of each destination that holds too much
         self.changes = 0  # how often the set of these destinations has changed
 
@@ -43,8 +44,11 @@ class Crowding:
         """Finds these destinations anew, for a disk of `total` bytes of which `free` are left."""
         config = self._context.config
         room = max(0, free - config.disk_free_bytes_min) * config.destination_disk_percent // 100
+        # The room shrinks as copies come. With this part of what is free, they end at half of what a destination may hold.
+        percent = config.destination_disk_percent or 100
+        self._copies_room = max(0, free - config.disk_free_bytes_min) * percent // (200 + percent)
         found: dict[bytes, int] = {}
-        if config.destination_disk_percent and total - free > room:  # otherwise no destination can hold that much
+        if config.destination_disk_percent and total - free > self._copies_room:  # otherwise no destination can hold that much
             states = [runtime.state for runtime in list(self._shards.values())]
             for state in states:  # a destination over the limit exceeds an equal part of it in at least one shard
                 found.update(dict.fromkeys(_larger(state.counters.values(), room // len(states) // self._parts), 0))
@@ -65,6 +69,11 @@ class Crowding:
             log.info("destination=%s takes messages again", name.decode())
         self.changes += found.keys() != self.sizes.keys()
         self.sizes, self._room = found, room
+
+    def takes_copy(self, destination: bytes, size: int) -> bool:
+        """Returns whether a destination would hold at most half of what it may with `size` bytes more."""
+        counters = (runtime.state.counters.get(destination) for runtime in self._shards.values())
+        return sum(one.size for one in counters if one is not None) + self.elsewhere.get(destination, 0) + size <= self._copies_room
 
     def refusal(self, destination: bytes) -> str | None:
         """Returns why a destination takes no more, in words; None if it does."""

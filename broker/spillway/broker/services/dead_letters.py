@@ -2,20 +2,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc
 from spillway.broker.core import features
 from spillway.broker.core.rows import DeadRow, sequence_of
-from spillway.broker.errors import NotFound, RequestError, Unavailable
+from spillway.broker.errors import NotFound, RequestError, TooMuch, Unavailable
+from spillway.broker.runtime.budgets import Budgets
+from spillway.broker.runtime.context import Context
 from spillway.broker.runtime.shard import ShardRuntime
 from spillway.broker.runtime.spare_time import SCAN_PAGE
 from spillway.broker.services.audit import note
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.names import check_name
 from spillway.broker.services.pages import PAGE_BYTES_MAX, page_size, shard_position, shard_token
+from spillway.broker.services.redrive import Redrive
 from spillway.broker.services.scopes import scope_of_request
 from spillway.broker.services.shard_leaders import (
     CALL_SECONDS,
@@ -23,6 +25,7 @@ from spillway.broker.services.shard_leaders import (
     RETRY_SECONDS,
     RETRY_SECONDS_MAX,
     ShardLeaders,
+    is_exhausted,
     is_unavailable,
     metadata_of,
 )
@@ -33,15 +36,14 @@ from spillway.v1.message_pb2 import Message
 PAGE = 256
 AT_ONCE = 16  # dead letters that are read from the store together; each may be as large as a message
 REDRIVE_PER_SECOND, REDRIVE_PER_SECOND_MIN, REDRIVE_PER_SECOND_MAX = 100.0, 0.1, 100_000.0
-REDRIVE_SLICE_SECONDS = 0.1
-REDRIVE_SLICE_MAX = 1024
-REDRIVE_BLOCKED_MAX = 10_000  # dead letters that wait for the lease of their queue to end
 
 
 class DeadLetters:
     """Handles the calls about dead letters."""
 
-    def __init__(self, leader: MetaLeader, shards: ShardLeaders) -> None:
+    def __init__(self, context: Context, leader: MetaLeader, shards: ShardLeaders, budgets: Budgets) -> None:
+        self._context = context
+        self._budgets = budgets
         self._leader = leader
         self._shards = shards
 
@@ -191,6 +193,7 @@ class DeadLetters:
         total = sum(count for _, count in found.values())
         counts = dict.fromkeys(found, 0)
         changed = asyncio.Event()
+        refusals: list[Exception] = []
 
         async def one(node: str, shards: list[int], count: int) -> None:
             part = pb.RedriveDeadLettersRequest()
@@ -207,12 +210,20 @@ class DeadLetters:
                         counts[node] = answer.redriven
                         changed.set()
 
+        async def patient(node: str, shards: list[int], count: int) -> None:
+            try:
+                await one(node, shards, count)
+            except (TooMuch, grpc.aio.AioRpcError) as error:
+                if not is_exhausted(error):
+                    raise
+                refusals.append(error)  # other nodes have other tenants
+
         def ended(work: asyncio.Future[Any]) -> None:
             changed.set()
             if not work.cancelled():
                 work.exception()  # marks the error as seen, as the caller may be gone by now
 
-        work = asyncio.gather(*(one(node, *what) for node, what in found.items()))
+        work = asyncio.gather(*(patient(node, *what) for node, what in found.items()))
         work.add_done_callback(ended)
         try:
             while not work.done():
@@ -220,6 +231,8 @@ class DeadLetters:
                 changed.clear()
                 yield sum(counts.values())
             await work
+            if refusals:
+                raise refusals[0]
         finally:
             work.cancel()
 
@@ -254,66 +267,14 @@ class DeadLetters:
             return runtime.state.dead_letters(destination.encode(), None if tenant is None else tenant.encode(), after, size)
 
     async def _redrive(self, led: list[ShardRuntime], request: pb.RedriveDeadLettersRequest, rate: float) -> AsyncIterator[int]:
-        """Puts back the dead letters of shards that this node leads, at a rate. Yields how many are back. While a queue is leased, all its
-        dead letters wait, so that they keep their order."""
-        back = 0
-        size = max(1, min(REDRIVE_SLICE_MAX, int(rate * REDRIVE_SLICE_SECONDS)))
-        loop = asyncio.get_running_loop()
-        due = loop.time()
-        blocked: dict[tuple[ShardRuntime, bytes], deque[tuple[bytes, DeadRow]]] = {}
-        waiting = 0
-
-        async def put(runtime: ShardRuntime, letters: list[tuple[bytes, DeadRow]]) -> int:
-            nonlocal due, waiting
-            due = max(due, loop.time() - REDRIVE_SLICE_SECONDS) + len(letters) / rate
-            results = [runtime.chores.redrive(key, len(row.body)) for key, row in letters]
-            self._shards.wake(runtime.number)
-            done = 0
-            for (key, row), result in zip(letters, await asyncio.gather(*results), strict=True):
-                if result:
-                    done += 1
-                elif runtime.state.dead_letter(key) is not None:
-                    blocked.setdefault((runtime, row.queue), deque()).append((key, row))
-                    waiting += 1
-            await asyncio.sleep(max(0.0, due - loop.time()))
-            return done
-
-        async def retry() -> int:
-            nonlocal waiting
-            done = 0
-            for runtime, name in list(blocked):
-                letters = blocked.pop((runtime, name))
-                waiting -= len(letters)
-                done += await put(runtime, list(letters)[:size])
-                if rest := list(letters)[size:]:
-                    blocked.setdefault((runtime, name), deque()).extend(rest)
-                    waiting += len(rest)
-            return done
-
+        """Puts back the dead letters of shards that this node leads, at a rate. Yields how many are back. Raises TooMuch at the end if some
+        did not fit."""
+        redrive = Redrive(self._context, self._budgets, request.destination.encode(), rate)
         for runtime in led:
             async for page in self._dead(runtime, request):
-                free = []
-                for key, row in page:
-                    if (runtime, row.queue) in blocked:
-                        blocked[runtime, row.queue].append((key, row))
-                        waiting += 1
-                    else:
-                        free.append((key, row))
-                for i in range(0, len(free), size):
-                    back += await put(runtime, [f for f in free[i:i + size] if (runtime, f[1].queue) not in blocked])
-                    for f in free[i + size:]:
-                        if (runtime, f[1].queue) in blocked:
-                            blocked[runtime, f[1].queue].append(f)
-                            waiting += 1
-                    free[i + size:] = [f for f in free[i + size:] if (runtime, f[1].queue) not in blocked]
+                async for back in redrive.add(runtime, page):
                     yield back
-                while waiting > REDRIVE_BLOCKED_MAX:
-                    await asyncio.sleep(REDRIVE_SLICE_SECONDS)
-                    back += await retry()
-                    yield back
-        while blocked:
-            await asyncio.sleep(REDRIVE_SLICE_SECONDS)
-            back += await retry()
+        async for back in redrive.finish():
             yield back
 
 

@@ -1,7 +1,7 @@
 """Serves AdminService.ReplayMessages: appends copies of kept messages to the bulk lanes of their queues.
 
 A copy is a new message with a new sequence, so receivers that drop old sequences take it. Each has a dedup id made of the request's id. So
-after a change of leader the work can simply begin again, and so can a caller whose replay has stopped at a budget.
+after a change of leader the work can simply begin again, and so can a caller whose replay did not fit into a budget.
 """
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ import asyncio
 import hashlib
 from typing import Any
 
+import grpc
 from spillway.broker.core.entry import Option
-from spillway.broker.core.rows import KeptRow, sequence_of
+from spillway.broker.core.rows import KEPT, KeptRow, numbered_key, sequence_of
 from spillway.broker.core.scopes import tenant_scope_of
 from spillway.broker.core.shard.kept import REPLAYED
 from spillway.broker.errors import RequestError, TooMuch, Unavailable
@@ -24,7 +25,7 @@ from spillway.broker.services.names import check_name
 from spillway.broker.services.produce import DIGEST_BYTES
 from spillway.broker.services.quotas import current_quota
 from spillway.broker.services.scopes import gate_of, scope_of_request
-from spillway.broker.services.shard_leaders import ShardLeaders
+from spillway.broker.services.shard_leaders import LONG_CALL_SECONDS, ShardLeaders, is_exhausted, metadata_of
 from spillway.contract.hashing import BULK, PART
 from spillway.v1 import history_pb2 as pb
 from spillway.v1.message_pb2 import Message
@@ -54,11 +55,17 @@ class Replay:
 
         async def once() -> None:
             total.Clear()
-            plan = await self._shards.plan(context)
-            for shard in self._shards.own_part(plan):
-                _add(total, await self._replay(shard.number, request))
-            async for part in self._shards.others_of(plan, "ReplayMessages", request):
-                _add(total, part)
+            refused: Exception | None = None
+            for node, numbers in (await self._shards.plan(context)).items():
+                for number in numbers:
+                    try:
+                        _add(total, await (self._replay(number, request) if node == self._shards.own else self._ask(node, number, request)))
+                    except (TooMuch, grpc.aio.AioRpcError) as error:
+                        if not is_exhausted(error):
+                            raise
+                        refused = refused or error  # other shards have other tenants
+            if refused is not None:
+                raise refused
 
         await self._shards.insist(once)
         note(messages=total.messages)
@@ -76,9 +83,24 @@ class Replay:
             raise RequestError("destination", f"{request.destination!r} keeps no delivered messages; set keep_delivered (--keep-delivered) "
                                               "to keep those from now on")
 
+    async def _ask(self, node: str, number: int, request: pb.ReplayMessagesRequest) -> pb.ReplayMessagesResponse:
+        """Replays a shard of another node. That one does not know the caller, so the caller's rate is paid here, in advance."""
+        async def call(asked: pb.ReplayMessagesRequest) -> pb.ReplayMessagesResponse:
+            part: pb.ReplayMessagesResponse = await self._shards.at(node, "ReplayMessages", asked, timeout=LONG_CALL_SECONDS,
+                                                                    metadata=metadata_of([number]))
+            return part
+
+        if (quota := current_quota()) is not None and quota.rated and not request.validate_only:
+            counting = pb.ReplayMessagesRequest(validate_only=True)
+            counting.MergeFrom(request)
+            for left in range((await call(counting)).messages, 0, -PAGE):
+                await quota.wait_for_records(min(left, PAGE))
+        return await call(request)
+
     async def _replay(self, number: int, request: pb.ReplayMessagesRequest) -> pb.ReplayMessagesResponse:
-        """Queues the chosen messages of a shard, each page after the one before is stored. Raises Unavailable."""
-        part, after = pb.ReplayMessagesResponse(), b""
+        """Queues the chosen messages of a shard, each page after the one before is stored. Raises Unavailable. Raises TooMuch at the end if
+        some did not fit."""
+        part, after, refusal = pb.ReplayMessagesResponse(), b"", None
         while True:
             async with self._shards.page():
                 page = self._page(number, gate_of(request), after)
@@ -89,11 +111,14 @@ class Replay:
             found = pb.ReplayMessagesResponse(messages=len(chosen))
             found.oldest_time.FromMilliseconds(min(row.enqueue_ms for _, row in page))
             _add(part, found)
-            if chosen and not request.validate_only:
-                if (quota := current_quota()) is not None:
-                    await quota.wait_for_records(len(chosen))
-                await self._queue(number, request, chosen)
+            if chosen and not request.validate_only and (full := await self._queue(number, request, chosen)):
+                refusal = refusal or next(iter(full.values()))
+                if (last := tenant_scope_of(page[-1][1].queue)) in full:  # rows are sorted by tenant, so only the last one has more
+                    after = numbered_key(KEPT, last, (1 << 64) - 1)
 
+        if refusal:
+            raise TooMuch(f"the replay is incomplete: {refusal}. The copies that fit stay queued. When they are delivered, repeat it "
+                          f"within an hour with request_id (--request-id) {request.request_id!r} to queue only the rest")
         evicted_ms = self._shards.led_here(number).state.kept.dropped_ms(gate_of(request))
         expired_ms = self._context.now_ms() - self._context.policy(request.destination.encode()).keep_delivered_ms
         if evicted_ms > max(0, expired_ms, _ms(request.start_time) - 1):  # what was accepted later was also delivered later
@@ -109,31 +134,38 @@ class Replay:
                 break
         return page
 
-    async def _queue(self, number: int, request: pb.ReplayMessagesRequest, chosen: list[tuple[str, KeptRow]]) -> None:
+    async def _queue(self, number: int, request: pb.ReplayMessagesRequest, chosen: list[tuple[str, KeptRow]]) -> dict[bytes, str]:
+        """Queues copies. Returns the scopes of the tenants for which some did not fit, each with the reason."""
         if self._disk.full:
             raise TooMuch("the disk of a node is nearly full (disk_free_bytes_min); the replay has stopped")
-        destination, now, state = request.destination.encode(), self._context.now_ms(), self._shards.led_here(number).state
-        policy = self._context.policy(destination)
-        call = Call(len(chosen), 0, asyncio.get_running_loop(), lambda call: None)
-        batch = Batch(call, "", 0)
-        batch.options = {}
-        refusal = None
+        now, state = self._context.now_ms(), self._shards.led_here(number).state
+        copies = []
         for place, row in chosen:
             digest = hashlib.blake2b(f"\0{request.request_id}\0{place}".encode(), digest_size=DIGEST_BYTES).digest()
-            if state.first_with(digest, now):  # an earlier call has queued it, so it needs no room
+            if not state.first_with(digest, now):  # what an earlier call has queued needs neither room nor rate
+                copies.append((place, row, digest))
+        if copies and (quota := current_quota()) is not None:
+            await quota.wait_for_records(len(copies))
+
+        destination = request.destination.encode()
+        policy = self._context.policy(destination)
+        batch = Batch(Call(len(chosen), 0, asyncio.get_running_loop(), lambda call: None), "", 0)
+        batch.options = {}
+        full: dict[bytes, str] = {}
+        for place, row, digest in copies:
+            if (scope := tenant_scope_of(row.queue)) in full:  # a later copy must not overtake the one that was refused
                 continue
             body = row.body + (b"" if Message.FromString(row.body).id else Message(id=place).SerializeToString()) + REPLAYED
-            if refusal := self._budgets.refusal_of_copy(policy, destination, tenant_scope_of(row.queue), len(body)):
-                break  # a later copy must not overtake this one
+            if refusal := self._budgets.refusal_of_copy(policy, destination, scope, len(body)):
+                full[scope] = refusal
+                continue
             i = len(batch.names)
             batch.options[i] = Option(0, 0, digest, now + REMEMBER_MS)
             batch.add(i, row.queue.partition(PART)[0] + BULK + (b"" if policy.ordered else PART), body)
 
         if batch.names:
             await self._store(number, batch)
-        if refusal:
-            raise TooMuch(f"the replay has stopped: {refusal}. The copies so far stay queued. When they are delivered, repeat it within an "
-                          f"hour with request_id (--request-id) {request.request_id!r} to queue only the rest")
+        return full
 
     async def _store(self, number: int, batch: Batch) -> None:
         self._shards.led_here(number).enqueue(STREAM, batch)

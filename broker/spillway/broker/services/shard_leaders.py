@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 import grpc
-from spillway.broker.errors import RequestError, Unavailable
+from spillway.broker.errors import RequestError, TooMuch, Unavailable
 from spillway.broker.runtime.context import Context
 from spillway.broker.runtime.leaders import Leaders
 from spillway.broker.runtime.links import Links
@@ -170,6 +170,11 @@ def parse_shards(asked: object) -> list[int]:
     if not all(number.isascii() and number.isdigit() and len(number) < 10 for number in numbers) or not numbers:
         raise RequestError(SHARDS_METADATA, "must name shards by number, with commas, in the call's metadata")
     return [int(number) for number in numbers]
+
+
+def is_exhausted(error: Exception) -> bool:
+    """Returns whether this node or another one has refused something as too much."""
+    return isinstance(error, TooMuch) or (isinstance(error, grpc.aio.AioRpcError) and error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED)
 
 
 def is_unavailable(error: Exception) -> bool:

@@ -1,0 +1,116 @@
+"""Puts dead letters back into their queues: at a rate, within the budgets, and in the order of each queue."""
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import NamedTuple
+
+from spillway.broker.core.rows import DeadRow
+from spillway.broker.core.scopes import tenant_scope_of
+from spillway.broker.errors import TooMuch
+from spillway.broker.runtime.budgets import Budgets
+from spillway.broker.runtime.context import Context
+from spillway.broker.runtime.shard import ShardRuntime
+
+SLICE_SECONDS = 0.1
+SLICE_MAX = 1024
+BLOCKED_MAX = 10_000  # dead letters that wait for the lease of their queue to end
+ROOM_SECONDS = 10.0  # without any room, after which a tenant is skipped; the default timeout of one delivery
+
+
+class _Letter(NamedTuple):
+    key: bytes
+    queue: bytes
+    size: int
+
+
+class Redrive:
+    """Runs one redrive on the shards that this node leads. Its methods yield how many dead letters are back so far."""
+
+    def __init__(self, context: Context, budgets: Budgets, destination: bytes, rate: float) -> None:
+        self._context = context
+        self._budgets = budgets
+        self._destination = destination
+        self._rate = rate
+        self._slice = max(1, min(SLICE_MAX, int(rate * SLICE_SECONDS)))
+        self._time = asyncio.get_running_loop().time
+        self._due = self._time()
+        self._back = 0
+        self._blocked: dict[tuple[ShardRuntime, bytes], list[_Letter]] = {}  # while a queue is leased, all its dead letters wait
+        self._waiting = 0  # how many those are
+        self._full: dict[bytes, str] = {}  # why tenants are skipped, by scope
+        self._full_since: float | None = None  # since when nothing has fitted
+
+    async def add(self, runtime: ShardRuntime, page: list[tuple[bytes, DeadRow]]) -> AsyncIterator[int]:
+        """Puts back the next dead letters of a shard. Some may wait for `finish`."""
+        async for back in self._put(runtime, [_Letter(key, row.queue, len(row.body)) for key, row in page]):
+            yield back
+        async for back in self._retry(BLOCKED_MAX):
+            yield back
+
+    async def finish(self) -> AsyncIterator[int]:
+        """Puts back those that wait. Raises TooMuch if a tenant was skipped."""
+        async for back in self._retry(0):
+            yield back
+        if self._full:
+            raise TooMuch(f"the redrive is incomplete: {next(iter(self._full.values()))}. The rest stay dead letters; repeat it when "
+                          "messages have been delivered, or raise retention.bytes_max")
+
+    async def _retry(self, waiting_max: int) -> AsyncIterator[int]:
+        while self._waiting > waiting_max:
+            await asyncio.sleep(SLICE_SECONDS)
+            for runtime, name in list(self._blocked):
+                letters = self._blocked.pop((runtime, name))
+                self._waiting -= len(letters)
+                before = self._back
+                async for back in self._put(runtime, letters):
+                    if back > before:
+                        yield back
+            yield self._back
+
+    async def _put(self, runtime: ShardRuntime, letters: list[_Letter]) -> AsyncIterator[int]:
+        """Stores dead letters slice by slice, unless their queue is blocked or their tenant is skipped."""
+        at = 0
+        while at < len(letters):
+            policy = self._context.policy(self._destination)
+            fitting: list[_Letter] = []
+            while at < len(letters) and len(fitting) < self._slice:
+                letter = letters[at]
+                if (scope := tenant_scope_of(letter.queue)) in self._full:
+                    pass
+                elif (runtime, letter.queue) in self._blocked:
+                    self._block(runtime, letter)
+                elif (refusal := self._budgets.refusal_of_copy(policy, self._destination, scope, letter.size)) is None:
+                    fitting.append(letter)
+                else:
+                    if not fitting:
+                        await self._wait_for_room(scope, refusal)
+                    break
+                at += 1
+            if fitting:
+                await self._store(runtime, fitting)
+            yield self._back
+
+    async def _wait_for_room(self, scope: bytes, refusal: str) -> None:
+        if self._full_since is None:
+            self._full_since = self._time()
+        if self._time() - self._full_since >= ROOM_SECONDS:
+            self._full[scope] = refusal
+        else:
+            await asyncio.sleep(SLICE_SECONDS)
+
+    async def _store(self, runtime: ShardRuntime, letters: list[_Letter]) -> None:
+        self._full_since = None
+        self._due = max(self._due, self._time() - SLICE_SECONDS) + len(letters) / self._rate
+        results = [runtime.chores.redrive(letter.key, letter.size) for letter in letters]
+        self._context.wake(runtime.number)
+        for letter, done in zip(letters, await asyncio.gather(*results), strict=True):
+            if done:
+                self._back += 1
+            elif runtime.state.dead_letter(letter.key) is not None:
+                self._block(runtime, letter)
+        await asyncio.sleep(max(0.0, self._due - self._time()))
+
+    def _block(self, runtime: ShardRuntime, letter: _Letter) -> None:
+        self._blocked.setdefault((runtime, letter.queue), []).append(letter)
+        self._waiting += 1
