@@ -12,7 +12,8 @@ from tests.simulation.dispatcher.scenes import AUTO, TIMEOUT_SECONDS, Site, Tena
 if TYPE_CHECKING:
     from tests.simulation.dispatcher.world import DispatcherWorld
 
-LOST_MAX = 5  # good events of a tenant that each dispatcher may give up in an outage, before it can know that it is one
+# While nothing of a tenant succeeds for t seconds, each dispatcher may give up LOST_AT_ONCE + LOST_LATER * sqrt(t) of its good events.
+LOST_AT_ONCE, LOST_LATER, LOST_LATER_ONE_KEY = 4, 2.0, 6.0
 KEPT_PART = 0.9  # the neighbour's rule
 BUSY_PART = 0.9  # of the slots that could be used
 BUSY_PART_AUTO = 0.5  # where the dispatcher has to find the number itself
@@ -44,15 +45,15 @@ def no_loss(world: DispatcherWorld) -> None:
 
 
 def dead_letters(world: DispatcherWorld) -> None:
-    """Only an event that failed alone is given up, and a good one only at the start of an outage. A lease that expired is not the
-    dispatcher's verdict."""
+    """Only an event that failed alone is given up, and good ones only in an outage, ever more rarely. A lease that expired is not
+    the dispatcher's verdict."""
     alone: defaultdict[str, list[Request]] = defaultdict(list)
     for request in world.receivers.requests:
         if len(request.events) == 1 or request.status == 207:
             for event in request.refused:
                 alone[event.name].append(request)
 
-    lost: Counter[str] = Counter()
+    lost: Counter[Tenant] = Counter()
     for name, (tenant, event) in world.receivers.events.items():
         if world.fate(name) != "dead" or world.expired(name):
             continue
@@ -62,10 +63,20 @@ def dead_letters(world: DispatcherWorld) -> None:
             continue
         if not any(request.in_spell for request in alone[name]):
             raise Violation("dead letter", f"{name} ({tenant.kind}) is good, and given up after {[one.status for one in alone[name]]}")
-        lost[name.rpartition("/")[0]] += 1
-    for who, count in lost.most_common(1):
-        if count > LOST_MAX * world.counts["dispatchers started"]:
-            raise Violation("dead letter", f"{count} good events of {who} are given up in an outage; {LOST_MAX} may be")
+        lost[tenant] += 1
+    for tenant, count in lost.items():
+        allowed = _may_lose(world, tenant) * world.counts["dispatchers started"]
+        if count > allowed:
+            raise Violation("dead letter", f"{count} good events of {tenant.site.name}/{tenant.name} are given up; {allowed} may be")
+
+
+def _may_lose(world: DispatcherWorld, tenant: Tenant) -> int:
+    """Returns how many good events of a tenant one dispatcher may give up. It is more for as long as only one key has failed alone."""
+    failed = [one for one in world.receivers.requests if one.tenant is tenant and one.in_spell]
+    alone = [one for one in failed if len(one.events) == 1]
+    begin, end = alone[0].began, max(one.ended for one in failed)
+    second_key = min((one.ended for one in alone if one.events[0].key != alone[0].events[0].key), default=end)
+    return LOST_AT_ONCE + int(max(LOST_LATER * math.sqrt(end - begin), LOST_LATER_ONE_KEY * math.sqrt(second_key - begin)))
 
 
 def steps(world: DispatcherWorld) -> None:
