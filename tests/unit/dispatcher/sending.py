@@ -1,6 +1,7 @@
 """Makes senders with connections of their own, for tests, and a fake name server."""
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -9,6 +10,7 @@ from dataclasses import replace
 
 from spillway.client.dispatcher.answer import Answer
 from spillway.client.dispatcher.connecting import AddressCheck
+from spillway.client.dispatcher.connection import Connection
 from spillway.client.dispatcher.connections import Connections
 from spillway.client.dispatcher.resolver import Address, LookUp, Resolver, look_up, numeric
 from spillway.client.dispatcher.sender import Sender
@@ -28,6 +30,40 @@ class Names:
         self.lookups += 1
         addresses = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
         return [found for address in addresses for found in numeric(address, port)]
+
+
+class FakeTransport(asyncio.Transport):
+    """Notes what is written, and sends nothing."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.written: list[bytes] = []
+        self.closed = False
+        self.reading = True
+
+    def write(self, data: bytes) -> None:  # type: ignore[override]
+        self.written.append(data)
+
+    def is_closing(self) -> bool:
+        return self.closed
+
+    def abort(self) -> None:
+        self.closed = True
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def pause_reading(self) -> None:
+        self.reading = False
+
+    def resume_reading(self) -> None:
+        self.reading = True
+
+
+def arrive(connection: Connection, data: bytes) -> None:
+    """Gives a connection one read, as the event loop does."""
+    connection.get_buffer(-1)[:len(data)] = data
+    connection.buffer_updated(len(data))
 
 
 def public(url: str, **more: object) -> Target:

@@ -2,7 +2,10 @@
 from __future__ import annotations
 
 import pytest
+from spillway.client.dispatcher.answer import Answer
+from spillway.client.dispatcher.batch_answer import TRANSLATED_MAX, Unreadable, refusals_in
 from spillway.client.dispatcher.response import CHUNK_LINES_MAX, INTERIM_MAX, Response
+from spillway.client.endpoints import Batch
 
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 
@@ -22,3 +25,10 @@ def test_chunks_and_trailers_are_limited(body: bytes) -> None:
     assert response.feed(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n" + body)
     assert (response.status, response.whole, response.reusable) == (200, False, False)
     assert len(response.body) <= CHUNK_LINES_MAX
+
+
+def test_runs_of_failed_item_are_limited() -> None:
+    """A list of failures that would take too many runs of the expression is not read."""
+    answer = Answer(200, body=str([0] * (TRANSLATED_MAX + 1)).encode())
+    with pytest.raises(Unreadable, match=r"lower batch\.messages_max"):
+        refusals_in(answer, Batch(failed="body", failed_item="item"), 1024, list)

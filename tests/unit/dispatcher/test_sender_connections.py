@@ -31,9 +31,10 @@ from spillway.client.dispatcher.connections import (
 from spillway.client.dispatcher.endpoint import Origin
 from spillway.client.dispatcher.response import Response
 from spillway.client.dispatcher.sender import Sender
+from spillway.client.dispatcher.shares import Share, Shares
 from spillway.client.dispatcher.source import Target
 
-from tests.unit.dispatcher.sending import MESSAGE, connecting, local, post, public, sending
+from tests.unit.dispatcher.sending import MESSAGE, FakeTransport, arrive, connecting, local, post, public, sending
 
 ANSWER = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 WAIT_SECONDS_MAX = 20.0  # for something that must happen; a test that waits longer fails
@@ -212,30 +213,10 @@ async def test_answer_before_the_request_is_sent() -> None:
     await server.wait_closed()
 
 
-class _Transport(asyncio.Transport):
-    """Notes what is written, and sends nothing."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.written: list[bytes] = []
-        self.closed = False
-
-    def write(self, data: bytes) -> None:  # type: ignore[override]
-        self.written.append(data)
-
-    def is_closing(self) -> bool:
-        return self.closed
-
-    def abort(self) -> None:
-        self.closed = True
-
-    def get_write_buffer_size(self) -> int:
-        return 0
-
-
-def _idle(outbox: Outbox) -> tuple[Connection, _Transport]:
-    transport = _Transport()
-    connection = Connection(Origin(False, "a", 80), 0.0, outbox, lambda one: None)
+def _idle(outbox: Outbox) -> tuple[Connection, FakeTransport]:
+    transport = FakeTransport()
+    clock = ticks.Ticks()
+    connection = Connection(Origin(False, "a", 80), 0.0, outbox, clock, Share(Shares(clock)), lambda one: None)
     connection.connection_made(transport)
     connection.usable_until = 1.0
     return connection, transport
@@ -245,7 +226,7 @@ async def test_requests_of_a_moment_are_sent_together() -> None:
     """Requests of the same moment are sent a few at a time, and all of them once the loop has done what is due."""
     outbox = Outbox()
     idle = [_idle(outbox) for _ in range(TOGETHER_MAX + 1)]
-    tasks = [asyncio.create_task(c.exchange(b"head", b"%d" % i, Response(), ticks.Ticks(), 100)) for i, (c, _) in enumerate(idle)]
+    tasks = [asyncio.create_task(c.exchange(b"head", b"%d" % i, Response(), 100)) for i, (c, _) in enumerate(idle)]
     seen: list[int] = []
     while not seen or seen[-1] <= TOGETHER_MAX:
         await asyncio.sleep(0)
@@ -253,7 +234,7 @@ async def test_requests_of_a_moment_are_sent_together() -> None:
         assert len(seen) < 5
     assert [transport.written for _, transport in idle] == [[b"head%d" % i] for i in range(len(idle))]
     for connection, _ in idle:
-        connection.data_received(ANSWER)
+        arrive(connection, ANSWER)
     assert await asyncio.gather(*tasks) == [End.COMPLETE] * len(idle)
 
 
@@ -261,8 +242,8 @@ async def test_what_comes_before_the_request_is_sent_is_no_answer() -> None:
     """An answer that comes before the request is sent does not count, so that no message counts as delivered that never left."""
     connection, transport = _idle(Outbox())
     response = Response()
-    exchange = asyncio.ensure_future(connection.exchange(b"head", b"", response, ticks.Ticks(), 100))
-    asyncio.get_running_loop().call_soon(connection.data_received, ANSWER)  # after the exchange has begun, and before the outbox sends
+    exchange = asyncio.ensure_future(connection.exchange(b"head", b"", response, 100))
+    asyncio.get_running_loop().call_soon(arrive, connection, ANSWER)  # after the exchange has begun, and before the outbox sends
     await asyncio.sleep(0)
     assert transport.closed
     connection.connection_lost(None)

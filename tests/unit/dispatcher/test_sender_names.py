@@ -10,9 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from spillway.client.dispatcher import resolver
 from spillway.client.dispatcher.resolver import FRESH_SECONDS, REMEMBERED_SECONDS_MAX, Address, Resolver, numeric
+from spillway.client.dispatcher.shares import Receiver
 from spillway.client.dispatcher.ticks import Ticks
 
 WAIT_SECONDS_MAX = 20.0
+RECEIVER = Receiver("d", "http://host.example/")
 
 
 class NameServer:
@@ -43,7 +45,7 @@ class World:
         self._ticks = Ticks()
 
     async def where(self) -> str:
-        return (await self._resolver.resolve("host.example", 80, self._ticks))[0].host
+        return (await self._resolver.resolve("host.example", 80, self._ticks, RECEIVER))[0].host
 
     async def until(self, condition: Callable[[], bool]) -> None:
         async with asyncio.timeout(WAIT_SECONDS_MAX):
@@ -124,5 +126,38 @@ async def test_all_addresses_are_used() -> None:
     """Connections are spread over all addresses of a name."""
     with ThreadPoolExecutor(1) as threads:
         names = Resolver(threads, lambda host, port: [*numeric("192.0.2.1", port), *numeric("192.0.2.2", port)])
-        first = {(await names.resolve("host.example", 80, Ticks()))[0].host for _ in range(4)}
+        first = {(await names.resolve("host.example", 80, Ticks(), RECEIVER))[0].host for _ in range(4)}
     assert first == {"192.0.2.1", "192.0.2.2"}
+
+
+@pytest.mark.parametrize("hanging", ["one receiver", "one destination", "slow before"])
+async def test_hanging_names_leave_threads(hanging: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """More names hang than there are threads, and another receiver's name is looked up all the same."""
+    monkeypatch.setattr(resolver, "DESTINATION_THREADS_MAX", 4)
+    monkeypatch.setattr(resolver, "SLOW_THREADS_MAX", 2)
+    server, ticks, now = NameServer(), Ticks(), 0.0
+    server.error = socket.gaierror(socket.EAI_AGAIN, "try again")
+
+    def look_up(host: str, port: int) -> list[Address]:
+        nonlocal now
+        if host == "host.example":
+            return list(numeric("192.0.2.1", port))
+        now += 5.0
+        return server(host, port)
+
+    def ask() -> asyncio.Future[list[object]]:
+        receivers = [Receiver("e" if hanging == "one destination" else "d", "" if hanging == "one receiver" else str(i)) for i in range(20)]
+        return asyncio.gather(*(names.resolve(f"n{i}.example", 80, ticks, one) for i, one in enumerate(receivers)), return_exceptions=True)
+
+    with ThreadPoolExecutor(5) as threads:
+        names = Resolver(threads, look_up, lambda: now)
+        if hanging == "slow before":
+            await ask()
+        server.open.clear()
+        asked = ask()
+        await asyncio.sleep(0)
+        try:
+            assert await names.resolve("host.example", 80, ticks, RECEIVER)
+        finally:
+            server.open.set()
+        assert await asked == [server.error] * 20

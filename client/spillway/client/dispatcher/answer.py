@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from enum import Enum
 from types import MappingProxyType
 from typing import NamedTuple
@@ -38,3 +39,5 @@ class Answer(NamedTuple):
     body: bytes = b""  # as far as it was read
     complete: bool = True  # whether nothing of the body is missing
     excerpt: Callable[[bytes], str] = _plain_excerpt  # returns the first words of a part of the body, without the request's secrets
+    # Returns a context that charges the receiver for the CPU time of its body, beyond the given seconds.
+    metered: Callable[[float], AbstractContextManager[object]] = nullcontext

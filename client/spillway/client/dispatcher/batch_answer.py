@@ -16,6 +16,7 @@ from spillway.contract.expressions import compile_expression
 MULTI_STATUS = 207
 VALUES_MAX = 100_000  # in an answer; all deliveries wait while it is read
 ITEMS_MAX = 16  # in the list of failures, for each message of the batch
+TRANSLATED_MAX = 2048  # items, as each takes a run of `failed_item`; two for each message of the largest batch
 _compiled = lru_cache(1024)(compile_expression)
 
 
@@ -75,6 +76,8 @@ def _listed(settings: Batch, body: Any, status: int, count: int) -> list[Any]:
         return []
     if not isinstance(items, list) or len(items) > ITEMS_MAX * count:
         raise Unreadable(f"batch.failed does not give a list of at most {ITEMS_MAX} items for each message")
+    if settings.failed_item and len(items) > TRANSLATED_MAX:
+        raise Unreadable(f"batch.failed gives more than {TRANSLATED_MAX} items for batch.failed_item; lower batch.messages_max")
     return [_evaluated("failed_item", settings.failed_item, {"item": item}) for item in items] if settings.failed_item else items
 
 

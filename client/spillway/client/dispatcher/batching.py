@@ -22,6 +22,7 @@ from spillway.v1.queue_service_pb2 import BundleDemand
 
 SLICE_SECONDS = 0.25  # for the batches of a bundle; longer than for a run, because a bundle has a lease for each queue
 AGAIN_SECONDS = 0.2  # before a batch that has failed once is sent again
+MESSAGE_SECONDS = 0.00005  # of CPU time to read what a response says of a message; the receiver is charged for more
 
 
 class Batching:
@@ -86,7 +87,8 @@ class Batching:
         sent = await courier.exchange(caller, first[0].run.tenant, body, headers)
         answer, outcome = sent.exchange.answer, sent.guess
         try:
-            failures = self._failures(caller, answer, items) if outcome.action is Action.ACK else None
+            with answer.metered(MESSAGE_SECONDS * len(items)):
+                failures = self._failures(caller, answer, items) if outcome.action is Action.ACK else None
         except Unreadable as error:
             failures, outcome = None, Outcome(Action.RETRY, reason=f"HTTP {answer.status}: {_shown(str(error), answer, body)}")
 

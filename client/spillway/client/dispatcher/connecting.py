@@ -72,33 +72,32 @@ async def connect(connection: Connection, addresses: Sequence[Address], checks: 
     allowed. `context` replaces the usual TLS settings, and `tunnel` comes before TLS."""
     while True:
         try:
-            return await _connect_once(connection, addresses, checks, context, tunnel)
+            await _connect_once(connection, addresses, checks, tunnel)
+            break
         except OSError as e:
             if e.errno not in _OWN_LACK:
                 raise
         await asyncio.sleep(AGAIN_SECONDS)
+    if connection.origin.secure:
+        await connection.handshake(context or tls_context())
 
 
 async def _connect_once(connection: Connection, addresses: Sequence[Address], checks: Sequence[AddressCheck],
-                        context: ssl.SSLContext | None, tunnel: Tunnel | None) -> None:
+                        tunnel: Tunnel | None) -> None:
     loop = asyncio.get_running_loop()
-    origin = connection.origin
-    context = (context or tls_context()) if origin.secure else None
-    name = origin.host.rstrip(".") if origin.secure else None
-
     first = addresses[0]
     if tunnel is None and len(addresses) == 1 and len(first.where) == 2:  # IPv6 addresses have a scope, which is no part of the host
         for check in checks:
             check(first.host, first.port)
         # The event loop connects by itself at half the cost of `_fastest`, and looks up no name for a number.
-        await loop.create_connection(lambda: connection, first.host, first.port, ssl=context, server_hostname=name)
+        await loop.create_connection(lambda: connection, first.host, first.port)
         return
 
     made = await _fastest(addresses, checks)
     try:
         if tunnel is not None:
-            await tunnel(made, origin)
-        await loop.create_connection(lambda: connection, sock=made, ssl=context, server_hostname=name)
+            await tunnel(made, connection.origin)
+        await loop.create_connection(lambda: connection, sock=made)
     except BaseException:
         made.close()
         raise

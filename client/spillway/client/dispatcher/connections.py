@@ -20,6 +20,7 @@ from spillway.client.dispatcher.connection import Connection, Outbox
 from spillway.client.dispatcher.endpoint import Origin
 from spillway.client.dispatcher.proxy import Proxy
 from spillway.client.dispatcher.resolver import Resolver
+from spillway.client.dispatcher.shares import Share, Shares
 from spillway.client.dispatcher.slots import room
 from spillway.client.dispatcher.ticks import Ticks
 
@@ -72,6 +73,7 @@ class Connections:
         self.proxy = proxy
         self.resolver = resolver
         self.ticks = Ticks()
+        self.shares = Shares(self.ticks)
         self._outbox = Outbox()
         self.limit = limit
         self._clock = clock
@@ -160,12 +162,13 @@ class Connections:
             connection.close()
         return None
 
-    def new(self, origin: Origin) -> Connection:
+    def new(self, origin: Origin, share: Share) -> Connection:
         """Returns a connection that is yet to be made, for a request that was let in by `enter`. Closes idle ones to make room for it."""
         while self._idle and self._busy + len(self._idle) > self.limit:
             self._drop(next(iter(self._idle)))
         self._made += 1
-        return Connection(origin, self._clock() - self._made % (AGE_SECONDS_MAX - AGE_SECONDS_MIN), self._outbox, self._lost)
+        made_at = self._clock() - self._made % (AGE_SECONDS_MAX - AGE_SECONDS_MIN)
+        return Connection(origin, made_at, self._outbox, self.ticks, share, self._lost)
 
     def keep(self, pool: Pool, connection: Connection, keep_alive: bytes | None) -> None:
         """Keeps a connection for the next request.

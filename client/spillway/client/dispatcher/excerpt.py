@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from html import unescape
+from itertools import islice
 from urllib.parse import unquote
 
 CHARACTERS_MAX = 200
@@ -18,7 +19,6 @@ BLOT = "***"
 
 _SCHEMES = frozenset(("basic", "bearer"))  # before the secret in an Authorization header
 _TAG = re.compile(r"<[^<>]*>")
-_SPACES = re.compile(r"\s+")
 _COVERED = re.compile("\0+")  # marks what is covered; the text itself has lost all such characters
 
 
@@ -42,8 +42,8 @@ def excerpt(body: bytes, hidden: frozenset[str]) -> str:
     text = body[:LOOKED_AT_BYTES].decode("utf-8", "replace")
     if text.lstrip("\ufeff \t\r\n").startswith("<"):
         text = _page(text)
-    text = "".join(c for c in _SPACES.sub(" ", text).strip() if c.isprintable())
-    text = _blotted(text[:CHARACTERS_MAX + PIECE_CHARACTERS], hidden)
+    printable = filter(str.isprintable, " ".join(text.split()))
+    text = _blotted("".join(islice(printable, CHARACTERS_MAX + PIECE_CHARACTERS)), hidden)
     return text if len(text) <= CHARACTERS_MAX else text[:CHARACTERS_MAX - 1] + "…"
 
 

@@ -7,12 +7,11 @@ from weakref import WeakValueDictionary
 from spillway.client.dispatcher.connecting import AddressCheck
 from spillway.client.dispatcher.connections import Connections, Pool, raise_file_limit
 from spillway.client.dispatcher.proxy import Proxy
-from spillway.client.dispatcher.resolver import Resolver
+from spillway.client.dispatcher.resolver import THREADS, Resolver
 from spillway.client.dispatcher.sender import Sender
 from spillway.client.dispatcher.source import Target
 from spillway.contract.version import VERSION
 
-RESOLVER_THREADS = 64  # as many name servers may hang at a time without holding up anybody else
 USER_AGENT = f"spillway/{VERSION}"
 
 
@@ -58,5 +57,5 @@ class HttpSenders:
 
 def open_network(address_check: AddressCheck | None, proxy: Proxy | None) -> HttpNetwork:
     """Returns a network with as many connections as this process may have."""
-    threads = ThreadPoolExecutor(RESOLVER_THREADS, "resolve")
+    threads = ThreadPoolExecutor(THREADS, "resolve")
     return HttpNetwork(Connections(raise_file_limit(), Resolver(threads), proxy=proxy), address_check, threads)

@@ -102,7 +102,7 @@ def decide(answer: Answer, now: float, rules: Rules = NO_RULES, sent: Mapping[st
         sent: the request's headers. If they are larger than web servers take, the reason of a refusal says so.
         payload: the request's body. The reason repeats nothing of it.
     """
-    status, headers, failure, detail, text, _, _, _ = answer
+    status, headers, failure, detail, text = answer[:5]
     if 200 <= status <= 299:
         return DELIVERED
 

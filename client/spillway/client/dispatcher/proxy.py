@@ -9,6 +9,7 @@ from base64 import b64encode
 from spillway.client.dispatcher.endpoint import Origin, credentials, parse
 
 HEAD_BYTES_MAX = 16 << 10
+READS_MAX = 64  # for a head; enough for a proxy that writes line by line
 _FORMS = "it must be http://host:port, or http://user:password@host:port"
 _STATUS = re.compile(rb"HTTP/1\.\d (\d{3})")
 
@@ -38,8 +39,10 @@ class Proxy:
         await loop.sock_sendall(made, f"CONNECT {authority} HTTP/1.1\r\nHost: {authority}\r\n{self.login}\r\n".encode())
 
         head = b""  # nothing follows it, because in TLS the client speaks first
-        while b"\r\n\r\n" not in head and len(head) < HEAD_BYTES_MAX and (more := await loop.sock_recv(made, HEAD_BYTES_MAX)):
-            head += more
+        for _ in range(READS_MAX):
+            head += (more := await loop.sock_recv(made, HEAD_BYTES_MAX - len(head)))
+            if not more or b"\r\n\r\n" in head or len(head) == HEAD_BYTES_MAX:
+                break
         found = _STATUS.match(head)
         if found is None or not found[1].startswith(b"2"):
             raise ProxyFailed(f"the proxy answers {found[1].decode() if found else 'with no HTTP'}")

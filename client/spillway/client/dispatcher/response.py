@@ -32,10 +32,10 @@ _SWITCHING = 101
 class Headers(Mapping[str, str]):
     """Finds headers by name, in any case, and returns the first one if several have the same name.
 
-    Reads them only when one is asked for, which seldom happens.
+    Searches for the one that is asked for, which seldom happens, so that a head of many lines costs little.
     """
 
-    __slots__ = ("_by_name", "_head")
+    __slots__ = ("_head", "_lower")
 
     def __init__(self, head: bytes) -> None:
         """
@@ -43,31 +43,28 @@ class Headers(Mapping[str, str]):
             head: status line and headers, as received.
         """
         self._head = head
-        self._by_name: dict[str, str] | None = None
-
-    def _read(self) -> dict[str, str]:
-        if self._by_name is None:
-            self._by_name = {}
-            for line in self._head.decode("utf-8", "surrogateescape").split("\n")[1:]:
-                name, colon, value = line.partition(":")
-                if colon:
-                    self._by_name.setdefault(name.lower(), value.strip())
-        return self._by_name
+        self._lower: bytes | None = None
 
     def __getitem__(self, name: str) -> str:
-        return self._read()[name.lower()]
+        self._lower = self._lower or self._head.lower()
+        field = f"\n{name.lower()}:".encode("utf-8", "surrogateescape")
+        at = self._lower.find(field)
+        if at < 0:
+            raise KeyError(name)
+        return self._head[at + len(field):].partition(b"\n")[0].decode("utf-8", "surrogateescape").strip()
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._read())
+        lines = self._head.lower().decode("utf-8", "surrogateescape").split("\n")[1:]
+        return iter(dict.fromkeys(line.partition(":")[0] for line in lines if ":" in line))
 
     def __len__(self) -> int:
-        return len(self._read())
+        return sum(1 for _ in self)
 
 
 class Response:
     """Reads one answer while it arrives."""
 
-    __slots__ = ("_begin", "_body_left", "_body_max", "_chunks", "_in_head", "_interim", "_received", "begun", "body", "head",
+    __slots__ = ("_begin", "_body", "_body_left", "_body_max", "_chunks", "_in_head", "_interim", "_received", "begun", "head",
                  "keep_alive", "reusable", "status")
 
     def __init__(self, body_bytes_max: int = BODY_BYTES_MAX) -> None:
@@ -76,14 +73,31 @@ class Response:
         self.status = 0  # 0 until it is known
         self.head = b""  # status line and headers, once they are complete
         self.keep_alive: bytes | None = None  # the Keep-Alive header, in lower case
-        self.body = b""
         self.reusable = False  # once the answer is complete: whether the connection can take another request
         self._in_head = True
         self._interim = 0
-        self._begin = b""  # of a head that is not complete
+        self._begin = bytearray()  # of a head that is not complete
+        self._body = bytearray()
         self._body_left: int | None = None  # bytes still to come; None: the body ends with the connection, or has chunks
         self._chunks: _Chunks | None = None
         self._received = 0  # bytes of the body
+
+    @property
+    def body(self) -> bytes:
+        """A copy of the body, as far as it has arrived."""
+        return bytes(self._body)
+
+    @property
+    def size(self) -> int:
+        """How many bytes it holds."""
+        return len(self._begin) + len(self.head) + len(self._body)
+
+    @property
+    def size_max(self) -> int:
+        """How many bytes it may come to hold, apart from the last piece that it is fed."""
+        if self._in_head:
+            return HEAD_BYTES_MAX + self._body_max
+        return self.size + (self._body_max if self._body_left is None else min(self._body_left, self._body_max))
 
     @property
     def open_ended(self) -> bool:
@@ -101,22 +115,24 @@ class Response:
         """Takes what has arrived. Returns whether the answer is complete, as far as it is of interest."""
         self.begun = True
         while self._in_head:
-            searched = 0
-            if self._begin:
-                searched = max(len(self._begin) - 2, 0)
-                data = self._begin + data
-                self._begin = b""
-            end = _HEAD_END.search(data, searched)
-            if end is None:
-                return self._take_part(data)
+            if begin := self._begin:
+                searched = max(len(begin) - 2, 0)
+                begin += data
+                if (end := _HEAD_END.search(begin, searched)) is None:
+                    return self._take_part()
+                data = bytes(begin)
+                begin.clear()
+            elif (end := _HEAD_END.search(data)) is None:
+                begin += data
+                return self._take_part()
             if not self._take_head(data[:end.end()]):
                 return True
             data = data[end.end():]
         return self._take_body(data)
 
-    def _take_part(self, begin: bytes) -> bool:
-        """Takes the beginning of a head, in which the status may already be. Returns whether to stop: it is too long, or no HTTP."""
-        self._begin = begin
+    def _take_part(self) -> bool:
+        """Reads the beginning of a head, in which the status may already be. Returns whether to stop: it is too long, or no HTTP."""
+        begin = self._begin
         found = _STATUS.match(begin, 0, STATUS_BYTES_MAX)
         if found is None:
             return len(begin) >= STATUS_BYTES_MAX
@@ -148,12 +164,12 @@ class Response:
         left = self._body_left
         if self._chunks is not None:
             more, behind = self._chunks.feed(data)
-            self.body += more
+            self._body += more
             if self._chunks.done:
                 self.reusable = self.reusable and not behind and not self._chunks.broken
                 return True
         else:
-            self.body = self.body + data if self.body else data
+            self._body += data
             if left is not None:
                 left -= len(data)
                 self._body_left = left

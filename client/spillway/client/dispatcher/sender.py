@@ -29,6 +29,7 @@ from spillway.client.dispatcher.excerpt import excerpt, pieces
 from spillway.client.dispatcher.headers import message_headers
 from spillway.client.dispatcher.proxy import ProxyFailed
 from spillway.client.dispatcher.response import BODY_BYTES_MAX, Headers, Response
+from spillway.client.dispatcher.shares import OWN_SECONDS, Receiver
 from spillway.client.dispatcher.signing import SIGNATURE_HEADERS, Signer
 from spillway.client.dispatcher.source import Target
 from spillway.contract.limits import CONCURRENCY_MAX
@@ -98,6 +99,8 @@ class Sender:
             self._checks.append(address_check)
 
         self._connections = connections
+        self._receiver = Receiver(target.destination, target.url)
+        self._share = connections.shares.of(self._receiver)
         self._pool = Pool(CONCURRENCY_MAX if target.url_per_tenant else target.concurrency_max)  # then the broker limits each tenant
         self.idle_pool = self._pool
         """Holds its connections between requests. Senders of one destination may share one if they have the same certificates."""
@@ -133,6 +136,8 @@ class Sender:
             headers: `request_headers` of the message; the target's headers and signatures are added.
         """
         pool, connections = self._pool, self._connections
+        if self._share.overdrawn:
+            await self._share.paid()
         await connections.enter(pool)
         try:
             return await self._post(payload, self._lines(payload, headers))
@@ -193,7 +198,8 @@ class Sender:
                     return Answer(0, failure=Failure.CONNECT, detail=_described(e))
 
             response = Response(self._answer_bytes_max)
-            end = await connection.exchange(head, payload, response, ticks, max(deadline.tick, ticks.now + 1))
+            connection.share = self._share
+            end = await connection.exchange(head, payload, response, max(deadline.tick, ticks.now + 1))
             if not reused or not _unheard(response, end):
                 break
             reused, connection = False, None
@@ -218,10 +224,10 @@ class Sender:
         if proxy is not None:
             await self._check_for_proxy(endpoint.origin)
         to = endpoint.origin if proxy is None else proxy.origin
-        addresses = await connections.resolver.resolve(to.host, to.port, ticks)
+        addresses = await connections.resolver.resolve(to.host, to.port, ticks, self._receiver)
         deadline.tick += ticks.now - began  # a slow name server is not the endpoint's fault
 
-        connection = connections.new(endpoint.origin)
+        connection = connections.new(endpoint.origin, self._share)
         async with ticks.limit(min(ticks.after(self._connect_seconds), deadline.tick)):
             await connect(connection, addresses, self._checks if proxy is None else (),
                           self._tls if endpoint.origin == self.endpoint.origin else None,
@@ -232,7 +238,7 @@ class Sender:
         """Raises AddressForbidden if any address of a host is not allowed. A name that cannot be resolved here is left to the proxy."""
         if self._checks:
             with suppress(socket.gaierror, TimeoutError):
-                for address in await self._connections.resolver.resolve(origin.host, origin.port, self._connections.ticks):
+                for address in await self._connections.resolver.resolve(origin.host, origin.port, self._connections.ticks, self._receiver):
                     for check in self._checks:
                         check(address.host, address.port)
 
@@ -243,10 +249,13 @@ class Sender:
         status, body = response.status, response.body
         if not body:
             return Answer(status, headers, complete=complete)
+        text = ""
         # Nobody asked for compression, and such a body may unpack to gigabytes.
-        shown = not 200 <= status <= 299 and headers.get("Content-Encoding", "identity").lower() == "identity"
-        return Answer(status, headers, text=self._excerpt(lines, body) if shown else "", body=body, complete=complete,
-                      excerpt=partial(self._excerpt, lines))
+        if not 200 <= status <= 299 and headers.get("Content-Encoding", "identity").lower() == "identity":
+            with self._share.metered(OWN_SECONDS):
+                text = self._excerpt(lines, body)
+        return Answer(status, headers, text=text, body=body, complete=complete, excerpt=partial(self._excerpt, lines),
+                      metered=self._share.metered)
 
     def _excerpt(self, lines: Lines, body: bytes) -> str:
         """Returns the first words of an answer's body, without secrets that the receiver repeats from the request."""

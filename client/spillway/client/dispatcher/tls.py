@@ -1,0 +1,53 @@
+"""Encrypts and decrypts the bytes of one connection. Does no I/O.
+
+The event loop's own TLS would hide what arrives: a receiver could send records without content, or a byte at a time, and nobody could
+count that or stop reading.
+"""
+from __future__ import annotations
+
+import ssl
+
+RECORD_BYTES = 16 << 10  # the most that one record holds
+
+
+class Tls:
+    """Is the client's side of one TLS session."""
+
+    __slots__ = ("_incoming", "_outgoing", "_session", "ended", "error", "ready")
+
+    def __init__(self, context: ssl.SSLContext, host: str) -> None:
+        """`host` is what the receiver's certificate must name."""
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._session = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
+        self.ready = False  # whether the handshake is done
+        self.ended = False  # by the receiver, or by an error
+        self.error: ssl.SSLError | None = None
+
+    def receive(self, data: bytes) -> bytes:
+        """Takes what has arrived, and returns its content. Send `replies()` afterwards. The first call begins the handshake."""
+        self._incoming.write(data)
+        content = []
+        try:
+            if not self.ready:
+                self._session.do_handshake()
+                self.ready = True
+            while not self.ended and (self._incoming.pending or self._session.pending()):
+                content.append(self._session.read(RECORD_BYTES))
+                self.ended = not content[-1]
+        except ssl.SSLWantReadError:
+            pass
+        except ssl.SSLError as error:
+            self.ended, self.error = True, error.with_traceback(None)
+        return b"".join(content)
+
+    def replies(self) -> bytes:
+        """Returns what TLS itself has to send."""
+        return self._outgoing.read()
+
+    def encrypted(self, content: bytes) -> bytes:
+        """Returns the bytes to send. Raises SSLError."""
+        view, records = memoryview(content), []
+        for at in range(0, len(content), RECORD_BYTES):  # in pieces, because the buffer never shrinks
+            self._session.write(view[at:at + RECORD_BYTES])
+            records.append(self._outgoing.read())
+        return b"".join(records)
