@@ -33,10 +33,10 @@ def test_a_broken_invariant_is_seen(name: str, seed: int) -> None:
     assert found is not None and found[1] == rule, found
 
 
-@pytest.mark.parametrize(("number", "applications"), [(5, False), (9, True)])
+@pytest.mark.parametrize(("number", "applications"), [(4, False), (5, False), (9, True)])
 def test_a_seed_is_a_run(number: int, applications: bool) -> None:
     """A seed gives exactly the same trace in every process, even if sets are ordered differently there, and whatever seeds ran before. So a
-    failure can be replayed. Compiled modules give the same trace as interpreted ones."""
+    failure can be replayed. Compiled modules give the same trace as interpreted ones. Seed 4 has dispatchers."""
     command = [sys.executable, "-m", "tests.simulation", "--seed", str(number), "--trace"]
     trace = subprocess.run(command, cwd=ROOT, capture_output=True, check=True,
                            env={**os.environ, "PYTHONHASHSEED": "2", "SPILLWAY_NATIVE": "0"}).stdout

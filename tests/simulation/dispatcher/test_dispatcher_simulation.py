@@ -1,9 +1,12 @@
-"""Runs some seeds with real dispatchers."""
+"""Runs some seeds with real dispatchers, and checks that the simulation notices when one of their rules is broken."""
 from __future__ import annotations
 
 import pytest
 
 from tests.simulation.__main__ import REPLAY, some
+from tests.simulation.cluster.violation import Violation
+from tests.simulation.dispatcher.mutations import SCENES, SEEN
+from tests.simulation.dispatcher.world import QuietWorld
 
 
 @pytest.mark.parametrize("seed", [4, 7, 10, 13, 16])
@@ -12,3 +15,26 @@ def test_dispatchers_deliver_in_order_whatever_fails(seed: int) -> None:
     counts, failures = some([seed])
     assert not failures, f"{REPLAY.format(seed)}: {failures[0][1]}"
     assert counts["runs with dispatchers"] and counts["requests"]
+
+
+@pytest.mark.parametrize(("seed", "pairs"), [(61, 0), (151, 0), (181, 1)])
+def test_slots_are_used_and_neighbours_unharmed(seed: int, pairs: int) -> None:
+    """Runs large scenes without faults: an outage, a receiver of finite capacity, and a run of bad events beside healthy tenants."""
+    counts, failures = some([seed])
+    assert not failures, f"{REPLAY.format(seed)}: {failures[0][1]}"
+    assert counts["requests"] and counts["pairs compared"] == pairs
+
+
+@pytest.mark.parametrize("scene", SCENES)
+def test_the_scenes_of_the_mutations_pass_without_them(scene: str) -> None:
+    """So what a checker sees in one of them is the broken rule."""
+    assert QuietWorld(0, SCENES[scene]).run()["requests"]
+
+
+@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.interpreted] * one.compiled) for name, one in SEEN.items()])
+def test_a_broken_rule_is_seen(name: str) -> None:
+    """When a rule is broken on purpose, its own checker notices."""
+    mutation = SEEN[name]
+    with mutation.patch(), pytest.raises(Violation) as raised:
+        QuietWorld(0, SCENES[mutation.scene]).run()
+    assert raised.value.rule == mutation.checker, raised.value

@@ -90,10 +90,19 @@ class DispatcherWorld(World):
     def _seen(self, request: Request) -> None:
         self.counts["requests"] += 1
         self.trace("request", request.events[0].name, f"{len(request.events)} {request.status}")
+        self._note_steps(request)
         try:
             checkers.order(self, request)
         except Violation as violation:
             self.failed(violation)
+
+    def _note_steps(self, request: Request) -> None:
+        """Notes how far nodes have backed off before a request. They count for themselves; a shard's count is for its next leader."""
+        site = request.tenant.site.name
+        for scope in (site.encode(), f"{site}\0{request.tenant.name}".encode()):
+            for node in self.nodes.values():
+                if node.started and (gate := node.node.gates.failed.get(scope)) is not None:
+                    self.steps[scope] = max(gate[1], self.steps.get(scope, 0))
 
     def fate(self, event: str) -> str:
         """Returns how an event left its queue, or ""."""
@@ -152,16 +161,22 @@ class QuietWorld(DispatcherWorld):
     def run(self) -> Counter[str]:
         """See World. Then runs the scene without its troublemakers, and compares."""
         super().run()
-        quiet = self.scene.without_troublemakers()
-        if len(quiet.tenants) < len(self.scene.tenants):
-            alone = QuietWorld(self.seed, quiet, baseline=True)
-            alone.run()
-            try:
+        if self._baseline:
+            return self.counts
+
+        quiet, notes = self.scene.without_troublemakers(), [self.account()]
+        try:
+            if 0 < len(quiet.tenants) < len(self.scene.tenants):
+                alone = QuietWorld(self.seed, quiet, baseline=True)
+                alone.run()
+                notes.append(f"without the troublemakers, {alone.account()}")
                 checkers.neighbours(self, alone)
-            except Violation as violation:
-                violation.add_note(f"{self.account()}\nwithout the troublemakers, {alone.account()}")
-                raise
-            self.counts["pairs compared"] += 1
+                self.counts["pairs compared"] += 1
+            checkers.only_probed(self)
+            checkers.no_idle_slot(self)
+        except Violation as violation:
+            violation.add_note("\n".join(notes))
+            raise
         return self.counts
 
     def _heal(self) -> None:
@@ -171,8 +186,6 @@ class QuietWorld(DispatcherWorld):
     def _final(self) -> None:
         if not self._baseline:
             super()._final()
-            checkers.only_probed(self)
-            checkers.no_idle_slot(self)
 
 
 class _Observer(Observer):

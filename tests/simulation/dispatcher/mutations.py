@@ -1,0 +1,143 @@
+"""Breaks one rule of the dispatcher at a time, in test code only. Each has a small scene in which one checker must notice it.
+
+The scenes are built by hand, so they show the same after a change that deals the seeds anew.
+"""
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+from spillway.broker.core.scheduler.scheduler import Scheduler
+from spillway.broker.runtime.gates import Gates
+from spillway.client.dispatcher import slots
+from spillway.client.dispatcher.batch import Batches
+from spillway.client.dispatcher.blame import Blame
+from spillway.client.dispatcher.courier import Courier
+from spillway.client.dispatcher.outcome import DELIVERED, Action, Outcome
+from spillway.client.dispatcher.pace import Pace
+
+from tests.simulation.dispatcher.scenes import Event, Scene, Site, Spell, Tenant
+
+
+def _tenant(site: Site, name: str, keys: int, count: int, status: int = 0, until: float = 0.0) -> Tenant:
+    """Returns a tenant with a backlog. With `status`, all its requests fail so for a time."""
+    events = tuple(Event(f"{site.name}/{name}/{i}", f"k{i % keys}", 0.0, site.seconds[0]) for i in range(count))
+    return Tenant(site, name, f"all {status}" if status else "healthy", events, Spell(status, 0.0, until) if status else None)
+
+
+def _slow() -> Scene:
+    """Has more queues than the first window has slots, and fewer than half of the dispatcher's requests."""
+    site = Site("h", False, 256, (1.5, 1.5))
+    return Scene("slow", 3.0, (site,), (_tenant(site, "t", 100, 300),), requests_max=256)
+
+
+def _throttled() -> Scene:
+    """Has healthy tenants that use their share of the slots, beside tenants that get 429 for everything."""
+    site = Site("h", False, 16, (0.3, 0.3), backoff=(0.02, 0.05))
+    tenants = [_tenant(site, f"t{i}", 3, 60) for i in range(2)] + [_tenant(site, f"x{i}", 2, 2, 429, 5.0) for i in range(4)]
+    return Scene("throttled", 5.0, (site,), tuple(tenants))
+
+
+def _poison() -> Scene:
+    """Has a batch of one key with a bad event in its second half."""
+    site = Site("h", False, 4, (0.02, 0.02), batch=8, wait=0.3)
+    tenant = _tenant(site, "t", 1, 8)
+    events = tuple(replace(one, bad=400) if i == 5 else one for i, one in enumerate(tenant.events))
+    return Scene("poison", 1.0, (site,), (replace(tenant, kind="poison 400", events=events),))
+
+
+def _outage(status: int, batch: int = 0) -> Scene:
+    """Has one tenant with many keys, for which nothing succeeds at first."""
+    site = Site("h", False, 4, (0.02, 0.02), batch=batch, wait=0.3 if batch else 0.0)
+    return Scene("outage", 3.0, (site,), (_tenant(site, "t", 40, 40, status, 3.0),))
+
+
+SCENES = {"slow": _slow(), "throttled": _throttled(), "poison": _poison(), "all 400": _outage(400), "all 502": _outage(502),
+          "batches get 429": _outage(429, batch=100)}
+
+
+@contextmanager
+def _fixed_window() -> Iterator[None]:
+    """The window never seems full, and requests that only wait stay in it."""
+    with patch.object(slots.Slots, "full", lambda self, window: False), patch.object(Pace, "slots", lambda self, now: self.window):
+        yield
+
+
+def _a_ninth() -> Any:
+    """The rule for the last slots holds for all of them."""
+    return patch.object(slots, "room", lambda held, free, total: held * slots.FREE_EACH <= free)
+
+
+def _all_fail_together() -> Any:
+    """Every lease of a destination counts for the limit that adapts to failures, and all tenants come under it."""
+    learn = Scheduler._learn
+
+    def spreading(self: Scheduler, pick: Any, now_ms: int, failed: bool) -> None:
+        learn(self, pick, now_ms, failed)
+        destination = pick.tenant.destination
+        if not pick.failing:
+            destination.congestion.settled(pick.since_ms, now_ms, destination.failing_held, failed)
+        for other in destination.tenants.values():
+            other.failing_until = max(other.failing_until, pick.tenant.failing_until)
+    return patch.object(Scheduler, "_learn", spreading)
+
+
+def _no_halves() -> Any:
+    """Every event of a failed batch gets the batch's outcome."""
+    failed = Batches.failed
+    return patch.object(Batches, "failed", lambda self, items, outcome: any([failed(self, [item], outcome) for item in items]))
+
+
+def _second_half_first() -> Any:
+    """The halves of a failed batch change places."""
+    failed = Batches.failed
+
+    def swapping(self: Batches, items: Any, outcome: Outcome) -> bool:
+        again = failed(self, items, outcome)
+        self._halves[-2:] = self._halves[-2:][::-1]
+        return again
+    return patch.object(Batches, "failed", swapping)
+
+
+def _credulous() -> Any:
+    """Any number of failures in a row are taken for the events' own."""
+    return patch.object(Blame, "_believes", lambda *_: True)
+
+
+def _step_for_each_lease() -> Any:
+    """Each lease of a failed batch is a step of the gate's backoff."""
+    return patch.object(Gates, "_is_counted", lambda *_: False)
+
+
+def _acknowledge_refused() -> Any:
+    """An event that should be tried again is acknowledged."""
+    settle = Courier.settle
+
+    def careless(self: Courier, run: Any, delivered: int, outcome: Outcome) -> None:
+        settle(self, run, *((delivered + 1, DELIVERED) if outcome.action is Action.RETRY else (delivered, outcome)))
+    return patch.object(Courier, "settle", careless)
+
+
+class Mutation(NamedTuple):
+    """Says how a rule is broken, where that shows, and which checker sees it."""
+
+    patch: Callable[[], Any]
+    scene: str
+    checker: str
+    compiled: bool = False  # it patches a module that may be
+
+
+SEEN = {
+    "the window never grows": Mutation(_fixed_window, "slow", "idle"),
+    "a destination gets a ninth of the slots": Mutation(_a_ninth, "slow", "idle"),
+    "some tenants' failures lower the limit of all": Mutation(_all_fail_together, "throttled", "neighbour", compiled=True),
+    "a failed batch is not halved": Mutation(_no_halves, "poison", "dead letter"),
+    "400 for everything makes dead letters of all": Mutation(_credulous, "all 400", "dead letter"),
+    "502 for everything never parks": Mutation(_credulous, "all 502", "hammered"),
+    "a failed batch is a step for each key": Mutation(_step_for_each_lease, "batches get 429", "steps"),
+    "the second half of a batch goes first": Mutation(_second_half_first, "poison", "order"),
+    "a refused event is acknowledged": Mutation(_acknowledge_refused, "all 502", "loss"),
+}
