@@ -30,7 +30,7 @@ from spillway.broker.services.parsing import ParseErrors
 from spillway.broker.services.peers import PeerNames
 from spillway.broker.services.principal import TOKEN_CHARACTERS_MAX, AdminFile, Authenticator, Limits
 from spillway.broker.services.process import ProcessService
-from spillway.broker.services.quotas import Quotas
+from spillway.broker.services.quotas import Quotas, share_of
 from spillway.broker.services.settings import SettingsService
 from spillway.broker.services.share import ShareService
 from spillway.broker.serving import admin_service, cluster_service, explain_of, intake_of, member_service, queue_service, simple_service
@@ -153,12 +153,13 @@ class App:
             config.auth == "tokens", lambda: node.meta.directory, time.time, self._admin_file, self._keys,
             behind=lambda: not node.meta.leading)
         limits = Limits(config.connection_streams_max, config.connection_messages_per_second, config.connection_bytes_in_flight_max)
+        quotas = Quotas(limits, share=share_of(config.streams_max, config.ingress_bytes_max))
         self._sessions = Sessions(authenticator, time.time)
         node.meta.tokens_changed = self._sessions.recheck
 
         self.server = grpc.aio.server(options=CLIENT_OPTIONS, interceptors=[
             Admission(node.freshness, config.auth == "tokens"),
-            Authenticate(authenticator, self._sessions, Quotas(limits), audit), ParseErrors(), Authorize(audit)])
+            Authenticate(authenticator, self._sessions, quotas, audit), ParseErrors(), Authorize(audit)])
         named = [PeerNames(node.members)] if self.peer_tls else []
         self.peer_server = grpc.aio.server(options=PEER_OPTIONS, interceptors=[ParseErrors(), *named])
         self.health = health.aio.HealthServicer()

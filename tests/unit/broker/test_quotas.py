@@ -6,7 +6,7 @@ import asyncio
 import pytest
 from spillway.broker.errors import TooMuch
 from spillway.broker.services.principal import Limits, Principal
-from spillway.broker.services.quotas import IDLE_SECONDS, Quotas
+from spillway.broker.services.quotas import IDLE_SECONDS, Quotas, share_of
 
 
 class Clock:
@@ -96,6 +96,26 @@ def test_a_client_with_one_stream_of_each_kind_works_within_any_limit() -> None:
     assert None not in [quotas.open("c", ANYBODY, kind) for kind in kinds]
     with pytest.raises(TooMuch, match="1 open Ack stream, the most"):
         quotas.open("c", ANYBODY, "Ack")
+
+
+async def test_a_token_without_limits_gets_a_share_of_the_node() -> None:
+    """Its streams and waiting Receive calls count together, but never keep it from settling. Other tokens find room."""
+    quotas, token = Quotas(Limits(), share=share_of(4, 100)), Principal("token k", key="k")
+    receive, settle = "/spillway.v1.SimpleService/Receive", "/spillway.v1.SimpleService/Settle"
+    one, two, _ = (quotas.open("c", token, method) for method in (PRODUCE, PRODUCE, receive))
+    with pytest.raises(TooMuch, match="token k has 3 open streams and calls, its share"):
+        quotas.open("c", token, receive)
+    other = quotas.open("c", Principal("token o", key="o"), PRODUCE)
+    assert one and two and other and quotas.open("c", token, settle) and quotas.open("c", ANYBODY, PRODUCE) is None
+    assert all(quotas.open("c", Principal("token w", key="w", limits=Limits(streams=4)), PRODUCE) for _ in range(4))
+
+    one.hold(100)
+    waiting = asyncio.create_task(two.wait_for_bytes(1))
+    await other.wait_for_bytes(100)
+    await asyncio.sleep(0)
+    assert not waiting.done()
+    one.end()
+    await waiting
 
 
 def test_accounts_that_are_not_used_are_forgotten() -> None:

@@ -7,6 +7,9 @@ import grpc
 import pytest
 from node_world import Context, Refused, payloads
 from spillway.broker.runtime.calls import Call
+from spillway.broker.services import simple
+from spillway.broker.services.principal import Limits, Principal, enter
+from spillway.broker.services.quotas import Quotas, enter_quota, share_of
 from spillway.broker.services.sending import _in_doubt_if_repeated, _numbers_are_known
 from spillway.broker.serving import simple_service
 from spillway.cluster.machine import Role
@@ -46,6 +49,32 @@ async def test_records_behind_a_refused_one_are_stored_in_order_by_the_same_prod
         await call("Send", records=[records[1], record(b"4")])
     assert payloads(await leader.drain(leader.consumer(10))) == [b"1", b"2", b"3", b"4"]
     assert sum(len(shard.state.producers) for shard in leader.node.shards.values()) == 1
+
+
+@pytest.mark.parametrize("limits", [Limits(), Limits(bytes_in_flight=1000)])
+async def test_only_so_many_send_calls_wait_for_the_limits_or_the_share_of_a_token(leader, call, monkeypatch, limits):
+    async def send(caller):
+        enter(caller)
+        enter_quota(quota := quotas.open("c", caller))
+        try:
+            await call("Send", records=[record(bytes(1000))])
+        finally:
+            quota.end()
+
+    monkeypatch.setattr(simple, "WAITING_BYTES_MAX", 2500)
+    quotas, busy = Quotas(Limits(), share=share_of(100, 2000)), Principal("busy", key="busy", limits=limits)
+    (under_way := quotas.open("c", busy)).hold(2000)
+    given_up, waiting, refused = (asyncio.create_task(send(busy)) for _ in range(3))
+    with pytest.raises(Refused, match="too many Send calls wait"):
+        await refused
+    await asyncio.create_task(send(Principal("other", key="other")))
+    assert not waiting.done()
+    given_up.cancel()
+    instead = asyncio.create_task(send(busy))
+    await asyncio.sleep(0)
+    under_way.end()
+    await asyncio.gather(waiting, instead)
+    assert leader.totals("d").messages == 3
 
 
 async def test_a_shard_may_forget_the_producers_of_a_node(leader, call):

@@ -18,8 +18,8 @@ class Connection(web.RequestHandler):
     """Knows by when the next head must be whole."""
 
     def __init__(self, server: web.Server) -> None:
-        super().__init__(server, loop=asyncio.get_running_loop(), access_log=None, keepalive_timeout=KEEPALIVE_SECONDS,
-                         auto_decompress=False)
+        super().__init__(server, loop=asyncio.get_running_loop(), keepalive_timeout=KEEPALIVE_SECONDS, auto_decompress=False,
+                         access_log=None)  # type: ignore[arg-type]  # aiohttp documents None
         self.head_due = time.monotonic() + FIRST_BYTE_SECONDS
         self.serving = False
 
