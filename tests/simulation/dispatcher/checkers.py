@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from tests.simulation.cluster.violation import Violation
 from tests.simulation.dispatcher.receivers import Request
-from tests.simulation.dispatcher.scenes import AUTO, TIMEOUT_SECONDS, Site, Tenant
+from tests.simulation.dispatcher.scenes import AUTO, HANG, TIMEOUT_SECONDS, Site, Tenant
 
 if TYPE_CHECKING:
     from tests.simulation.dispatcher.world import DispatcherWorld
@@ -80,13 +80,22 @@ def _may_lose(world: DispatcherWorld, tenant: Tenant) -> int:
 
 
 def steps(world: DispatcherWorld) -> None:
-    """A failed request is at most one step of a backoff, however many keys it had."""
+    """A failed request is at most one step of a backoff, however many keys it had. After a timeout, a tenant's probes may be withheld to
+    keep slots free for others, and each of those is a step, too."""
     for scope, step in world.steps.items():
         names = scope.decode().split("\0")
-        failed = sum(bool(one.refused) and [one.tenant.site.name, one.tenant.name][:len(names)] == names
-                     for one in world.receivers.requests)
-        if step > failed:
+        requests = [one for one in world.receivers.requests if [one.tenant.site.name, one.tenant.name][:len(names)] == names]
+        failed = sum(bool(one.refused) for one in requests)
+        hung = next((one for one in requests if one.status == HANG), None) if len(names) > 1 else None
+        withheld = 0 if hung is None else _probes(hung.tenant.site, requests[-1].began - hung.ended)
+        if step > failed + withheld:
             raise Violation("steps", f"{'/'.join(names)} has backed off {step} times in a row after {failed} failed requests")
+
+
+def _probes(site: Site, seconds: float) -> float:
+    """Returns how many probes a gate may let through in a time. A pause is at least half of its longest."""
+    base, cap = site.backoff
+    return math.log2(cap / base) + 2 * max(0.0, seconds) / cap
 
 
 def only_probed(world: DispatcherWorld) -> None:
@@ -99,9 +108,8 @@ def only_probed(world: DispatcherWorld) -> None:
     for (site, name), requests in failed.items():
         known = min(one.ended for one in requests) + PATIENCE_SECONDS
         late = sum(one.began > known for one in requests)
-        seconds, (base, cap) = max(0.0, requests[-1].began - known), site.backoff
-        probes = world.options.shards * (math.log2(cap / base) + 2 * seconds / cap)  # a pause is at least half of its longest
-        allowed = probes + SUSPECTS_MAX * len({one.tenant.name for one in requests})
+        seconds = max(0.0, requests[-1].began - known)
+        allowed = world.options.shards * _probes(site, seconds) + SUSPECTS_MAX * len({one.tenant.name for one in requests})
         if late > allowed:
             raise Violation("hammered", f"{site.name}/{name or '*'} gets {late} requests in {seconds:.0f} s without a success; "
                             f"{allowed:.0f} would do")

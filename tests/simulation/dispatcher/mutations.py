@@ -88,7 +88,12 @@ def _all_fail_together() -> Any:
 def _no_halves() -> Any:
     """Every event of a failed batch gets the batch's outcome."""
     failed = Batches.failed
-    return patch.object(Batches, "failed", lambda self, items, outcome: any([failed(self, [item], outcome) for item in items]))
+
+    def all_of_them(self: Batches, items: Any, outcome: Outcome) -> bool:
+        for item in items:
+            failed(self, [item], outcome)
+        return False
+    return patch.object(Batches, "failed", all_of_them)
 
 
 def _second_half_first() -> Any:

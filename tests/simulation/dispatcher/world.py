@@ -90,19 +90,10 @@ class DispatcherWorld(World):
     def _seen(self, request: Request) -> None:
         self.counts["requests"] += 1
         self.trace("request", request.events[0].name, f"{len(request.events)} {request.status}")
-        self._note_steps(request)
         try:
             checkers.order(self, request)
         except Violation as violation:
             self.failed(violation)
-
-    def _note_steps(self, request: Request) -> None:
-        """Notes how far nodes have backed off before a request. They count for themselves; a shard's count is for its next leader."""
-        site = request.tenant.site.name
-        for scope in (site.encode(), f"{site}\0{request.tenant.name}".encode()):
-            for node in self.nodes.values():
-                if node.started and (gate := node.node.gates.failed.get(scope)) is not None:
-                    self.steps[scope] = max(gate[1], self.steps.get(scope, 0))
 
     def fate(self, event: str) -> str:
         """Returns how an event left its queue, or ""."""
@@ -157,6 +148,15 @@ class QuietWorld(DispatcherWorld):
 
     def _draw_scene(self) -> Scene:
         return self.scene
+
+    def _seen(self, request: Request) -> None:
+        """Also notes the nodes' own counts of steps, which decide the pauses. Under faults, two leaders may each count one request."""
+        super()._seen(request)
+        site = request.tenant.site.name
+        for scope in (site.encode(), f"{site}\0{request.tenant.name}".encode()):
+            for node in self.nodes.values():
+                if node.started and (gate := node.node.gates.failed.get(scope)) is not None:
+                    self.steps[scope] = max(gate[1], self.steps.get(scope, 0))
 
     def run(self) -> Counter[str]:
         """See World. Then runs the scene without its troublemakers, and compares."""
