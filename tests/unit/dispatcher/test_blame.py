@@ -77,6 +77,22 @@ def test_an_event_that_is_refused_like_a_login_holds_up_only_its_queue_once_othe
     assert endpoint.fails("a", 1, Answer(404, {"Retry-After": "5"})) == "park", "the receiver has said when to come back"
 
 
+@pytest.mark.parametrize("own", [False, True])
+def test_an_overloaded_receiver_costs_no_attempts_but_an_event_that_alone_gets_503_does(own):
+    endpoint = Endpoint(own)
+    for second in range(100):
+        endpoint.now = second
+        assert endpoint.run("a", [0, 1000 + second], 503) == {"park": 2}
+        endpoint.takes("a", 1000 + second)
+
+    endpoint.now += blame.BUSY_SECONDS
+    assert [endpoint.fails("a", number, 503) for number in (0, 1)] == ["retry", "park"]
+    endpoint.takes("a", 2)
+    assert endpoint.fails("a", 1, 503) == "park", "twice may be chance"
+    endpoint.now += blame.BUSY_ALONE_SECONDS
+    assert endpoint.fails("a", 1, 503) == "retry"
+
+
 def test_a_key_whose_events_are_all_bad_loses_them_while_other_keys_succeed():
     endpoint = Endpoint()
     endpoint.fails("a", 0, 400, "deleted user")

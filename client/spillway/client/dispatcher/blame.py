@@ -37,6 +37,9 @@ BRIEF_FAILURES = 2  # a doubt that ends before more later requests than this hav
 SEEPING, SEEPING_ONE_KEY, SEEPING_TIMEOUTS = 2.0, 6.0, 0.25
 
 KEY_SECONDS = 10.0  # after its tenant's last success, a key's failures are no longer known to be its own
+# An overloaded receiver refuses events by chance, and some of them again and again. So a 503 is an event's own only after it has failed
+# alone for the first of these times, and its URL has taken no event after a 503 for the second.
+BUSY_ALONE_SECONDS, BUSY_SECONDS = 10.0, 60.0
 TENANTS_MANY = 8  # fewer failing tenants are cheap to probe one by one
 SILENCE_SECONDS = 1.0  # without a success, before the destination is parked
 # A destination that is parked for its tenants' failures waits this part of the time that they have lasted. The usual doubling would
@@ -64,15 +67,19 @@ class _Suspect(NamedTuple):
 
     first: int  # number of the first request that failed
     action: Action  # the first guess
+    busy: bool  # it got a 503
     held: bool = False  # that guess was not believed
+    alone_since: float = inf  # when it first got a 503 after a success of its tenant
 
 
 class _Streak:
     """Counts failures with no success between, and knows how many of them to believe."""
 
-    __slots__ = ("count", "doubted", "doubted_at", "failed_since", "first", "learned", "learned_until", "names", "seeped", "since")
+    __slots__ = ("busy_at", "count", "doubted", "doubted_at", "failed_since", "first", "learned", "learned_until", "names", "seeped",
+                 "since")
 
     def __init__(self) -> None:
+        self.busy_at = -inf  # when an event was last taken that had got a 503
         self.learned = 0
         self.learned_until = -inf
         self._begin()
@@ -227,6 +234,8 @@ class Blame:
             account.keys.pop(event.key, None)
             if (suspect := account.suspects.pop(event, None)) is not None:
                 self._suspects -= 1
+                if suspect.busy:
+                    (account.streak if request.own else self._streak).busy_at = now
                 if suspect.held and suspect.action is Action.REJECT:  # so it was an outage, and there may be another
                     account.streak.learned = self._streak.learned = 0
 
@@ -241,7 +250,7 @@ class Blame:
         if action is Action.DOWN and not guess.by_status and not request.own:
             return guess
 
-        suspect = None if event is None else self._suspect(request, event, action)
+        suspect = None if event is None else self._suspect(request, event, guess)
         cleared = suspect is not None and suspect.first < account.taken
         alone = cleared or request.number < account.taken or (event is not None and self._key_fails(account, event.key, now))
         if not alone:
@@ -251,7 +260,8 @@ class Blame:
         elif cleared and suspect is not None and suspect.held:
             self._prove(request, suspect, now)
 
-        if action is Action.DOWN and cleared and guess.delay is None and not account.streak.doubted:
+        if action is Action.DOWN and cleared and guess.delay is None and not account.streak.doubted and not (
+                guess.busy and event is not None and self._may_be_overload(request, event, now)):
             return replace(guess, action=Action.RETRY)
         if action in (Action.RETRY, Action.REJECT) and self._believes(request, guess, event, now):
             if event is not None and action is Action.REJECT:
@@ -261,16 +271,16 @@ class Blame:
             account.suspects[event] = known._replace(held=True)
         return self._parked(request, guess, now)
 
-    def _suspect(self, request: Request, event: Event, action: Action) -> _Suspect | None:
+    def _suspect(self, request: Request, event: Event, guess: Outcome) -> _Suspect | None:
         """Remembers that an event has failed alone. Returns what was known if it has failed in this way before."""
-        account = request.account
+        account, action = request.account, guess.action
         known = account.suspects.get(event)
         if action is Action.THROTTLED:
             return None
         if known is not None and known.action is action:
             return known
 
-        account.suspects[event] = _Suspect(request.number, action)
+        account.suspects[event] = _Suspect(request.number, action, guess.busy)
         self._suspects += known is None
         if self._suspects > SUSPECTS_MAX and len(account.suspects) > SUSPECTS_EACH:
             del account.suspects[next(iter(account.suspects))]
@@ -279,6 +289,15 @@ class Blame:
         if len(account.keys) > len(account.suspects) + SUSPECTS_EACH:
             del account.keys[next(iter(account.keys))]
         return None
+
+    def _may_be_overload(self, request: Request, event: Event, now: float) -> bool:
+        """Notes that a suspect has got a 503 after a success of its tenant. Returns whether that may be chance."""
+        account = request.account
+        assert account.streak is not None
+        suspect = account.suspects[event]
+        since = min(suspect.alone_since, now)
+        account.suspects[event] = suspect._replace(busy=True, alone_since=since)
+        return now - since < BUSY_ALONE_SECONDS or now - (account.streak if request.own else self._streak).busy_at < BUSY_SECONDS
 
     @staticmethod
     def _key_fails(account: Account, key: str, now: float) -> bool:

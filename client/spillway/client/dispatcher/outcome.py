@@ -59,6 +59,7 @@ class Outcome:
     by_status: bool = False  # whether an answer's status led to it
     by_rule: bool = field(default=False, compare=False)  # whether the destination's own rule for that status did
     timed_out: bool = field(default=False, compare=False)
+    busy: bool = field(default=False, compare=False)  # whether the status was 503
 
 
 DELIVERED = Outcome(Action.ACK)
@@ -131,7 +132,7 @@ def decide(answer: Answer, now: float, rules: Rules = NO_RULES, sent: Mapping[st
     if status in _TOO_LARGE:
         reason += _too_much(sent)
     # A wait of 0 s would lead to a tight loop, so the destination's backoff decides then.
-    return Outcome(action, delay or None, reason, True, own is not None)
+    return Outcome(action, delay or None, reason, True, own is not None, busy=status == 503)
 
 
 def pressure(outcome: Outcome, status: int) -> float | None:
