@@ -293,6 +293,10 @@ class _Turns(Turns):
         self.under_way = False
         return TURN_SECONDS
 
+    def busy(self) -> float:
+        """See Turns."""
+        return 0.5
+
 
 class _Dispatching(ConsumingApplication):
     """Runs one dispatcher after another. While there are faults, it is paused, killed and stopped."""

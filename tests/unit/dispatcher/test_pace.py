@@ -23,6 +23,14 @@ def test_too_much_work_is_done_with_less_at_a_time() -> None:
     assert after(pace, 0.1, True, 25) == WINDOW_MIN
 
 
+def test_bursts_with_rests_between_them_are_not_too_much() -> None:
+    """A window of new connections makes a long turn. If the window stayed small for that, a slow node would set the pace."""
+    pace = Pace(2048)
+    for turn in range(25):
+        pace.turn(0.02, True, 2 * (turn + 1) * STEP_SECONDS, busy=0.1)
+    assert pace.window == 2048
+
+
 def test_nothing_changes_without_need() -> None:
     """The window stays while it is not used up, and while turns are as long as they should be."""
     pace = Pace(2048)

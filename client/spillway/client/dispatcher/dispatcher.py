@@ -268,7 +268,7 @@ class Dispatcher:
         """Asks nodes for leases, as many as there are slots for."""
         seconds, now = self._turns.end(), self._outside.monotonic()
         if seconds is not None:
-            self._pace.turn(seconds, self._slots.full(self._pace.slots(now)), now)
+            self._pace.turn(seconds, self._slots.full(self._pace.slots(now)), now, self._turns.busy())
         if self._leases is None or self.stopping:
             return
 

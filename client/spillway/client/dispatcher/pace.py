@@ -6,7 +6,8 @@ receiver look slow and costs connections. Slow receivers need many.
 The work in a turn of the event loop tells which it is. While turns have little to do, there is time for more requests; when they have
 much to do, there are too many. So the window grows while it is used up and turns are short, and shrinks when they are long. It grows by a
 factor, because a thousand slow receivers would wait for seconds if it grew by a constant. Work is measured in processor time: a turn may
-also be long because other processes have the processors.
+also be long because other processes have the processors. And leases come in bursts, so long turns with rests between them are not too
+much: while the loop has time to spare, they may be longer.
 
 A request that has waited for its receiver for a while makes no work, and leaves the window. So slow and hanging requests never keep
 others from beginning, however small the window is.
@@ -15,6 +16,8 @@ from __future__ import annotations
 
 WINDOW_MIN = 64
 LITTLE_SECONDS, MUCH_SECONDS = 0.005, 0.012  # of work in a turn; beyond the second, people notice the latency
+IDLE_PART, BUSY_PART = 0.7, 0.9  # of a core
+BURST_TIMES = 5  # turns may be this many times as long while the loop has time to spare
 GROWTH, SHRINKING = 1.25, 0.8
 YOUNG_SECONDS = 0.05  # a request stays in the window for once to twice this time
 STEP_SECONDS = 0.02  # between changes, for the last one to show
@@ -54,19 +57,20 @@ class Pace:
             self._young = [0, self._young[0]]
         return min(self._max, self.window + self._old)
 
-    def turn(self, seconds: float, full: bool, now: float) -> None:
+    def turn(self, seconds: float, full: bool, now: float, busy: float = 1.0) -> None:
         """Adapts the window after a turn of the event loop.
 
         Args:
             seconds: processor time of the turn.
             full: whether more requests would be under way if the window were larger.
             now: seconds of any clock.
+            busy: the part of a core that the loop has used lately.
         """
         if now - self._changed_at < STEP_SECONDS:
             return
-        if seconds > MUCH_SECONDS:
+        if seconds > MUCH_SECONDS * (1 if busy > BUSY_PART else 2 * BURST_TIMES):
             self._change(max(WINDOW_MIN, self.window * SHRINKING), now)
-        elif full and seconds < LITTLE_SECONDS:
+        elif full and seconds < (MUCH_SECONDS * BURST_TIMES if busy < IDLE_PART else LITTLE_SECONDS):
             self._change(self.window * GROWTH, now)
 
     def _change(self, window: float, now: float) -> None:

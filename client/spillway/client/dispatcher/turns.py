@@ -4,6 +4,7 @@ from __future__ import annotations
 import time
 
 LONG_SECONDS = 0.003  # by the clock
+BUSY_SECONDS = 0.1  # over which `busy` is measured
 
 
 class Turns:
@@ -18,6 +19,16 @@ class Turns:
         self._began = 0.0
         self._worked: float | None = None  # processor time when the turn began; None if it was not read
         self._exactly = False
+        self._busy = 0.0
+        self._busy_since = (time.perf_counter(), time.thread_time())
+
+    def busy(self) -> float:
+        """Returns the part of a core that the event loop has used lately."""
+        since, worked = self._busy_since
+        if (now := time.perf_counter()) - since >= BUSY_SECONDS:
+            self._busy_since = now, time.thread_time()
+            self._busy = (self._busy_since[1] - worked) / (now - since)
+        return self._busy
 
     def begin(self) -> None:
         """Begins a turn."""
