@@ -201,6 +201,28 @@ def the_floor_and_a_pinned_limit_hold(make: Make) -> None:
     assert endpoint.sim.scheduler.leases_limit(b"d") == 0
 
 
+def failing_tenants_are_limited_and_no_others(make: Make, failing: int) -> None:
+    """Checks that the adaptive limit falls for tenants whose deliveries all fail, while the others get what they get alone."""
+    def run(count: int) -> tuple[float, int]:
+        sim = Simulation(ten_ms, 1, make)
+        sim.fails = lambda pick: tenant_of(pick.queue) != b"well"
+        sim.retry_ms = 10.0
+        for key in range(20):
+            sim.arrive(b"d\0well\0%d" % key, BUSY)
+            for tenant in range(count):
+                sim.arrive(b"d\0%d\0%d" % (tenant, key), BUSY)
+        sim.consumer(32, "*")
+        sim.run(until=2_000)
+        since = len(sim.delivered)
+        sim.run(until=3_000)
+        assert sim.scheduler.leases_limit(b"d") == 0
+        well = sum(tenant_of(queue) == b"well" for queue, _, _ in sim.delivered[since:])
+        return well, len(sim.delivered) - since - well
+
+    (alone, _), (beside, failed) = run(0), run(failing)
+    assert beside >= 0.9 * alone and 0 < failed <= 110, (alone, beside, failed)
+
+
 def poison_does_not_slow_a_healthy_destination(make: Make) -> None:
     """Checks that single failing messages do not slow a healthy destination. With one delivery in twenty retried, it is served at least 97
     % as much as without the adaptive limit."""

@@ -66,6 +66,13 @@ def test_a_hold_of_a_tenant_hides_nobody() -> None:
     """An operator's gate for one tenant does not stop the others of its destination."""
     limits.a_hold_of_a_tenant_hides_nobody(Scheduler)
 
+
+@pytest.mark.parametrize("failing", [1, 50])
+def test_failing_tenants_are_limited_and_no_others(failing: int) -> None:
+    """Some tenants' failures never lower the limit of the others."""
+    limits.failing_tenants_are_limited_and_no_others(Scheduler, failing)
+
+
 def test_probes_take_turns() -> None:
     """When the number of probes is limited, half-open destinations take turns."""
     limits.probes_take_turns(Scheduler)

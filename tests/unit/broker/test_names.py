@@ -13,8 +13,8 @@ from spillway.broker.core.scheduler.names import NameQueue
 @settings(derandomize=True, deadline=None, database=None, max_examples=300)
 @given(st.lists(st.one_of(st.binary(max_size=40), st.integers(-4, 9), st.none()), max_size=80))
 def test_it_behaves_as_a_deque(steps: list[bytes | int | None]) -> None:
-    """The list behaves like a deque through any sequence of steps. Bytes are appended, a number takes that many names (from the end if it is
-    negative), 0 puts one first, and None drops every other name."""
+    """The list behaves like a deque through any sequence of steps. Bytes are appended, a number takes that many names (from the end if
+    it is negative), 0 puts one first, and None drops every other name."""
     old, names.CHUNK_BYTES = names.CHUNK_BYTES, 64  # several buffers
     try:
         queue, model = NameQueue(), deque[bytes]()

@@ -214,3 +214,46 @@ async def test_a_node_without_news_says_so_once_a_second(world: World, monkeypat
     await some_rounds()
     assert await some_rounds() == []
     running.cancel()
+
+
+async def test_leases_that_were_out_together_are_one_step_of_the_backoff(world: World) -> None:
+    """That holds even if each ends after the pause that the one before began."""
+    consumer = world.consumer(100)
+    for key in range(20):
+        await world.put("d", b"x", key=str(key))
+    runs = await world.take(consumer)
+    world.node.scheduler.unsubscribe(consumer)
+    for run in runs:
+        world.settle(run, OUTCOME_DOWN)
+        world.tick(SECOND)
+    assert len(runs) == 20 and world.node.gates.failed[b"d"][1] == 1
+
+
+async def test_a_probe_is_the_latest_message_of_a_tenant_that_has_not_failed(world: World) -> None:
+    """What closed the gate may never succeed, and there may be thousands like it."""
+    consumer = world.consumer(100)
+    for tenant in "abc":
+        await world.put("d", b"bad", tenant=tenant)
+    for run in await world.take(consumer):
+        world.settle(run, OUTCOME_DOWN)
+    for tenant, key in (("x", "1"), ("y", "2"), ("y", "3")):
+        await world.put("d", b"good", tenant=tenant, key=key)
+    world.tick(SECOND)
+    probe, = await world.take(consumer)
+    assert (probe.tenant, probe.key) == ("y", "3")
+
+
+async def test_a_node_probes_for_itself_if_the_probes_of_another_keep_failing(world: World) -> None:
+    """The other node may have only messages that are always refused. After a success, its gate no longer holds this node."""
+    consumer, closed = world.consumer(100), SharedScope(scope=b"d\0t")
+    for number in range(1, 6):
+        closed.parked_until_unix_ms = world.now + SECOND + gates.GRACE_MS
+        tell(world, number, closed)
+        await world.put("d", b"x", key=str(number))
+        assert not await world.take(consumer)
+        world.tick(SECOND)
+    probe, = await world.take(consumer)
+    world.settle(probe, OUTCOME_ACK)
+    closed.parked_until_unix_ms += 60 * SECOND
+    tell(world, 6, closed)
+    assert len(await world.take(consumer)) == 4

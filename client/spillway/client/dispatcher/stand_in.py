@@ -93,8 +93,9 @@ class StandIn:
         while True:
             courier = await self._destinations.courier(name)
             if courier is not None:
+                leases = courier.slots if courier.target.concurrency_auto else courier.target.concurrency_max
                 try:
-                    async with self._broker.consume(name, courier.target.concurrency_max, LEASE_SECONDS) as runs:
+                    async with self._broker.consume(name, leases, LEASE_SECONDS) as runs:
                         await self._pass_on(runs)
                 except SpillwayError as error:
                     log.warning("destination=%s subscription ended: %s; trying again", name, error)
