@@ -17,11 +17,7 @@ from demo import signals
 from demo.ports import free_ports
 from tests.integration.certificates import SecureCluster
 from tests.integration.plain_client import lease, produce, record, settle
-from tests.integration.traffic import settled, traffic, until
-
-
-async def pids(client: Client) -> dict[str, int]:
-    return {process.id: process.pid for node in (await client.cluster.status()).nodes for process in node.processes}
+from tests.integration.traffic import pids, settled, traffic, until
 
 
 async def well(client: Client, *nodes: str) -> None:

@@ -15,6 +15,19 @@ QUEUES = 20
 PAUSE = 0.2  # keeps the machine free for the changes of clusters, which are what is tested
 
 
+async def pids(client: Client) -> dict[str, int]:
+    """Returns the pid of each process, by its id. Waits until all answer: the status has no pid for one that is late."""
+    found: dict[str, int] = {}
+
+    async def all_answer() -> bool:
+        nodes = (await client.cluster.status()).nodes
+        found.clear()
+        found.update({process.id: process.pid for node in nodes for process in node.processes})
+        return all(node.processes for node in nodes) and all(found.values())
+    await until("all processes answer", all_answer)
+    return found
+
+
 async def until(what: str, condition: Callable[[], Awaitable[bool]], seconds: float = 60.0) -> None:
     """Polls a cluster until a condition holds."""
     try:

@@ -9,7 +9,7 @@ from spillway.client import Client
 
 from demo import signals
 from tests.integration.cluster_process import ClusterProcesses
-from tests.integration.traffic import settled, traffic, until
+from tests.integration.traffic import pids, settled, traffic, until
 from tests.upgrade.conftest import PARAMETERS
 from tests.upgrade.release import Release
 
@@ -47,10 +47,10 @@ async def test_four_nodes_become_forty_processes(previous: Release, tmp_path: Pa
                 await runs(node.node_id, processes)
             assert f"this node runs one process instead of {EACH}" in nodes[0].text()
 
-            found = await client.cluster.status()
-            assert sum(len(node.processes) for node in found.nodes) == 40
-            for number, node in enumerate(found.nodes):
-                await asyncio.to_thread(signals.kill, node.processes[number].pid)
+            running = await pids(client)
+            assert len(running) == 40
+            for victim in ("n1", "n2/1", "n3/2", "n4/3"):
+                await asyncio.to_thread(signals.kill, running[victim])
             for node in nodes:
                 await runs(node.node_id, EACH)
 
