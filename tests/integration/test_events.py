@@ -114,7 +114,7 @@ def test_a_receiver_that_refuses_is_told_of_once_and_so_is_its_recovery(
     with dispatching(address, tmp_path / "dispatch.log"):
         send(address, "billing", 20)
         receiver.until(lambda: bool(receiver.events))
-        said = command_line("explain", "billing")[1]
+        said = command_line("explain", "billing", "acme")[1]
         receiver.status = 204
         assert command_line("retry", "billing")[0] == 0
         receiver.until(lambda: "recovered" in receiver.types("billing"))
@@ -125,9 +125,9 @@ def test_a_receiver_that_refuses_is_told_of_once_and_so_is_its_recovery(
     assert receiver.types("billing")[:3] == ["failing", "recovered", "dead_lettered"]
     assert len({event["id"] for event in receiver.events}) == len(receiver.events)
     failing, lost = receiver.events[0], receiver.events[-1]
-    assert (failing["destination"], failing["tenant"], failing["messages"]) == ("billing", None, 20)
-    assert failing["last_failure"]["outcome"] == "down" and failing["last_failure"]["reason"] == "HTTP 401: token expired"
-    assert "the destination is parked" in failing["explanation"] and "HTTP 401: token expired" in failing["explanation"]
+    assert (failing["destination"], failing["tenant"], failing["messages"]) == ("billing", "acme", 20)
+    assert failing["last_failure"]["outcome"] == "parked" and failing["last_failure"]["reason"] == "HTTP 401: token expired"
+    assert "the tenant is parked" in failing["explanation"] and "HTTP 401: token expired" in failing["explanation"]
     assert failing["remedy"] in said and "HTTP 401: token expired" in said
     assert lost["type"] == "dead_lettered" and lost["last_failure"]["reason"] == "HTTP 422: token expired"
 

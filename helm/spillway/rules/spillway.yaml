@@ -213,13 +213,13 @@ groups:
           runbook_url: docs/runbook.md#backlog-grows
       - alert: SpillwayDestinationParked
         expr: >-
-          max by (namespace, job, destination) (spillway_parked) == 1
+          max by (namespace, job, destination) (spillway_parked) == 1 or (max by (namespace, job, destination) (spillway_parked_tenants) > 0 unless sum by (namespace, job, destination) (rate(spillway_messages_acked_total[15m])) > 0)
         for: 15m
         labels:
           severity: warning
         annotations:
           summary: '{{ $labels.destination }} has been parked for a quarter of an hour'
-          description: 'The receiver throttles or is down, or an operator paused the destination.'
+          description: 'The receiver throttles or is down, or an operator paused the destination. Or its tenants are parked, and nothing is delivered.'
           runbook_url: docs/runbook.md#destination-parked
       # A counter appears with its first dead letter, and increase() does not count that one. So a new counter counts as growth if its node was
       # already scraped 15 minutes ago, or has just started. Otherwise Prometheus itself is new, and the dead letters may be old.
