@@ -64,6 +64,11 @@ class Host:
                                         configuration=SimpleNamespace(voters=["n1"], learners=[]))
                 for number, machine in self.machines.items()}
 
+    @property
+    def connected(self) -> set[str]:
+        """See RaftHost. No peer steps aside here."""
+        return self.present
+
     def in_touch(self, node_id: str) -> bool:
         """See RaftHost."""
         return node_id == "n1" or node_id in self.present
