@@ -277,7 +277,7 @@ class Host:
     """Stands in for RaftHost: each group has a leader, n1, and members."""
 
     def __init__(self, present: str, groups: dict[int, tuple[str, str]]) -> None:
-        self.present = {f"n{n}" for n in present}
+        self.present = self.connected = {f"n{n}" for n in present}
         self.groups = {number: Configuration(*(tuple(f"n{n}" for n in names) for names in members)) for number, members in groups.items()}
         self.changes: list[tuple[int, str, str]] = []
         self.asked: list[str] = []
@@ -337,6 +337,14 @@ class Parts:
 
 
 ALL = dict.fromkeys(["n1", "n2", "n3", "n4"], d.STAYS)
+
+
+def test_a_new_node_that_steps_aside_gets_into_the_meta_group() -> None:
+    """It steps aside until it has caught up with the meta group, which it can only do as a member."""
+    host = Host("23", {0: ("123", ""), 1: ("123", "")})
+    host.connected = {*host.present, "n4"}
+    Parts(host, {1: "124"}, ALL).placement.lead_groups(0.0)
+    assert host.changes == [(0, "add-learner", "n4")]
 
 
 def test_learners_that_are_dead_do_not_hold_up_others() -> None:

@@ -154,7 +154,8 @@ def settled(runs):
     return Counter(one[1] for one in runs[0].broker.settlements)
 
 
-@pytest.mark.parametrize("failure", [Answer(500), Answer(502), Answer(0, failure=Failure.BROKEN), Answer(207, body=b"<html>")], ids=range(4))
+@pytest.mark.parametrize("failure", [Answer(500), Answer(502), Answer(0, failure=Failure.BROKEN), Answer(207, body=b"<html>")],
+                         ids=range(4))
 async def test_a_batch_that_fails_again_is_halved_and_only_an_event_that_failed_alone_counts(monkeypatch, failure):
     runs = bundle_of(*[[b"%d" % i] for i in range(8)])
     sent = await deliver(monkeypatch, runs, lambda events: failure if 5 in events else Answer(200))

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
+from functools import partial
 
 from spillway.broker.core import directory as d
 from spillway.broker.core import features
@@ -99,7 +100,8 @@ class Placement:
             nodes = self._wanted_in_meta(status.configuration, now) if number == META_GROUP else wanted.get(number, [])
             if not nodes:
                 continue
-            step = next_step(status.configuration, nodes, own, self._presence.in_touch)
+            in_touch = partial(self._in_touch_for_meta, status.configuration) if number == META_GROUP else self._presence.in_touch
+            step = next_step(status.configuration, nodes, own, in_touch)
             if step is None:
                 continue
             if isinstance(step, HandOver):
@@ -120,6 +122,10 @@ class Placement:
                 else:
                     log.info("%s", what)
             host.propose_change(number, step, done)
+
+    def _in_touch_for_meta(self, configuration: Configuration, node_id: str) -> bool:
+        """Also counts a new node that steps aside: it does so until it has caught up with the meta group, so it must be let in."""
+        return self._presence.in_touch(node_id) or (node_id not in configuration and node_id in self._host.connected)
 
     def _wanted_in_meta(self, group: Configuration, now: float) -> list[str]:
         """Returns who belongs in the meta group, in order of preference: if there are more nodes than voters, the first ones vote.
