@@ -19,7 +19,7 @@ import spillway
 
 _PACKAGES = {
     "broker.core": "gates producers queue rows scopes",
-    "broker.core.scheduler": "demands flows index limits names scheduler",
+    "broker.core.scheduler": "background demands flows index limits names scheduler",
     "broker.core.shard": "effects intake leases queues shard usage",
     "broker.runtime": "arrivals bundle bundling calls consumers granting inbox leases notes pacing runs settling shard wire",
     "broker.services": "acks plain",

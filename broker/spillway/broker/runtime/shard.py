@@ -491,6 +491,8 @@ class ShardRuntime:
         scheduler, gates = around.scheduler, around.gates
         now = self._context.now_ms()
 
+        if picks:
+            scheduler.background.committed(now - picks[0].since_ms)
         for i, queue in enumerate(effects.granted):
             pick = picks[i]
             if queue is None:

@@ -13,6 +13,10 @@ from spillway.broker.core.settings import UNIFORM, UNSET, Settings, SettingsSour
 from spillway.contract.concurrency import Concurrency, Round
 from spillway.contract.patterns import fits
 
+# A failure counts as much as four successes, so a tenant's count rises if more than a fifth of its leases fail. It is failing from the
+# fourth failure in a row on, and until its count has stayed below that for a while.
+FAILURE: Final = 4
+FAILING: Final = 4 * FAILURE
 HOLD_MS_START = 1.0  # first guess of how long a lease is held
 MESSAGES_MAX: Final = 1 << 30  # of a pick without a limit
 INTERNAL = b"\2"  # the first byte in names of the node's own destinations; patterns of consumers never match them
@@ -54,7 +58,7 @@ class Tenant(FlowAccount):
 
     __slots__ = ("asleep_until", "blocked", "bucket", "concurrency", "destination", "failing_until", "failures", "gate", "hold",
                  "leases_max", "limit_fraction", "limited", "name", "pressed", "prober", "probes", "queued", "ready", "settings", "slots",
-                 "waits_until", "weight")
+                 "ticket", "waits_until", "weight")
 
     def __init__(self, name: bytes, destination: Destination, hold: int, now_ms: int) -> None:
         super().__init__()
@@ -79,6 +83,7 @@ class Tenant(FlowAccount):
         self.failures = 0  # grows with each failed lease, and shrinks with each that succeeds
         self.failing_until = 0  # not 0: it is one of the failing tenants, until a success after this ms
         self.probes = 0  # how many it has sent
+        self.ticket = False  # it has waited for its next background lease
         self.settings: Settings = UNSET
         self.waits_until = 0  # ms until which its batch may fill; FOR_EVER while its settings are unknown or stop it
         if destination.special or hold:
@@ -103,6 +108,10 @@ class Tenant(FlowAccount):
         self.settings = found or UNSET
         stopped = found is None or found.disabled or (destination.tenancy.requests_max > 0 and not found.has_url)
         self.waits_until = FOR_EVER if stopped else 0
+
+    def in_background(self) -> bool:
+        """Returns whether its next lease is background work; see `background`."""
+        return self.gate != OPEN or self.failures >= FAILING or self.ready.only_bulk()
 
     def look(self) -> None:
         """Updates how many leases may be out on this node."""

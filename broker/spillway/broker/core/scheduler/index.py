@@ -12,6 +12,7 @@ from heapq import heapify, heappop, heappush
 
 from spillway.broker.core.gates import CLOSED, FOR_EVER, HALF_OPEN, OPEN, PASSABLE, PROBING
 from spillway.broker.core.policy import Policy
+from spillway.broker.core.scheduler.background import Background
 from spillway.broker.core.scheduler.flows import WHOLE, Consumer, Destination, FlowAccount, Subscription, Tenant, TenantFractions
 from spillway.broker.core.scheduler.limits import lower
 from spillway.broker.core.scheduler.names import Lanes
@@ -21,6 +22,7 @@ from spillway.contract.hashing import BULK
 _PLAIN = Policy()
 _UNDIVIDED = 1.0, WHOLE
 PRESSED_MS = 5_000  # a tenant keeps a part of its own of its limit for this long after its last lease
+YIELD_MS = 50  # between looks at the tenants whose background work waits
 WELL_MS = 2_000  # for which a success shows that a destination has a tenant that is not failing
 LINGER_MS = 60_000  # an empty flow is remembered for this long after one of its leases came back
 LINGERING_MAX = 32  # flows of a destination, or of a subscription, that are remembered so; among more, some always have something
@@ -57,6 +59,8 @@ class Index:
         self.listeners: Callable[[bytes], int] = lambda name: 0
         """Returns how many consumers lease from a destination on demand."""
         self.settings = NO_SETTINGS
+        self.background = Background()
+        self._yielding: dict[Tenant, None] = {}  # tenants that wait for it, in order
         self._order = 0  # of flows with the same tag, the first one that came goes first
         self._now_ms = 0  # the latest time that a caller gave
 
@@ -78,6 +82,9 @@ class Index:
         else:
             tenant.ready.append(queue)
         destination.ready += 1
+        if tenant.blocked and tenant in self._yielding and not tenant.in_background():
+            del self._yielding[tenant]
+            tenant.blocked = False
         if not tenant.queued and not tenant.blocked and tenant.gate in PASSABLE:
             self._queue_tenant(tenant)
 
@@ -291,9 +298,28 @@ class Index:
                 who.asleep_until = 0
                 self._unblock(who)
 
+        self.background.follow(now_ms)
+        while self._yielding and self.background.take():
+            tenant = next(iter(self._yielding))
+            del self._yielding[tenant]
+            tenant.ticket = True
+            self._unblock(tenant)
+
     def next_wake_ms(self) -> int | None:
         """Returns when `wake_due` has something to do next, None if nothing sleeps."""
-        return self._sleepers[0][0] if self._sleepers else None
+        due = self._sleepers[0][0] if self._sleepers else None
+        if self._yielding and (due is None or due > self._now_ms + YIELD_MS):
+            return self._now_ms + YIELD_MS
+        return due
+
+    def _yields(self, tenant: Tenant) -> bool:
+        """Returns whether a tenant's background work has to wait. Then it is out of the index until its turn comes."""
+        if tenant.ticket or (not self._yielding and self.background.take()):
+            tenant.ticket = True
+            return False
+        self._yielding[tenant] = None
+        tenant.blocked = True
+        return True
 
     def _sleep(self, who: Destination | Tenant, until: int) -> None:
         """Sets a timer, unless an earlier one is set."""

@@ -40,6 +40,10 @@ class NameQueue:
     def __bool__(self) -> bool:
         return len(self) > 0
 
+    def only_bulk(self) -> bool:
+        """Returns whether no name is of the live lane."""
+        return False
+
     def append(self, name: bytes) -> None:
         """Adds a name at the end."""
         if not self._count and len(self._loose) < LOOSE_MAX:
@@ -144,6 +148,10 @@ class Lanes(NameQueue):
 
     def __len__(self) -> int:
         return len(self._live) + len(self._bulk)
+
+    def only_bulk(self) -> bool:
+        """See NameQueue."""
+        return not self._live
 
     def append(self, name: bytes) -> None:
         """Adds a name at the end of its lane."""

@@ -51,6 +51,8 @@ from typing import Final
 from spillway.broker.core.gates import HALF_OPEN, OPEN, PASSABLE, Event, after
 from spillway.broker.core.scheduler.demands import Demands
 from spillway.broker.core.scheduler.flows import (
+    FAILING,
+    FAILURE,
     HOLD_MS_START,
     USE_MS,
     USUAL_MS_MIN,
@@ -77,10 +79,6 @@ VOTE_MS: Final = 1000  # a flow has one vote on what is usual in this time, howe
 USUAL_UP, USUAL_DOWN = 1.01, 1.3
 USE_MIN = 0.01  # messages of credit; nothing is kept free for flows that use less on average
 NAP_MS = 100  # after which a flow whose leases hang is looked at again
-# A failure counts as much as four successes, so a tenant's count rises if more than a fifth of its leases fail. It is failing from the
-# fourth failure in a row on, and until its count has stayed below that for a while.
-FAILURE: Final = 4
-FAILING: Final = 4 * FAILURE
 FAILING_MS = 10_000
 CROWDED_MS = 1000  # after which a failing tenant is looked at again, if no lease of the others ends
 OLDEST_EVERY = 3  # one probe in this many is the queue that has waited longest, or a quota that lets only probes pass would starve it
@@ -194,7 +192,7 @@ class Scheduler(Demands):
                         restrained = []
                     restrained.append(heappop(heap))
                     continue
-                else:
+                elif not (tenant.in_background() and self._yields(tenant)):
                     if tag > destination.virtual:
                         destination.virtual = tag
                     found = tenant
@@ -300,6 +298,11 @@ class Scheduler(Demands):
             destination.bucket.take(messages)
         if tenant.bucket is not None:
             tenant.bucket.take(messages)
+        if tenant.ticket:
+            tenant.ticket = False
+            self.background.granted += 1
+        elif not subscription.internal:
+            self.background.live += 1
         if tenant.failing_until and not pick.probe:
             pick.failing = True
             destination.failing_held += 1
