@@ -8,7 +8,8 @@ Requests are judged in rounds. A round is those that began together, not those t
 latency is the median, so a few requests that hang do not count. If halving the limit does not make responses quicker, the receiver has
 just become slower: that is its pace from then on.
 
-Some tenants' failures must not lower the limit of the others. So where a round has tenants that have not failed lately, only those count.
+Some tenants' failures must not lower the limit of the others. So give those of a tenant without a recent success no pressure. And where a round
+has tenants that have not failed lately, only those count.
 """
 from __future__ import annotations
 
@@ -26,6 +27,7 @@ WELL_MIN = 4  # requests of tenants that are well, for a round to be judged by t
 DECREASE, CAREFUL = 0.75, 1.1
 CALM_SECONDS = 5.0  # after an overload, before the limit comes near it again
 GAIN = 0.25  # weight of a round in the usual latency
+STRAGGLER_TIMES = 2  # of the mean latency, after which a round no longer waits for its last requests
 OVERDUE_TIMES, OVERDUE_SECONDS_MIN = 4, 1.0  # of the mean latency, after which a request probably hangs
 OVERDUE_MAX = 256  # requests that hang and do not count against the limit, or as many as the limit
 
@@ -72,8 +74,12 @@ class Concurrency:
     def began(self, under_way: int, now: float) -> Round | None:
         """Notes a request, which is one of `under_way`. Returns what to give to `ended`."""
         current = self._round
-        if not current.left and now - current.started_at > self.overdue_seconds:  # too many hang, or were given up
-            current = self._round = Round(current.size)
+        if not current.left and now - current.started_at > STRAGGLER_TIMES * self._mean:
+            if 4 * len(current.latencies) >= current.size:  # the others hang, which says nothing about these
+                current.size = current.ended
+                current = self._next_round(now)
+            elif now - current.started_at > self.overdue_seconds:
+                current = self._round = Round(current.size)
         if under_way > current.peak:
             current.peak = under_way
         if not current.left:
@@ -103,8 +109,13 @@ class Concurrency:
         if pressure is None:
             of.latencies.append(seconds)
         if not of.left and 4 * of.ended >= 3 * of.size:
-            self._judge(of, now)
-            self._round = Round(max(ROUND_MIN, min(self.limit, of.peak) // 2))
+            self._next_round(now)
+
+    def _next_round(self, now: float) -> Round:
+        done = self._round
+        self._judge(done, now)
+        self._round = Round(max(ROUND_MIN, min(self.limit, done.peak) // 2))
+        return self._round
 
     def _judge(self, done: Round, now: float) -> None:
         in_use = 2 * done.peak >= self.limit  # so the limit stays well above what is needed, and bursts do not wait

@@ -49,3 +49,8 @@ def test_the_failures_of_some_tenants_do_not_lower_the_limit():
         tenant = chance.randrange(20)
         return (1.0, 1.0, tenant, False) if tenant < 10 else (1.0, None, tenant, True)
     assert limits(answer, 30.0)[0] == 2048
+
+
+def test_requests_that_hang_do_not_stop_the_limit_from_growing():
+    found = limits(lambda chance, *_: (10.0, 0.0, 1, False) if chance.random() < 0.3 else (0.2, None, 0, True), 60.0)
+    assert found[-1] == 2048

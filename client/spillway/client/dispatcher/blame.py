@@ -24,6 +24,7 @@ from math import inf, sqrt
 from typing import NamedTuple
 
 from spillway.client.dispatcher.outcome import Action, Outcome
+from spillway.contract.concurrency import WELL_SECONDS
 
 # Failures in a row that are taken for the events' own. Each timeout has held a slot for long, so fewer of them are.
 BELIEVED, BELIEVED_TIMEOUTS, BELIEVED_OF_ALL = 4, 2, 16
@@ -374,10 +375,11 @@ class Blame:
         return now - max(self._streak.since, self._taken_at) >= SILENCE_SECONDS and oldest >= request.began - SILENCE_SECONDS / 2
 
     def sweep(self, now: float) -> None:
-        """Forgets tenants that have not failed lately. Call it now and then."""
+        """Forgets tenants of which nothing is known that still matters. Call it now and then."""
         surplus = len(self._accounts) - TENANTS_MAX
         for account in list(self._accounts.values()):
-            if not account.under_way and (now - account.failed_at > FORGET_SECONDS or surplus > 0):
+            idle = now - account.failed_at > FORGET_SECONDS and now - account.taken_at > WELL_SECONDS
+            if not account.under_way and (idle or surplus > 0):
                 del self._accounts[account.name]
                 self._suspects -= len(account.suspects)
                 surplus -= 1

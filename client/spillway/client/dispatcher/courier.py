@@ -80,6 +80,7 @@ class Courier:
         self.last_status: int | None = None  # of the latest answer
         self.failures_in_a_row = 0  # requests since the last success
         self.in_flight = 0  # requests under way
+        self.slots_taken = 0  # when the last lease came; far more than the requests if leases take long to come
         self.stopping = False  # sends nothing more
         self.callers = callers
         self.attempts = attempts
@@ -245,7 +246,7 @@ class Courier:
         self.in_flight += 1
         request = blame.begin(tenant, caller.has_endpoint, begin)
         well = begin - request.account.failed_at > WELL_SECONDS
-        round_ = None if auto is None else auto.began(self.in_flight, begin)
+        round_ = None if auto is None else auto.began(max(self.in_flight, self.slots_taken), begin)
         try:
             answer = await caller.post(body, headers)
         finally:
@@ -259,7 +260,10 @@ class Courier:
         now = self._wall()
         guess = decide(answer, now, self.target.rules, headers, body)
         if auto is not None:
-            auto.ended(round_, seconds, pressure(guess, answer.status), begin + seconds, tenant, well)
+            strain = pressure(guess, answer.status)
+            if strain and begin - request.account.taken_at > WELL_SECONDS:
+                strain = 0.0  # the tenant may fail whatever the load
+            auto.ended(round_, seconds, strain, begin + seconds, tenant, well)
         if not answer.status and caller.cannot_log_in(answer):
             request = request._replace(own=True)
         return Sent(Exchange(answer, now - seconds, seconds), guess, request if caller.callers is self.callers else None)

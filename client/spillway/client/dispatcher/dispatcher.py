@@ -216,6 +216,7 @@ class Dispatcher:
                 one.release()
             self._done(run, node)
             return None
+        courier.slots_taken = self._slots.taken(run.destination)
         self._reporter.unreported.add(destination)
         task = asyncio.get_running_loop().create_task(self._deliver(destination, courier, runs, node))
         for one in runs:

@@ -141,6 +141,11 @@ class Slots:
             heappop(queue)
         return self._taken >= window and bool(queue)
 
+    def taken(self, destination: str) -> int:
+        """Returns how many slots a destination has taken."""
+        claim = self._claims.get(destination)
+        return 0 if claim is None else claim.taken
+
     # What happens
 
     def limit(self, destination: str, concurrency_max: int) -> None:
