@@ -260,7 +260,7 @@ dispatcher:
       cpu: 250m
       memory: 128Mi
     limits:
-      memory: 2Gi
+      memory: 512Mi
   # -- Labels that a machine must have to run dispatchers.
   nodeSelector: {}
   # -- Taints that dispatchers tolerate.

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("spillway.dispatcher")
 
 REQUESTS_MAX = 16_384  # under way at a time, for all destinations; each takes some 20 KiB beside its payload, and a connection
-PAYLOAD_BYTES_MAX = 256 << 20  # of messages that are held, shared out as slots are; a destination can always have one lease
+PAYLOAD_BYTES_MAX = 128 << 20  # of messages that are held, shared out as slots are; a destination can always have one lease
 LEASE_BYTES_FADE = 0.95  # with each lease, of the size that is expected of the next ones
 WATCH_SECONDS = 1.0  # how often states are looked at
 GRACE_SECONDS = 15.0  # Kubernetes gives 30 s before SIGKILL, and the last settlements take up to 10 s of them

@@ -1,17 +1,22 @@
 """Reaches receivers over real connections."""
 from __future__ import annotations
 
+from collections.abc import Iterable
 from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
 from weakref import WeakValueDictionary
 
 from spillway.client.dispatcher.connecting import AddressCheck
-from spillway.client.dispatcher.connections import Connections, Pool, raise_file_limit
+from spillway.client.dispatcher.connections import CONNECTIONS_MAX, Connections, Pool, raise_file_limit
 from spillway.client.dispatcher.proxy import Proxy
 from spillway.client.dispatcher.resolver import THREADS, Resolver
 from spillway.client.dispatcher.sender import Sender
 from spillway.client.dispatcher.source import Target
 from spillway.contract.version import VERSION
 
+CONNECTION_BYTES = 128 << 10  # of a container's memory limit, for a request with TLS and its part of payloads and responses
+MEMORY_LIMITS = (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"))  # cgroups 2 and 1
 USER_AGENT = f"spillway/{VERSION}"
 
 
@@ -55,7 +60,15 @@ class HttpSenders:
             self._network.connections.close(pool)
 
 
+def connections_in_memory(limits: Iterable[Path] = MEMORY_LIMITS) -> int:
+    """Returns how many connections the memory limit of this process's container has room for."""
+    for path in limits:
+        with suppress(OSError, ValueError):  # there is no such file, or it says "max"
+            return int(path.read_text()) // CONNECTION_BYTES
+    return CONNECTIONS_MAX
+
+
 def open_network(address_check: AddressCheck | None, proxy: Proxy | None) -> HttpNetwork:
     """Returns a network with as many connections as this process may have."""
     threads = ThreadPoolExecutor(THREADS, "resolve")
-    return HttpNetwork(Connections(raise_file_limit(), Resolver(threads), proxy=proxy), address_check, threads)
+    return HttpNetwork(Connections(min(raise_file_limit(), connections_in_memory()), Resolver(threads), proxy=proxy), address_check, threads)

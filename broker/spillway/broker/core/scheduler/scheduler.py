@@ -215,7 +215,12 @@ class Scheduler(Demands):
                 some_failed = True
             elif order > latest and tenant.ready and tenant.gate == OPEN and not tenant.waits_until and not tenant.blocked:
                 found, latest = tenant, order
-        return None if found is None or not some_failed or (found.limited and self._is_full(found)) else found
+        if found is None or not some_failed:
+            return None
+        if found.limited and self._is_full(found):
+            found.blocked = False  # it is still in the heap, and leaves it when its turn comes
+            return None
+        return found
 
     def _is_crowded(self, tenant: Tenant) -> bool:
         """Returns whether the adaptive limit stops a failing tenant. Then it is out of the index until something wakes it. Probes are
