@@ -8,8 +8,8 @@ Requests are judged in rounds. A round is those that began together, not those t
 latency is the median, so a few requests that hang do not count. If halving the limit does not make responses quicker, the receiver has
 just become slower: that is its pace from then on.
 
-Some tenants' failures must not lower the limit of the others. So give those of a tenant without a recent success no pressure. And where a round
-has tenants that have not failed lately, only those count.
+Some tenants' failures must not lower the limit of the others. So give those of a tenant without a recent success no pressure. And where
+a round has tenants that have not failed lately, only those count.
 """
 from __future__ import annotations
 

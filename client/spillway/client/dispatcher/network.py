@@ -71,4 +71,5 @@ def connections_in_memory(limits: Iterable[Path] = MEMORY_LIMITS) -> int:
 def open_network(address_check: AddressCheck | None, proxy: Proxy | None) -> HttpNetwork:
     """Returns a network with as many connections as this process may have."""
     threads = ThreadPoolExecutor(THREADS, "resolve")
-    return HttpNetwork(Connections(min(raise_file_limit(), connections_in_memory()), Resolver(threads), proxy=proxy), address_check, threads)
+    limit = min(raise_file_limit(), connections_in_memory())
+    return HttpNetwork(Connections(limit, Resolver(threads), proxy=proxy), address_check, threads)
