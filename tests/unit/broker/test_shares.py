@@ -246,7 +246,7 @@ async def test_a_probe_is_the_latest_message_of_a_tenant_that_has_not_failed(wor
 async def test_a_node_probes_for_itself_if_the_probes_of_another_keep_failing(world: World) -> None:
     """The other node may have only messages that are always refused. After a success, its gate no longer holds this node."""
     consumer, closed = world.consumer(100), SharedScope(scope=b"d\0t")
-    for number in range(1, 6):
+    for number in range(1, 7):
         closed.parked_until_unix_ms = world.now + SECOND + gates.GRACE_MS
         tell(world, number, closed)
         await world.put("d", b"x", key=str(number))
@@ -255,5 +255,5 @@ async def test_a_node_probes_for_itself_if_the_probes_of_another_keep_failing(wo
     probe, = await world.take(consumer)
     world.settle(probe, OUTCOME_ACK)
     closed.parked_until_unix_ms += 60 * SECOND
-    tell(world, 6, closed)
-    assert len(await world.take(consumer)) == 4
+    tell(world, 7, closed)
+    assert len(await world.take(consumer)) == 5

@@ -99,7 +99,7 @@ class Gates:
         self._followed: dict[bytes, Hold] = {}  # operators' gates that the scheduler knows
         self._elsewhere: dict[bytes, int] = {}  # closed by other nodes -> until, as the scheduler knows it
         self._heard_ms: dict[bytes, int] = {}  # closed by other nodes -> when one of them last said so
-        self._held_ms: dict[bytes, int] = {}  # closed by other nodes -> since when
+        self._probed_ms: dict[bytes, int] = {}  # closed by other nodes -> when their first probe was due
         self._overruled: set[bytes] = set()  # closed by other nodes, while a probe from here has succeeded
         self._opened_ms: dict[bytes, int] = {}  # opened here -> when
 
@@ -252,7 +252,7 @@ class Gates:
         for scope, at in list(self._heard_ms.items()):
             if scope not in closed and (scope in opened or now - at > LINGER_MS):
                 del self._heard_ms[scope]
-                self._held_ms.pop(scope, None)
+                self._probed_ms.pop(scope, None)
                 self._overruled.discard(scope)
                 self._hold_elsewhere(scope, 0)
         for scope, until in closed.items():
@@ -260,9 +260,10 @@ class Gates:
             # A node that has closed the gate itself probes. Were it held by the others, nobody would.
             held = self._scheduler.gate(scope) == OPEN and scope not in self._overruled
             self._hold_elsewhere(scope, until if held else 0)
-            if held and now - self._held_ms.setdefault(scope, now) > ADOPT_MS and self._scheduler.has_ready(scope):
-                self._held_ms[scope] = now
-                self.close(scope, max(now, until - GRACE_MS), 1)
+            due = max(now, until - GRACE_MS)
+            if held and now - self._probed_ms.setdefault(scope, due) > ADOPT_MS and self._scheduler.has_ready(scope):
+                self._probed_ms[scope] = due
+                self.close(scope, due, 1)
 
     def _hold_elsewhere(self, scope: bytes, until: int) -> None:
         if until == self._elsewhere.get(scope, 0):
