@@ -6,7 +6,8 @@ each tenant with its own URL.
 
 Requests are judged in rounds. A round is those that began together, not those that ended together, which would be the quick ones. Its
 latency is the median, so a few requests that hang do not count. If halving the limit does not make responses quicker, the receiver has
-just become slower: that is its pace from then on.
+just become slower: that is its pace from then on. A sender that is short of CPU time sees responses late, and fewer requests at a time
+would only add a backlog to that. So latency that its `lag` explains does not count.
 
 Some tenants' failures must not lower the limit of the others. So give those of a tenant without a recent success no pressure. And where
 a round has tenants that have not failed lately, only those count.
@@ -19,7 +20,8 @@ from spillway.contract.limits import CONCURRENCY
 
 ROUND_MIN = 16  # requests
 SLOW_TIMES, QUICK_TIMES = 1.75, 1.35  # the usual latency
-SLACK_SECONDS = 0.02  # of latency that may be the sender's own
+SLACK_SECONDS = 0.02  # of latency that may be the sender's own, beside its lag
+LAG_TIMES = 4  # a request waits for the sender's event loop about this often
 FAILED_PART = 0.05  # of a round's requests, by their pressure, that show an overload
 FAILED_TENANTS_PART = 0.25  # of its tenants that must be among them
 WELL_SECONDS = 10.0  # without a failure, after which a tenant counts as well
@@ -51,6 +53,7 @@ class Concurrency:
 
     def __init__(self, maximum: int) -> None:
         self.limit = self._minimum = min(CONCURRENCY, maximum)
+        self.lag = 0.0  # seconds that the sender is late
         self._maximum = maximum
         self._round = Round(ROUND_MIN)
         self._usual = 0.0  # seconds that a response takes without a queue; 0: not known yet
@@ -128,7 +131,7 @@ class Concurrency:
         slower = done.size - done.ended  # than the others, as they have not ended
         latency = sorted(done.latencies)[min(len(done.latencies) - 1, (len(done.latencies) + slower) // 2)]
         usual = self._usual or latency
-        if latency > SLOW_TIMES * usual + SLACK_SECONDS:
+        if latency > SLOW_TIMES * usual + SLACK_SECONDS + LAG_TIMES * self.lag:
             self._slowed(done, latency, now)
             return
 

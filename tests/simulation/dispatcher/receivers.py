@@ -34,6 +34,7 @@ class Receivers:
     """Plays all receivers of a scene. It is the dispatchers' `Network` and `Senders`, and every sender."""
 
     requests_max = 1 << 16
+    lag = 0.0
 
     def __init__(self, scene: Scene, now: Callable[[], float], seen: Callable[[Request], None]) -> None:
         self.requests: list[Request] = []

@@ -9,7 +9,7 @@ import pytest
 from spillway.contract.concurrency import Concurrency
 
 
-def limits(answer, seconds=120.0):
+def limits(answer, seconds=120.0, lag=lambda now: 0.0):
     """Keeps the limit in use. `answer(chance, under way, now)` returns (seconds, pressure, tenant, well). Returns the limits of the last
     half of the time."""
     auto, chance, now, under_way, order, seen = Concurrency(2048), random.Random(1), 0.0, [], count(), []
@@ -18,6 +18,7 @@ def limits(answer, seconds=120.0):
             took, *what = answer(chance, len(under_way) + 1, now)
             heapq.heappush(under_way, (now + took, next(order), auto.began(len(under_way) + 1, now), took, *what))
         now, _, of, took, pressure, tenant, well = heapq.heappop(under_way)
+        auto.lag = lag(now)
         auto.ended(of, took, pressure, now, tenant, well)
         if now > seconds / 2:
             seen.append(auto.limit)
@@ -42,6 +43,16 @@ def test_a_receiver_that_refuses_what_is_too_much_gets_about_what_it_takes(capac
 
 def test_a_receiver_that_has_become_slower_whatever_its_load_gets_as_many_again():
     assert limits(lambda chance, _, now: (0.3 if now < 3 else 1.5, None, 0, True), 80.0)[0] == 2048
+
+
+def test_a_sender_that_is_short_of_cpu_time_does_not_blame_the_receiver():
+    def lag(now):
+        return 0.06 if now % 1.0 > 0.5 else 0.0
+
+    def answer(chance, _, now):
+        return chance.uniform(0.02, 0.06) + 2 * lag(now), None, 0, True
+    assert limits(answer, 8.0)[0] < 1024
+    assert limits(answer, 8.0, lambda now: max(lag(now), lag(now - 0.2)))[0] == 2048
 
 
 def test_the_failures_of_some_tenants_do_not_lower_the_limit():

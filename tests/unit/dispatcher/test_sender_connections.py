@@ -423,6 +423,17 @@ async def test_limits_are_seconds(turns: list[float], expires_at: int) -> None:
     assert expired.index(True) == expires_at
 
 
+async def test_the_lag_is_how_late_ticks_come() -> None:
+    now = 0.0
+    clock = ticks.Ticks(lambda: now)
+    clock.watch(clock.after(100.0), _Waiter())
+    for late in (0.0, 0.08, 0.0):
+        for _ in range(40):
+            now += ticks.TICK_SECONDS + late
+            clock.tick()
+        assert clock.lag == pytest.approx(late, abs=0.001)
+
+
 async def test_timeout() -> None:
     """A silent receiver is waited for as long as the target says. If one has sent its status by then, that counts."""
 

@@ -263,6 +263,7 @@ class Courier:
             strain = pressure(guess, answer.status)
             if strain and begin - request.account.taken_at > WELL_SECONDS:
                 strain = 0.0  # the tenant may fail whatever the load
+            auto.lag = self.callers.shared.outside.network.lag
             auto.ended(round_, seconds, strain, begin + seconds, tenant, well)
         if not answer.status and caller.cannot_log_in(answer):
             request = request._replace(own=True)

@@ -31,6 +31,11 @@ class HttpNetwork:
         self.requests_max = connections.limit
         self._threads = threads
 
+    @property
+    def lag(self) -> float:
+        """See Network."""
+        return self.connections.ticks.lag
+
     def senders(self) -> HttpSenders:
         """See Network."""
         return HttpSenders(self)

@@ -38,6 +38,10 @@ class Network(Protocol):
     def requests_max(self) -> int:
         """How many requests it can have under way."""
 
+    @property
+    def lag(self) -> float:
+        """How many seconds what arrives has lately waited for this process to look at it."""
+
     def senders(self) -> Senders:
         """Returns a new group of senders, which shares no connection with the others."""
 

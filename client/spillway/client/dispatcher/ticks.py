@@ -16,6 +16,7 @@ from typing import Protocol
 TICK_SECONDS = 0.05
 STALL_SECONDS = 0.5  # without a tick: the process was stopped or blocked
 STALLS_APART_SECONDS = 10.0  # a stall that follows another sooner counts in full
+LAG_GAIN = 0.2  # weight of a tick in `lag`
 
 
 class Expires(Protocol):
@@ -29,7 +30,10 @@ class Ticks:
     """Counts ticks, and tells those whose time is up. Sets no timer while nobody waits."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self.lag = 0.0
+        """How many seconds late the ticks have come lately, because the event loop was busy or had no CPU."""
         self._clock = clock
+        self._timer_at = 0.0  # when the next tick is due
         self._read_at = clock()
         self._seconds = 0.0  # that have counted
         self._stalled = -STALLS_APART_SECONDS  # `_seconds` at the last stall that did not count
@@ -64,7 +68,11 @@ class Ticks:
         if not self._running:
             self._told = self._looked = self.now - 1
             self._running = True
-            asyncio.get_running_loop().call_later(TICK_SECONDS, self.tick)
+            self._set_timer()
+
+    def _set_timer(self) -> None:
+        self._timer_at = self._read_at + TICK_SECONDS
+        asyncio.get_running_loop().call_later(TICK_SECONDS, self.tick)
 
     def forget(self, tick: int, what: Expires) -> None:
         """Takes back `watch`."""
@@ -75,6 +83,7 @@ class Ticks:
     def tick(self) -> None:
         """Tells those whose time was already up at the last call, and sets the timer again if anybody still waits."""
         now = self.now
+        self.lag += LAG_GAIN * (min(max(0.0, self._read_at - self._timer_at), STALL_SECONDS) - self.lag)
         for tick in range(self._told + 1, self._looked + 1):
             due = self._due.get(tick)
             while due:
@@ -83,7 +92,7 @@ class Ticks:
         self._told, self._looked = self._looked, now
         self._running = bool(self._due)
         if self._running:
-            asyncio.get_running_loop().call_later(TICK_SECONDS, self.tick)
+            self._set_timer()
 
     @asynccontextmanager
     async def limit(self, tick: int) -> AsyncIterator[None]:
