@@ -7,13 +7,13 @@ from typing import Any
 
 from google.protobuf import message_factory
 from google.protobuf.descriptor import FieldDescriptor, FileDescriptor
-from spillway.peer.v1 import incident_service_pb2, peer_service_pb2, settings_service_pb2, share_service_pb2
+from spillway.peer.v1 import forward_service_pb2, incident_service_pb2, peer_service_pb2, settings_service_pb2, share_service_pb2
 from spillway.v1 import admin_service_pb2, cluster_service_pb2, queue_service_pb2, simple_service_pb2
 
 CLIENTS: list[FileDescriptor] = [queue_service_pb2.DESCRIPTOR, admin_service_pb2.DESCRIPTOR, cluster_service_pb2.DESCRIPTOR,
                                  simple_service_pb2.DESCRIPTOR]
 PEERS: list[FileDescriptor] = [*CLIENTS, peer_service_pb2.DESCRIPTOR, share_service_pb2.DESCRIPTOR, incident_service_pb2.DESCRIPTOR,
-                               settings_service_pb2.DESCRIPTOR]
+                               settings_service_pb2.DESCRIPTOR, forward_service_pb2.DESCRIPTOR]
 
 STRINGS = ["", "a", "d", "*", "a*b",
            "\0", "a\nb", "\u2603" * 80, "x" * 255, "x" * 256, "x" * 5000, "..", "1=1 or true", "size(headers) > 0"]

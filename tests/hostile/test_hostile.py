@@ -13,7 +13,7 @@ def test_all_services_are_attacked() -> None:
     served = {method.path.split("/")[1] for method in methods(PEERS)}
     assert served == {"spillway.v1.QueueService", "spillway.v1.AdminService", "spillway.v1.ClusterService", "spillway.v1.SimpleService",
                       "spillway.peer.v1.PeerService", "spillway.peer.v1.ShareService", "spillway.peer.v1.IncidentService",
-                      "spillway.peer.v1.SettingsService"}
+                      "spillway.peer.v1.SettingsService", "spillway.peer.v1.ForwardService"}
     assert len(methods(CLIENTS)) > 25
 
 

@@ -257,7 +257,8 @@ class App:
         reflection.enable_server_reflection((*names, health.SERVICE_NAME, reflection.SERVICE_NAME), self.server)
 
         self.transport.add_to_server(self.peer_server)
-        self.peer_server.add_generic_rpc_handlers((queue_service(self.node, peer=True).handler(),))
+        forwarded = queue_service(self.node, peer=True)
+        self.peer_server.add_generic_rpc_handlers((forwarded.handler(), forwarded.forward_handler()))
         admin_service(self.node, peer=True).add_to(self.peer_server)
         add_ClusterServiceServicer_to_server(cluster_service(self.node, peer=True), self.peer_server)
         add_SettingsServiceServicer_to_server(SettingsService(self.node.settings, self.node.meta), self.peer_server)

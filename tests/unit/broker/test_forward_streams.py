@@ -21,6 +21,7 @@ from spillway.broker.runtime.node_status import NodeStatus
 from spillway.broker.runtime.reroute import Reroute, _Records
 from spillway.broker.runtime.shards import Shards
 from spillway.contract import answers
+from spillway.peer.v1.forward_service_pb2 import Parcel
 from spillway.v1.cluster_service_pb2 import GetNodeStatusRequest, GetNodeStatusResponse
 from spillway.v1.cluster_service_pb2_grpc import ClusterServiceServicer, add_ClusterServiceServicer_to_server
 from spillway.v1.message_pb2 import ItemError
@@ -52,12 +53,14 @@ class Answers:
     def __init__(self, *answers: bytes) -> None:
         self._answers = list(answers)
         self._asked = asyncio.Semaphore(0)
+        self.written: list[bytes] = []
 
     def __call__(self) -> Answers:
         return self
 
     async def write(self, request: bytes) -> None:
         """See grpc.aio."""
+        self.written.append(request)
         self._asked.release()
 
     async def read(self) -> Any:
@@ -116,6 +119,32 @@ async def test_an_answer_that_nobody_asked_for_ends_the_stream() -> None:
     sending.send(b"", _Records(NOWHERE, 1, other))  # goes over a new stream, which ends
     await asyncio.wait_for(other.call.done, 5)
     assert other.call.errors
+
+
+async def test_requests_travel_in_parcels_once_all_nodes_take_them() -> None:
+    """What waits goes in one message, but only after the older call has all its responses, so nothing is overtaken."""
+    other = ProduceResponse(sequences=[9, 10]).SerializeToString()
+    calls = {"/spillway.v1.QueueService/Produce": Answers(GOOD),
+             "/spillway.peer.v1.ForwardService/Produce": Answers(Parcel(items=[other, GOOD]).SerializeToString())}
+    single, packed = calls.values()
+    node, batches = Node(), [batch(2) for _ in range(3)]
+    sending = OrderedStream(SimpleNamespace(node_id="n2", channel=SimpleNamespace(stream_stream=calls.get)), "Produce", node)
+
+    async def write(request: bytes) -> None:
+        node.parcels = True
+        sending.send(b"second", _Records(NOWHERE, 1, batches[1]))
+        sending.send(b"third", _Records(NOWHERE, 1, batches[2]))
+        for _ in range(10):
+            await asyncio.sleep(0)
+        assert not packed.written
+        await Answers.write(single, request)
+
+    single.write = write
+    sending.send(b"first", _Records(NOWHERE, 1, batches[0]))
+    await asyncio.wait_for(asyncio.gather(*(one.call.done for one in batches)), 5)
+    sending.stop()
+    assert single.written == [b"first"] and packed.written == [Parcel(items=[b"second", b"third"]).SerializeToString()]
+    assert [one.call.results for one in batches] == [[7, 8], [9, 10], [7, 8]]
 
 
 class Leader(QueueServiceServicer, ClusterServiceServicer):
@@ -178,7 +207,8 @@ class Node:
         self.members.know(**addresses)
         self.leader: dict[int, str] = {}
         self.touch = True
-        self.links = Links(self.members, self.in_touch, self.leader_of)
+        self.parcels = False
+        self.links = Links(self.members, self.in_touch, self.leader_of, self.takes_parcels)
         shards = Shards(lambda number: None)
         leaders = Leaders(self.members, self, shards, None)  # type: ignore[arg-type]
         leaders.of = self.leader_of  # type: ignore[method-assign]
@@ -194,6 +224,10 @@ class Node:
     def leader_of(self, shard: int) -> str | None:
         """See Leaders."""
         return self.leader.get(shard, "n2")
+
+    def takes_parcels(self) -> bool:
+        """See Standing."""
+        return self.parcels
 
     async def status(self, node_id: str) -> GetNodeStatusResponse | None:
         """Returns what another node says about itself."""

@@ -4,17 +4,20 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Coroutine
-from typing import Any, Protocol
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, NamedTuple, Protocol
 
 import grpc
+from google.protobuf.message import DecodeError
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.members import Members
 from spillway.cluster.errors import WireInvalid
 from spillway.cluster.transport.grpc import CONNECT_MS_MAX
 from spillway.cluster.transport.tls import TlsFiles, TlsInvalid
 from spillway.contract.answers import WATCH_SECONDS, InFlight
+from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
 from spillway.contract.processes import node_of
+from spillway.peer.v1.forward_service_pb2 import Parcel
 from spillway.peer.v1.incident_service_pb2_grpc import IncidentServiceStub
 from spillway.peer.v1.member_service_pb2 import JoinRequest, JoinResponse
 from spillway.peer.v1.member_service_pb2_grpc import MemberServiceStub
@@ -56,13 +59,23 @@ class Work(Protocol):
 
 
 class Standing(Protocol):
-    """Knows whether it is worth waiting for another node."""
+    """Knows whether it is worth waiting for another node, and what it understands."""
 
     def in_touch(self, node_id: str) -> bool:
         """Returns whether Raft hears from a node."""
 
     def leader_of(self, shard: int) -> str | None:
         """Returns the node id of a shard's leader, as far as known."""
+
+    def takes_parcels(self) -> bool:
+        """Returns whether all nodes have ForwardService."""
+
+
+class _Way(NamedTuple):
+    """Says how requests travel. When that changes, a call finishes what it has sent, and the next one begins."""
+
+    channel: grpc.aio.Channel
+    parcels: bool
 
 
 class OrderedStream:
@@ -108,17 +121,21 @@ class OrderedStream:
         while await self._serve():
             pass
 
+    def _way(self) -> _Way:
+        return _Way(self._link.channel, self._standing.takes_parcels())
+
     async def _serve(self) -> bool:
-        """Makes one call and waits for its end. Returns True if everything was answered and the link has a new channel by now."""
-        channel = self._link.channel
+        """Makes one call and waits for its end. Returns True if everything was answered and there is a new way by now."""
+        way = self._way()
+        service = "spillway.peer.v1.ForwardService" if way.parcels else "spillway.v1.QueueService"
         why, moved = "the stream ended", False
         tasks: list[asyncio.Task[None]] = []
         call: Any = None
 
         try:
-            call = channel.stream_stream(f"/spillway.v1.QueueService/{self._method}")()
+            call = way.channel.stream_stream(f"/{service}/{self._method}")()
             hangs = self._hangs = asyncio.get_running_loop().create_future()
-            reader, writer = tasks = [asyncio.create_task(self._read(call, channel)), asyncio.create_task(self._write(call, channel))]
+            reader, writer = tasks = [asyncio.create_task(self._read(call, way)), asyncio.create_task(self._write(call, way))]
             await asyncio.wait((reader, writer, hangs), return_when=asyncio.FIRST_COMPLETED)
             moved = not reader.done() and not hangs.done() and not writer.cancelled() and writer.exception() is None
             if hangs.done():
@@ -151,30 +168,41 @@ class OrderedStream:
         for work in out:
             work.unsent()
 
-    async def _write(self, call: Any, channel: grpc.aio.Channel) -> None:
-        """Sends requests until the link has a new channel and everything sent is answered, so that no request overtakes another one on the
-        new channel."""
+    async def _write(self, call: Any, way: _Way) -> None:
+        """Sends requests until there is a new way and everything sent is answered, so that no request overtakes another one on the new
+        way."""
         while True:
-            while self._out and self._link.channel is channel:
-                request, work = self._out.popleft()
-                self._in_flight.sent(work, asyncio.get_running_loop().time())
-                await call.write(request)
-            if self._link.channel is not channel and not self._in_flight:
+            while self._out and self._way() == way:
+                requests = self._take(FRAME_BYTES_SOFT_MAX if way.parcels else 0)
+                await call.write(Parcel(items=requests).SerializeToString() if way.parcels else requests[0])
+            if self._way() != way and not self._in_flight:
                 return
             self._some.clear()
             await self._some.wait()
 
-    async def _read(self, call: Any, channel: grpc.aio.Channel) -> None:
+    def _take(self, room: int) -> list[bytes]:
+        """Returns the next requests, up to the one that fills `room` bytes. They count as sent."""
+        requests: list[bytes] = []
+        now = asyncio.get_running_loop().time()
+        while self._out and (room > 0 or not requests):
+            request, work = self._out.popleft()
+            self._in_flight.sent(work, now)
+            requests.append(request)
+            room -= len(request)
+        return requests
+
+    async def _read(self, call: Any, way: _Way) -> None:
         while True:
             data = await call.read()
             if data is grpc.aio.EOF:
                 return
-            if not self._in_flight:
-                raise WireInvalid("it answered what it was not asked")
             self._in_flight.heard(asyncio.get_running_loop().time())
-            self._in_flight.oldest.answered(data)  # what raises stays in line, and is lost with all others
-            self._in_flight.take_oldest()
-            if not self._in_flight and self._link.channel is not channel:
+            for answer in _items_of(data) if way.parcels else (data,):
+                if not self._in_flight:
+                    raise WireInvalid("it answered what it was not asked")
+                self._in_flight.oldest.answered(answer)  # what raises stays in line, and is lost with all others
+                self._in_flight.take_oldest()
+            if not self._in_flight and self._way() != way:
                 self._some.set()
 
     def move(self) -> None:
@@ -188,6 +216,14 @@ class OrderedStream:
             self._watch = None
         if self._task is not None:
             self._task.cancel()
+
+
+def _items_of(parcel: bytes) -> Sequence[bytes]:
+    """Returns what a parcel carries. Raises WireInvalid."""
+    try:
+        return Parcel.FromString(parcel).items
+    except DecodeError:
+        raise WireInvalid(f"it sent bytes that do not parse as {Parcel.DESCRIPTOR.full_name}") from None
 
 
 class PeerLink:
@@ -260,11 +296,12 @@ class Links:
     """Opens a link to a node when it is needed, and closes it when the node leaves or moves."""
 
     def __init__(self, members: Members, in_touch: Callable[[str], bool], leader_of: Callable[[int], str | None],
-                 tls: TlsFiles | None = None) -> None:
-        """`in_touch`, `leader_of`: see Standing."""
+                 takes_parcels: Callable[[], bool], tls: TlsFiles | None = None) -> None:
+        """`in_touch`, `leader_of`, `takes_parcels`: see Standing."""
         self._members = members
         self.in_touch = in_touch
         self.leader_of = leader_of
+        self.takes_parcels = takes_parcels
         self._tls = tls
         self._links: dict[str, PeerLink] = {}
         self._tasks: dict[asyncio.Task[None], None] = {}

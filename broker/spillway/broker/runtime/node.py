@@ -95,7 +95,8 @@ class Node:
         self.gates = gates = Gates(context, scheduler, self.timers, shards, lambda: meta.directory.holds,
                                    lambda: len(members.processes) == 1, news, shards.take_turn)
         self.leaders = leaders = Leaders(members, host, shards, meta)
-        self.links = links = Links(members, lambda process: host.in_touch(node_of(process)), leaders.of, tls)
+        self.links = links = Links(members, lambda process: host.in_touch(node_of(process)), leaders.of,
+                                   lambda: meta.feature(features.PARCELS), tls)
         self.reroute = Reroute(context, shards, leaders, links, members)
         unscheduled: list[ShardRuntime] = []
         self._around = Surroundings(context, scheduler, self.timers, shards.deliveries, gates, self.checkpoints, self.topology,

@@ -48,6 +48,7 @@ from spillway.contract.limits import (
     CREDIT_BYTES_MAX,
     CREDIT_MESSAGES_MAX,
     DEMAND_DESTINATIONS_MAX,
+    FRAME_BYTES_SOFT_MAX,
     LEASE_MS_MAX,
     LEASE_MS_MIN,
     PRODUCER_ID_BYTES_MAX,
@@ -56,6 +57,7 @@ from spillway.contract.limits import (
     RUN_MESSAGES_MAX,
     SUBSCRIBE_DESTINATIONS_MAX,
 )
+from spillway.peer.v1.forward_service_pb2 import Parcel
 from spillway.peer.v1.queue_view_pb2 import ProduceRequestView
 from spillway.v1.message_pb2 import (
     ERROR_CODE_PERMISSION_DENIED,
@@ -71,6 +73,7 @@ from spillway.v1.queue_service_pb2 import (
 
 STREAM_BYTES_MAX = 1 << 20  # of the requests of a stream that are not answered yet
 STREAM_CALLS_MAX = 64  # requests of a stream that are not answered yet
+PARCEL_CALLS_MAX = 1024  # of ForwardService, whose streams carry the requests of all clients of a node
 RUNS_PER_TURN = 256  # leased runs that are given back before others get a turn
 HEARTBEAT_SECONDS = 10.0
 _HEARTBEAT = LeaseResponse().SerializeToString()
@@ -105,6 +108,12 @@ class QueueService:
                    for name, method in (("Produce", self.produce), ("Lease", self.lease), ("Ack", self.ack))}
         return grpc.method_handlers_generic_handler("spillway.v1.QueueService", methods)
 
+    def forward_handler(self) -> grpc.GenericRpcHandler:
+        """Returns ForwardService, which is for other nodes only."""
+        methods: dict[str, Any] = {name: grpc.stream_stream_rpc_method_handler(partial(method, parcels=True))
+                                   for name, method in (("Produce", self.produce), ("Ack", self.ack))}
+        return grpc.method_handlers_generic_handler("spillway.peer.v1.ForwardService", methods)
+
     def drain(self) -> None:
         """Tells consumers to go to other nodes, as this one is stopping."""
         for sink in self._sinks:
@@ -122,7 +131,7 @@ class QueueService:
 
     # Produce
 
-    async def produce(self, requests: AsyncIterator[bytes], context: Any) -> None:
+    async def produce(self, requests: AsyncIterator[bytes], context: Any, parcels: bool = False) -> None:
         """Serves a Produce stream. Reads requests ahead of their answers, and answers in order."""
         await self._admit(context)
         stream = next(self._streams)
@@ -136,9 +145,9 @@ class QueueService:
 
         await self._pump(requests, context, lambda data: self._intake.ingest(stream, data, grants, origins),
                          self._produced if grants is None else respond, lambda: self._load.ingress_bytes > config.ingress_bytes_max,
-                         produces=True)
+                         parcels, produces=True)
 
-    async def ack(self, requests: AsyncIterator[bytes], context: Any) -> None:
+    async def ack(self, requests: AsyncIterator[bytes], context: Any, parcels: bool = False) -> None:
         """Serves an Ack stream. Reads requests ahead of their answers, and answers in order."""
         await self._admit(context)
         grants = restricted(LEASE)
@@ -148,7 +157,7 @@ class QueueService:
             return _ack_response(call)
 
         await self._pump(requests, context, lambda data: self._settle(data, grants), _ack_response if grants is None else respond,
-                         lambda: False)
+                         lambda: False, parcels)
 
     def _note_denied(self, call: Call, context: Any, method: str) -> None:
         """Writes to the audit log which records or settlements were refused for lack of a scope."""
@@ -162,16 +171,17 @@ class QueueService:
                 meters.refused[error[1]] = meters.refused.get(error[1], 0) + 1
         return _produce_response(call)
 
-    async def _pump(self, requests: AsyncIterator[bytes], context: Any, start: Any, respond: Any,
-                    full: Callable[[], bool], produces: bool = False) -> None:
+    async def _pump(self, requests: AsyncIterator[bytes], context: Any, start: Any, respond: Callable[[Call], bytes],
+                    full: Callable[[], bool], parcels: bool, produces: bool = False) -> None:
         calls: deque[Call] = deque()
         state = _Pump()
         quota = current_quota() if produces else None
+        calls_max = PARCEL_CALLS_MAX if parcels else STREAM_CALLS_MAX
 
         async def read() -> None:
             try:
-                async for data in requests:
-                    while len(calls) >= STREAM_CALLS_MAX or (calls and (state.size + len(data) > STREAM_BYTES_MAX or full())):
+                async for data in _unpacked(requests) if parcels else requests:
+                    while len(calls) >= calls_max or (calls and (state.size + len(data) > STREAM_BYTES_MAX or full())):
                         state.taken.clear()
                         await state.taken.wait()
                     if quota is not None:
@@ -191,19 +201,24 @@ class QueueService:
                 state.ended = True
                 state.some.set()
 
+        def answer() -> bytes:
+            call = calls.popleft()
+            state.size -= call.size
+            if quota is not None:
+                quota.hold(-call.size)
+            state.taken.set()
+            return respond(call)
+
         reader = self._loop.create_task(read())
         try:
             while True:
                 while calls:
-                    call = calls[0]
-                    if not call.done.done():
-                        await call.done
-                    calls.popleft()
-                    state.size -= call.size
-                    if quota is not None:
-                        quota.hold(-call.size)
-                    state.taken.set()
-                    await context.write(respond(call))
+                    if not calls[0].done.done():
+                        await calls[0].done
+                    answers = [answer()]
+                    while parcels and calls and calls[0].done.done() and sum(map(len, answers)) < FRAME_BYTES_SOFT_MAX:
+                        answers.append(answer())
+                    await context.write(Parcel(items=answers).SerializeToString() if parcels else answers[0])
                 if state.ended:
                     break
                 state.some.clear()
@@ -406,6 +421,16 @@ def _wanted(patterns: list[str], http_only: bool, grants: Grants | None, admin: 
                 and (admin is None or not destination.traits & LOGINS or admin.allows(ADMIN, destination.name)))
 
     return wants
+
+
+async def _unpacked(parcels: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    async for parcel in parcels:
+        try:
+            requests = Parcel.FromString(parcel).items
+        except DecodeError:
+            raise RequestError("request", f"does not parse as {Parcel.DESCRIPTOR.full_name}") from None
+        for request in requests:
+            yield request
 
 
 def _count_records(data: bytes) -> int:
