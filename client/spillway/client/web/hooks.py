@@ -1,7 +1,6 @@
 """Takes in the webhooks of other services, with their bodies and headers as they came."""
 from __future__ import annotations
 
-import hashlib
 import logging
 import time
 from collections.abc import Callable, Mapping
@@ -12,13 +11,14 @@ from aiohttp import web
 from spillway.client.web.hook_file import Hook
 from spillway.client.web.joining import Joining
 from spillway.client.web.messages import answer_for_one
+from spillway.client.web.names import as_name, name_in
 from spillway.client.web.parse_time import STRANGERS, ParseTime, Work
 from spillway.client.web.records import header_text
 from spillway.client.web.refusals import Refusal
 from spillway.client.web.requests import token_of
 from spillway.client.web.senders import SENDERS, fault
 from spillway.client.web.shares import Customer
-from spillway.contract.limits import FRAME_BYTES_MAX, NAME_BYTES_MAX
+from spillway.contract.limits import FRAME_BYTES_MAX
 from spillway.v1.simple_service_pb2 import SendRequest
 
 log = logging.getLogger("spillway.web")
@@ -27,7 +27,6 @@ log = logging.getLogger("spillway.web")
 _LEFT_OUT = frozenset(("authorization", "proxy-authorization", "cookie", "host", "connection", "keep-alive", "expect", "content-length",
                        "transfer-encoding", "content-encoding", "accept-encoding"))
 _object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode  # what is nested stays unparsed
-_scalar = msgspec.json.Decoder(str | int | float | bool | None).decode
 
 
 class Hooks:
@@ -104,7 +103,7 @@ def _request(hook: Hook, headers: dict[str, str], body: bytes) -> SendRequest:
 
     def find(place: str) -> str:
         if not place.startswith("."):
-            return _as_name(headers.get(place, ""))
+            return as_name(headers.get(place, ""))
         fields, (*steps, last) = event, place[1:].split(".")
         for step in steps:
             fields = _fields(fields.get(step, b"{}"))
@@ -120,21 +119,3 @@ def _request(hook: Hook, headers: dict[str, str], body: bytes) -> SendRequest:
     request.records.add(destination=hook.destination, tenant=hook.tenant, key=hook.key_field and find(f".{hook.key_field}"),
                         dedup_id=event_id, message={"id": event_id, "headers": headers, "payload": body})
     return request
-
-
-def name_in(fields: Mapping[str, msgspec.Raw], field: str) -> str:
-    """Returns a field of a JSON object as a key or an id; "" if it is missing, null, an array or an object. Raises ValueError."""
-    if (written := fields.get(field)) is None:
-        return ""
-    try:
-        value = _scalar(written)
-    except msgspec.ValidationError:
-        if bytes(written).startswith((b"[", b"{")):
-            return ""
-        raise
-    return "" if value is None else _as_name(str(value))
-
-
-def _as_name(name: str) -> str:
-    """A name that nodes would refuse becomes its digest, as its sender could not change it."""
-    return name if name.isprintable() and len(name.encode()) <= NAME_BYTES_MAX else hashlib.sha256(name.encode()).hexdigest()

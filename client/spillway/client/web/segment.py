@@ -7,9 +7,9 @@ from typing import Annotated, Any
 
 import msgspec
 from aiohttp import web
-from spillway.client.web.hooks import name_in
 from spillway.client.web.joining import Joining
 from spillway.client.web.json_form import FIELDS_MAX, check_marks, decoded
+from spillway.client.web.names import name_in
 from spillway.client.web.parse_time import STRANGERS, ParseTime, Work
 from spillway.client.web.refusals import Refusal, invalid, json_response, of_item
 from spillway.client.web.requests import checked_token, token_of
