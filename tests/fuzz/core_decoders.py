@@ -247,6 +247,7 @@ COMMANDS: list[d.Command] = [
     d.PutDestination("n1", 1, DESTINATION, True, False, 0),
     d.PutV1("n1", 2, d.DestinationV1("e", 0, 64, 30_000, 200, 60_000, 1, 0, 0, HTTP_V2), True, True, 0),
     d.PutRoute("n1", 3, d.Route("r", 0, (d.Target("d", 'tenant == "t"', True), d.Target("e"))), True, True, 0),
+    d.PutRoute("n1", 3, d.Route("s", 0, (d.Target("d"),), 60_000), True, True, 0),
     d.DropRoute("n2", 4, "r", 0),
     d.SetHold("n1", 5, b"d\0t", "why", True), d.SetHold("n1", 6, b"d", park_until=DUE, park_why="x"),
     d.PlaceShards("n1", 7, (d.Home(1, 0, ("n1", "n2")),),

@@ -319,7 +319,8 @@ def attempt_from_pb(one: history_pb2.Attempt) -> Attempt:
 
 def route_to_pb(route: Route) -> pb.Route:
     """Translates a route for CreateRoute and UpdateRoute."""
-    return pb.Route(source=route.source, etag=route.etag, targets=[
+    window = None if route.dedup_window is None else duration("dedup_window", route.dedup_window)
+    return pb.Route(source=route.source, etag=route.etag, dedup_window=window, targets=[
         pb.RouteTarget(destination=target.destination, filter=target.filter,
                        over_budget=pb.OVER_BUDGET_SKIP if target.skip_over_budget else pb.OVER_BUDGET_REFUSE)
         for target in route.targets])
@@ -329,7 +330,7 @@ def route_from_pb(found: pb.Route) -> Route:
     """Translates a route."""
     return Route(found.source, tuple(
         RouteTarget(target.destination, target.filter, target.over_budget == pb.OVER_BUDGET_SKIP)
-        for target in found.targets), found.etag)
+        for target in found.targets), found.etag, _seconds_of(found, "dedup_window"))
 
 
 # Tokens

@@ -158,6 +158,7 @@ class Route:
     source: str  # producers send to this name as to a destination; there is no destination of that name
     targets: tuple[RouteTarget, ...]  # 1 to 64
     etag: str = ""  # identifies what was read; an update with it fails if somebody else has changed the route since
+    dedup_window: float | None = None  # seconds for which the source recognises a `dedup_id`; None: the longest window of the targets
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,7 +32,8 @@ def tenant_table(one: Tenant) -> dict[str, Any]:
 
 
 def _route(one: Route) -> dict[str, Any]:
-    return {"source": one.source, "targets": [_table(target, RouteTarget("")) for target in one.targets]}
+    window = {} if one.dedup_window is None else {"dedup_window": one.dedup_window}
+    return {"source": one.source, **window, "targets": [_table(target, RouteTarget("")) for target in one.targets]}
 
 
 def _table(value: Any, default: Any) -> dict[str, Any]:

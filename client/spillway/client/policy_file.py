@@ -224,7 +224,7 @@ def _targets(path: str, value: Any) -> tuple[RouteTarget, ...]:
     return tuple(RouteTarget(one) if isinstance(one, str) else _TARGET(f"{path}[{i}]", one) for i, one in enumerate(value))
 
 
-_ROUTE: dict[str, Parse] = {"source": _text, "targets": _targets}
+_ROUTE: dict[str, Parse] = {"source": _text, "targets": _targets, "dedup_window": _duration}
 
 
 # Files

@@ -12,6 +12,7 @@ SETTLEMENTS_PER_REQUEST_MAX = 8192
 FRAME_BYTES_SOFT_MAX = 1 << 20  # clients and brokers end a frame when it reaches this size
 FRAME_BYTES_MAX = 4 << 20  # gRPC refuses larger ones
 DELAY_MS_MAX = 7 * 24 * 3600 * 1000
+DEDUP_MS_MIN, DEDUP_MS_MAX = 1000, 7 * 24 * 3600 * 1000  # each dedup id takes up a row for this long
 TTL_MS_MAX = 366 * 24 * 3600 * 1000
 LEASE_MS_MIN = 1_000
 LEASE_MS_MAX = 12 * 3600 * 1000

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from spillway.contract.limits import LEASE_MS_MAX, LEASE_MS_MIN, RUN_MESSAGES_MAX, TTL_MS_MAX
+from spillway.contract.limits import DEDUP_MS_MAX, DEDUP_MS_MIN, LEASE_MS_MAX, LEASE_MS_MIN, RUN_MESSAGES_MAX, TTL_MS_MAX
 
 HOUR, DAY = 3600.0, 86_400.0
 LEASE_SECONDS_MIN, LEASE_SECONDS_MAX, AGE_SECONDS_MAX = LEASE_MS_MIN / 1000, LEASE_MS_MAX / 1000, TTL_MS_MAX / 1000
@@ -137,7 +137,7 @@ _TABLE = {
               help="Give some tenants rules of their own, by name"),
         Field("adaptive_limit", "AdaptiveLimit", default={}, topic=PACE,
               help="Allow the tenants that keep failing fewer leases at a time, together, and more again as they succeed"),
-        Field("dedup_window", SECONDS, 1, 7 * DAY, 600.0, topic=KEPT,  # each id takes up a row for this long
+        Field("dedup_window", SECONDS, DEDUP_MS_MIN // 1000, DEDUP_MS_MAX // 1000, 600.0, topic=KEPT,
               help="Recognise a record's `dedup_id` in its queue for this long"),
         Field("backoff_factor", NUMBER, 1, 10, 2.0, "backoff.factor", FAILURES,
               help="Multiply the wait by this from one retry to the next"),

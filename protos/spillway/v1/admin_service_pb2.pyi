@@ -3594,6 +3594,7 @@ class Route(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     TARGETS_FIELD_NUMBER: _builtins.int
     ETAG_FIELD_NUMBER: _builtins.int
+    DEDUP_WINDOW_FIELD_NUMBER: _builtins.int
     source: _builtins.str
     """The name that producers send to, as if it were a destination. It follows the same rules as a
     destination's name, but must not be one: the source keeps no messages itself.
@@ -3604,16 +3605,23 @@ class Route(_message.Message):
     def targets(self) -> _containers.RepeatedCompositeFieldContainer[Global___RouteTarget]:
         """1 to 64 targets. Each copy keeps the message's tenant and key."""
 
+    @_builtins.property
+    def dedup_window(self) -> _duration_pb2.Duration:
+        """For how long a record's `dedup_id` is recognised at the source: 1 s to 7 days. By default, the
+        longest window of the targets. Needs feature level 5.
+        """
+
     def __init__(
         self,
         *,
         source: _builtins.str = ...,
         targets: _abc.Iterable[Global___RouteTarget] | None = ...,
         etag: _builtins.str = ...,
+        dedup_window: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["dedup_window", b"dedup_window"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["etag", b"etag", "source", b"source", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dedup_window", b"dedup_window", "etag", b"etag", "source", b"source", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

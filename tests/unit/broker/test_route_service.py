@@ -10,10 +10,12 @@ from typing import Any
 
 import grpc
 import pytest
+from google.protobuf.duration_pb2 import Duration
 from node_world import Context, Refused, World
 from several_nodes import Asked
 from spillway.broker.core import directory as d
 from spillway.broker.core import features
+from spillway.broker.core.policy import Policy
 from spillway.broker.services import pages
 from spillway.broker.serving import admin_service
 from spillway.v1 import admin_service_pb2 as pb
@@ -246,3 +248,30 @@ async def test_changes_go_to_the_meta_groups_leader(tmp_path: Path) -> None:
     peer = admin_service(node, peer=True)
     with pytest.raises(Refused, match="does not lead the meta group"):  # a call is passed on only once
         await peer.CreateRoute(requests[0][1], Context())
+
+
+@pytest.mark.parametrize(("own", "inner", "seconds"), [(None, None, 3600), (None, 90, 600), (None, 7200, 7200), (5, 7200, 5)])
+async def test_a_source_has_its_own_dedup_window_or_the_longest_of_its_targets(world: World, own, inner, seconds) -> None:
+    world.node.meta.directory.level = features.ROUTE_DEDUP
+    world.know("b", policy=Policy(dedup_ms=3_600_000))
+    for made, window in ((route("inner", "b"), inner), (route("s", "a", "inner"), own)):
+        if window:
+            made.dedup_window.seconds = window
+        stored = (await world.admin("CreateRoute", pb.CreateRouteRequest(route=made))).route
+        assert (stored.HasField("dedup_window"), stored.dedup_window.seconds) == (bool(window), window or 0)
+
+    copies = []
+    for ms in (0, seconds * 1000 - 100, 200):
+        world.tick(ms)
+        await world.put("s", b"x", dedup_id="event-1")
+        copies.append(world.totals("a").enqueued)
+    assert copies == [1, 1, 2]
+
+
+async def test_a_dedup_window_is_checked_and_needs_its_feature_level(world: World) -> None:
+    world.node.meta.directory.level = features.ROUTE_DEDUP - 1
+    for seconds, says in ((0, "route.dedup_window.*it must be 1 s to 604800 s"), (60, "this needs 5")):
+        made = pb.Route(source="s", targets=[pb.RouteTarget(destination="a")], dedup_window=Duration(seconds=seconds))
+        with pytest.raises(Refused, match=says):
+            await world.admin("CreateRoute", pb.CreateRouteRequest(route=made))
+    assert not world.node.meta.directory.routes

@@ -120,7 +120,7 @@ def test_the_page_tells_every_key() -> None:
 
 def test_the_page_tells_the_defaults() -> None:
     """docs/policies.md states the defaults that the command compares with."""
-    told = dict(re.findall(r"^\| `(\w+)` \| ([^|]*?) \|", PAGE.replace(" min |", " m |"), re.MULTILINE))
+    told = dict(re.findall(r"^\| `(\w+)` \| ([^|]*?) \|", PAGE.partition("## Routes")[0].replace(" min |", " m |"), re.MULTILINE))
     for default in (DEFAULT_POLICY, DEFAULT_HTTP):
         for field in dataclasses.fields(default):
             value = getattr(default, field.name)

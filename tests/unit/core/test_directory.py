@@ -245,10 +245,21 @@ def test_a_node_from_before_levels_has_none() -> None:
     assert (directory.members["n1"].feature_min, directory.members["n1"].feature_max) == (0, 0)
 
 
+def test_a_route_has_the_released_shape_unless_it_has_a_dedup_window() -> None:
+    for window, kind, row in ((0, 3, [1, "r", 2, [["a", "", False]]]), (5000, 14, [2, "r", 2, [["a", "", False]], 5000])):
+        directory, again = d.Directory(), d.Directory()
+        apply(directory, 1, put("a"))
+        entry = d.encode_command([d.PutRoute("node", 7, d.Route("r", 0, (d.Target("a"),), window), True, True, 0)])
+        _, rows, _ = directory.apply(2, entry)
+        assert msgspec.msgpack.decode(entry)[0][0] == kind and msgspec.msgpack.decode(rows[0][1]) == row
+        again.load(iter(rows))
+        assert again.routes == directory.routes == {"r": d.Route("r", 2, (d.Target("a"),), window)}
+
+
 def test_what_a_newer_version_wrote_is_refused_with_what_to_do() -> None:
     """An unknown kind of command or row, or a later shape of a known one, is refused, and the error says to run a newer version."""
     unknown = msgspec.msgpack.encode([[99, "node", 7, 1]])
-    with pytest.raises(CorruptEntry, match="a command of kind 99, and this version knows up to 13: a newer version wrote it; run that one"):
+    with pytest.raises(CorruptEntry, match="a command of kind 99, and this version knows up to 14: a newer version wrote it; run that one"):
         d.Directory().apply(1, unknown)
     for key, value, says in ((b"\x01zx", [1, "x"], "of a kind that this version does not know: a newer version wrote it"),
                              (b"\x01nn1", [2, "n1"], "has version 2, and this node reads up to 1: a newer version wrote it"),

@@ -127,6 +127,7 @@ class MetaRuntime:
 
     async def put_route(self, route: Route, create: bool, replace: bool, etag: int) -> Route:
         """Creates or replaces a route. Raises as `put`."""
+        self.check_level(route)
         change = await self._change(lambda number: d.PutRoute(self.node_id, number, route, create, replace, etag))
         if change.outcome == d.TAKEN:
             raise RequestError("route.source", f"{route.source!r} is a destination")
@@ -225,12 +226,15 @@ class MetaRuntime:
         """Returns whether the cluster has reached a feature level, so that what came with it may be written."""
         return max(self.directory.level, self.level_min) >= level
 
-    def check_level(self, destination: Destination) -> None:
-        """Raises Unavailable if a node may be too old for a field of the destination: it would silently drop that field."""
-        self.require(level_of(destination.policy))
-        if destination.http is not None and destination.http.concurrency_auto:
+    def check_level(self, record: Destination | Route) -> None:
+        """Raises Unavailable if a node may be too old for a field of a destination or route: it would silently drop that field."""
+        if isinstance(record, Route):
+            self.require(features.ROUTE_DEDUP if record.dedup_ms else features.LEVEL_MIN)
+            return
+        self.require(level_of(record.policy))
+        if record.http is not None and record.http.concurrency_auto:
             self.require(features.AUTO_CONCURRENCY)
-        if destination.http is not None and not destination.http.is_v2:
+        if record.http is not None and not record.http.is_v2:
             self.require(features.TARGETS)
 
     def require(self, level: int) -> None:

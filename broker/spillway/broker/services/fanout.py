@@ -82,6 +82,23 @@ class Fanout:
                 return found
 
 
+def dedup_ms_of(directory: Directory, source: str) -> int:
+    """Returns for how long a route's source knows a dedup id: its own window, or else the longest one of its targets. Copies are not
+    checked again, so a shorter one would let through what a target promises to drop."""
+    longest, seen, front = 0, {source}, [source]
+    while front:
+        name = front.pop()
+        route = directory.routes.get(name)
+        if route is None:
+            longest = max(longest, directory.destinations[name].policy.dedup_ms)
+        elif route.dedup_ms:
+            longest = max(longest, route.dedup_ms)
+        else:
+            front += [target.destination for target in route.targets if target.destination not in seen]
+            seen.update(target.destination for target in route.targets)
+    return longest
+
+
 def filtered_sources(directory: Directory) -> set[str]:
     """Returns the sources of routes that have filters, or that lead to routes with filters."""
     found: set[str] = set()

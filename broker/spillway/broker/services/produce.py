@@ -34,7 +34,7 @@ from spillway.broker.runtime.spare_time import SpareTime
 from spillway.broker.runtime.wire import LENGTHS
 from spillway.broker.services import plain
 from spillway.broker.services.charges import Charges, Refused
-from spillway.broker.services.fanout import Fanout, filtered_sources
+from spillway.broker.services.fanout import Fanout, dedup_ms_of, filtered_sources
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.names import check_destination, check_name, duration_ms
 from spillway.broker.services.origins import IDENTITY_BYTES_MAX, Origins
@@ -397,7 +397,7 @@ class Intake:
         if known is not None:
             return _PLAIN if self._takes_all(name.encode(), known.policy) else _Rule(known.policy)
         if name in meta.directory.routes:
-            return _Rule(Policy(), Fanout(meta.directory, name))
+            return _Rule(Policy(dedup_ms=dedup_ms_of(meta.directory, name)), Fanout(meta.directory, name))
         return _UNKNOWN
 
     def _takes_all(self, name: bytes, policy: Policy) -> bool:

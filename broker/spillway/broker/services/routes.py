@@ -4,6 +4,7 @@ from __future__ import annotations
 from typing import Any
 
 import grpc
+from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core import directory as d
 from spillway.broker.core.access import ADMIN
 from spillway.broker.core.filters import FilterError, compile_filter
@@ -13,10 +14,11 @@ from spillway.broker.services.audit import note
 from spillway.broker.services.differences import differences
 from spillway.broker.services.fanout import COPIES_MAX, FILTERS_MICROSECONDS_MAX, cost_of
 from spillway.broker.services.meta_leader import MetaLeader
-from spillway.broker.services.names import check_destination, parse_etag
+from spillway.broker.services.names import check_destination, duration_ms, parse_etag
 from spillway.broker.services.pages import page_size, take_page, token, token_name
 from spillway.broker.services.principal import current
 from spillway.broker.services.shard_leaders import CALL_SECONDS
+from spillway.contract.limits import DEDUP_MS_MAX, DEDUP_MS_MIN
 from spillway.v1 import admin_service_pb2 as pb
 
 TARGETS_MAX = 64
@@ -32,6 +34,7 @@ class Routes:
     async def CreateRoute(self, request: pb.CreateRouteRequest, context: Any) -> pb.CreateRouteResponse:
         """See admin_service.proto."""
         wanted = parse_route(request.route)
+        self._meta.check_level(wanted)
         if (stub := await self._leader.stub()) is not None:
             created: pb.CreateRouteResponse = await self._leader.make(stub.CreateRoute(request, timeout=CALL_SECONDS))
             note(changed=differences(pb.Route(), created.route))
@@ -45,6 +48,7 @@ class Routes:
     async def UpdateRoute(self, request: pb.UpdateRouteRequest, context: Any) -> pb.UpdateRouteResponse:
         """See admin_service.proto."""
         wanted = parse_route(request.route)
+        self._meta.check_level(wanted)
         parse_etag("route.etag", request.route.etag)
         request.route.etag = await self._replaceable(request.route.source, request.route.etag)
         etag = parse_etag("route.etag", request.route.etag)
@@ -164,12 +168,16 @@ def parse_route(message: pb.Route) -> d.Route:
         if target.over_budget not in pb.OverBudget.values():
             raise RequestError(f"{field}.over_budget", f"{target.over_budget} is not a rule of OverBudget")
         targets[target.destination] = d.Target(target.destination, target.filter, target.over_budget == pb.OVER_BUDGET_SKIP)
-    return d.Route(message.source, 0, tuple(targets.values()))
+    dedup_ms = 0
+    if message.HasField("dedup_window"):
+        dedup_ms = duration_ms("route.dedup_window", message.dedup_window, DEDUP_MS_MIN, DEDUP_MS_MAX)
+    return d.Route(message.source, 0, tuple(targets.values()), dedup_ms)
 
 
 def route_proto(stored: d.Route) -> pb.Route:
     """Returns a stored route as the protocol's message."""
-    return pb.Route(source=stored.source, etag=str(stored.revision), targets=[
+    window = Duration(seconds=stored.dedup_ms // 1000, nanos=stored.dedup_ms % 1000 * 1_000_000) if stored.dedup_ms else None
+    return pb.Route(source=stored.source, etag=str(stored.revision), dedup_window=window, targets=[
         pb.RouteTarget(destination=t.destination, filter=t.filter,
                        over_budget=pb.OVER_BUDGET_SKIP if t.skip_over_budget else pb.OVER_BUDGET_REFUSE)
         for t in stored.targets])

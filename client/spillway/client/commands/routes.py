@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 from spillway.client.commands.json_values import plain
-from spillway.client.commands.options import HERE, Connection, DryRun, Format, Output, command
+from spillway.client.commands.options import HERE, Connection, DryRun, Format, Output, command, seconds
 from spillway.client.commands.printing import print_done, print_json, say
 from spillway.client.commands.running import run_admin
 from spillway.client.commands.tables import print_table
+from spillway.contract.policy import duration_text
 
 if TYPE_CHECKING:
     from spillway.client import Admin, Route, RouteTarget
@@ -58,6 +59,8 @@ def create(
         "Copy only messages that match, such as headers[\"kind\"] == \"order\". To filter each target differently, use apply."))] = "",
     skip_over_budget: Annotated[bool, typer.Option("--skip-over-budget", help=(
         "Skip targets that are over their budget, instead of refusing the message."))] = False,
+    dedup_window: Annotated[float | None, typer.Option(parser=seconds, metavar="DURATION", help=(
+        "Recognise a record's dedup id for this long. Default: the longest window of the targets."))] = None,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
 ) -> None:
@@ -65,7 +68,7 @@ def create(
     from spillway.client import Route, RouteTarget
 
     async def work(admin: Admin) -> int:
-        route = Route(source, tuple(RouteTarget(name, filter_, skip_over_budget) for name in target))
+        route = Route(source, tuple(RouteTarget(name, filter_, skip_over_budget) for name in target), dedup_window=dedup_window)
         _print_one(await admin.create_route(route), output)
         return 0
 
@@ -93,6 +96,8 @@ def apply(
                 if output is Output.TABLE:
                     say(f"{wanted.source}: {'would be ' if dry_run and result != 'unchanged' else ''}{result}")
                     _print_changes(old.targets if old is not None else (), wanted.targets)
+                    if (was := old.dedup_window if old is not None else None) != wanted.dedup_window:
+                        say(f"  dedup_window: {_window(was)} -> {_window(wanted.dedup_window)}")
         finally:
             if output is Output.JSON:
                 print_json(done)
@@ -111,7 +116,7 @@ async def _apply(admin: Admin, file: Path, where: str, wanted: Route, dry_run: b
         old = await admin.get_route(wanted.source)
     except RouteNotFound:
         old = None
-    result = "created" if old is None else "unchanged" if old.targets == wanted.targets else "changed"
+    result = "created" if old is None else "unchanged" if dataclasses.replace(old, etag="") == wanted else "changed"
 
     if not dry_run and result != "unchanged":
         try:
@@ -152,7 +157,14 @@ def _told(target: RouteTarget) -> str:
     return target.destination + (f" where {target.filter}" if target.filter else "") + skipped
 
 
+def _window(window: float | None) -> str:
+    return "as its targets" if window is None else duration_text(window)
+
+
 def _print(routes: list[Route]) -> None:
     print_table(("source", "target", "filter", "over budget"), [
         (route.source, target.destination, target.filter, "skip" if target.skip_over_budget else "refuse")
         for route in routes for target in route.targets])
+    for route in routes:
+        if route.dedup_window is not None:
+            say(f"{route.source} has a dedup window of {_window(route.dedup_window)}")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import msgspec
 from spillway.broker.core.access import Token
 from spillway.broker.core.bounds import Count, Name, Time, check_scope
-from spillway.broker.core.directory.records import Destination, DestinationV1, DestinationV2, Home, Member, Record, Route
+from spillway.broker.core.directory.records import Destination, DestinationV1, DestinationV2, Home, Member, Record, Route, RouteV1
 from spillway.broker.core.errors import RUN_NEWER, CorruptEntry
 
 OK, EXISTS, MISSING, ETAG, FULL, TAKEN, UNKNOWN_TARGET, CYCLE = range(8)  # outcomes of a change
@@ -56,7 +56,16 @@ class DropDestination(Proposed, tag=13):
     etag: int
 
 
-class PutRoute(Proposed, tag=3):
+class PutRouteV1(Proposed, tag=3):
+    """PutRoute with a route that has no dedup window."""
+
+    route: RouteV1
+    create: bool
+    replace: bool
+    etag: int
+
+
+class PutRoute(Proposed, tag=14):
     """Creates or replaces a route."""
 
     route: Route
@@ -126,9 +135,9 @@ class DropToken(Proposed, tag=11):
     token_id: Name
 
 
-Command = (PutV1 | PutV2 | PutDestination | DropDestination | PutRoute | DropRoute | SetHold | PutMember | DropMember | PlaceShards | Raise
-           | PutToken | DropToken)
-_KINDS = range(1, 14)  # that are read
+Command = (PutV1 | PutV2 | PutDestination | DropDestination | PutRouteV1 | PutRoute | DropRoute | SetHold | PutMember | DropMember
+           | PlaceShards | Raise | PutToken | DropToken)
+_KINDS = range(1, 15)  # that are read
 
 
 class Change(msgspec.Struct):
@@ -152,22 +161,32 @@ _decode_kinds = msgspec.msgpack.Decoder(list[_Kind]).decode
 
 def encode_command(commands: list[Command]) -> bytes:
     """Returns commands as a log entry of the meta group."""
-    return _encode([_oldest(c) if isinstance(c, PutDestination) else c for c in commands])
+    return _encode([_oldest(c) for c in commands])
 
 
-def _oldest(c: PutDestination) -> PutDestination | PutV2:
+def _oldest(c: Command) -> Command:
     """Returns a command in the oldest shape that can hold all of it, which the most versions read."""
+    if isinstance(c, PutRoute) and isinstance(route := c.route.stored(), RouteV1):
+        return PutRouteV1(c.origin, c.number, route, c.create, c.replace, c.etag)
+    if not isinstance(c, PutDestination):
+        return c
     stored = c.destination.stored()
     put = PutV2 if isinstance(stored, DestinationV2) else PutDestination
     return put(c.origin, c.number, stored, c.create, c.replace, c.etag)  # type: ignore[arg-type]
 
 
+def _current(c: Command) -> Command:
+    if isinstance(c, PutV1 | PutV2):
+        return PutDestination(c.origin, c.number, c.destination.current(), c.create, c.replace, c.etag)
+    if isinstance(c, PutRouteV1):
+        return PutRoute(c.origin, c.number, c.route.current(), c.create, c.replace, c.etag)
+    return c
+
+
 def decode_commands(entry: bytes) -> list[Command]:
     """Returns the commands of a log entry. Raises CorruptEntry."""
     try:
-        commands: list[Command] = [
-            PutDestination(c.origin, c.number, c.destination.current(), c.create, c.replace, c.etag)
-            if isinstance(c, PutV1 | PutV2) else c for c in _decode(entry)]
+        commands = [_current(c) for c in _decode(entry)]
     except (msgspec.DecodeError, UnicodeDecodeError, ValueError) as e:
         raise CorruptEntry(f"a meta entry of {len(entry)} bytes does not decode: {e}{_newer(entry)}") from e
     for c in commands:

@@ -121,12 +121,29 @@ class Target(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     skip_over_budget: bool = False
 
 
-class Route(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag=1):
+class RouteV1(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag=1):
+    """A route without a dedup window. It is still stored so, because older nodes read that."""
+
+    source: Name
+    revision: Number
+    targets: tuple[Target, ...]
+
+    def current(self) -> Route:
+        """Returns the same route in the present shape."""
+        return Route(self.source, self.revision, self.targets)
+
+
+class Route(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag=2):
     """A source, and the destinations that get copies of what is produced to it."""
 
     source: Name
     revision: Number
     targets: tuple[Target, ...]
+    dedup_ms: Time = 0  # 0: the longest window of what it leads to
+
+    def stored(self) -> Route | RouteV1:
+        """Returns the oldest shape that can hold all of it."""
+        return self if self.dedup_ms else RouteV1(self.source, self.revision, self.targets)
 
 
 class Hold(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag=1):
@@ -183,12 +200,12 @@ Record = Destination | Route | Hold | Member | Home | Level | Identity | Token
 _KIND = b"\x01"  # begins the keys of all rows but destinations'. Their key is their name, which has no control characters
 _ROUTE, _HOLD, _MEMBER, _HOME, _TOKEN = b"\x01r", b"\x01h", b"\x01n", b"\x01s", b"\x01t"
 _LEVEL, _IDENTITY = b"\x01l", b"\x01i"
-_DESTINATION_NEWEST = 3  # the newest shape that is read
+_DESTINATION_NEWEST, _ROUTE_NEWEST = 3, 2  # the newest shapes that are read
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_destination = msgspec.msgpack.Decoder(DestinationV1 | DestinationV2 | Destination).decode
-_DECODERS: dict[bytes, Callable[[bytes], Record]] = {
-    _ROUTE: msgspec.msgpack.Decoder(Route).decode, _HOLD: msgspec.msgpack.Decoder(Hold).decode,
+_DECODERS: dict[bytes, Callable[[bytes], Record | RouteV1]] = {
+    _ROUTE: msgspec.msgpack.Decoder(RouteV1 | Route).decode, _HOLD: msgspec.msgpack.Decoder(Hold).decode,
     _MEMBER: msgspec.msgpack.Decoder(Member).decode, _HOME: msgspec.msgpack.Decoder(Home).decode,
     _TOKEN: msgspec.msgpack.Decoder(Token).decode, _LEVEL: msgspec.msgpack.Decoder(Level).decode,
     _IDENTITY: msgspec.msgpack.Decoder(Identity).decode}
@@ -217,7 +234,7 @@ def key_of(record: Record) -> bytes:
 
 def encode_record(record: Record) -> bytes:
     """Returns the value of a record's row."""
-    return _encode(record.stored() if isinstance(record, Destination) else record)
+    return _encode(record.stored() if isinstance(record, Destination | Route) else record)
 
 
 def decode_record(key: bytes, value: bytes) -> Record:
@@ -232,7 +249,7 @@ def decode_record(key: bytes, value: bytes) -> Record:
         record = decode(value)
         if isinstance(record, Hold):
             check_scope(record.scope)
-        return record
+        return record.current() if isinstance(record, RouteV1) else record
     except (msgspec.DecodeError, UnicodeDecodeError, ValueError) as e:
         raise CorruptEntry(f"the row {key!r} of the directory does not decode: {e}{_newer(key, value)}") from e
 
@@ -242,7 +259,7 @@ def _newer(key: bytes, value: bytes) -> str:
     if key.startswith(_KIND) and key[:2] not in _DECODERS:
         return RUN_NEWER
     version = version_of(value)
-    newest = 1 if key.startswith(_KIND) else _DESTINATION_NEWEST
+    newest = _ROUTE_NEWEST if key.startswith(_ROUTE) else 1 if key.startswith(_KIND) else _DESTINATION_NEWEST
     return f". It has version {version}, and this node reads up to {newest}{RUN_NEWER}" if version is not None and version > newest else ""
 
 
