@@ -8,8 +8,9 @@ from pathlib import Path
 import helm_python
 import pytest
 from spillway.client.web.hook_file import Hook, load_hooks
-from spillway.client.web.program import GRACE_SECONDS, parser
+from spillway.client.web.program import CLOSE_SECONDS, GRACE_SECONDS, parser
 from spillway.client.web.senders import SENDERS
+from spillway.contract.telemetry.otlp import SHUTDOWN_SECONDS
 
 from tests.helm.chart import Object, Values, chart, complete, find, render
 from tests.helm.test_chart import ALL_TLS, CASES, SECURE, SIGNED, WEB_CASES
@@ -98,7 +99,7 @@ def test_a_stop_outlasts_open_requests() -> None:
     pod = pod_of(objects)
     program, seconds = pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
     assert (program, seconds) == ("sleep", "15")
-    assert pod["terminationGracePeriodSeconds"] > int(seconds) + 2 * GRACE_SECONDS
+    assert pod["terminationGracePeriodSeconds"] > int(seconds) + GRACE_SECONDS + 2 * CLOSE_SECONDS + SHUTDOWN_SECONDS
     assert find(objects, "PodDisruptionBudget", NAME)["spec"]["selector"] == find(objects, "Deployment")["spec"]["selector"]
 
 

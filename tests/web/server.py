@@ -78,6 +78,7 @@ def serving(nodes, *flags, tls=None):
     log = server.log = nodes.directory / f"web-{server.address}.log"
     command = [sys.executable, "-m", "spillway.client.cli", "web", "--listen", server.address, "-a", ",".join(nodes.addresses), *flags]
     with log.open("w") as out, subprocess.Popen(command, stderr=out) as process:
+        server.process = process
         try:
             until(lambda: process.poll() is not None or server.answers("/livez"))
             assert process.poll() is None, log.read_text()

@@ -307,6 +307,18 @@ def test_a_customer_sees_only_its_own_until_its_token_is_revoked(page, server):
     expect(page.locator("h1")).to_have_text("Sign in")
 
 
+def test_the_token_leaves_room_for_the_password_of_a_proxy(page, server):
+    """A 401 would make the browser ask for that password again."""
+    responses = []
+    page.set_extra_http_headers({"Authorization": "Basic YTpi"})
+    page.on("response", lambda response: responses.append(response.status))
+    page.visit(token="wrong")
+    shows(page, "This cluster asks for a token")
+    page.visit()
+    shows(page, "warehouse")
+    assert 403 in responses and 401 not in responses
+
+
 def test_the_keyboard_is_enough(page, server):
     def go_to(text):
         for _ in range(60):

@@ -2,7 +2,8 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -95,3 +96,24 @@ async def test_the_calls_of_callers_that_hung_up_take_bounded_memory(monkeypatch
             node.mended.set()
         await first
         assert not (await calls.send(REQUEST, "")).errors
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_a_cancellation_that_grpc_swallows_still_ends_the_task(fails):
+    """gRPC does that if a call ends at the same moment. The task that watches the nodes would run on, and the program with it."""
+    began = asyncio.Event()
+
+    async def probe(request, timeout):
+        began.set()
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        if fails:
+            raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata())
+        return b""
+
+    channels = SimpleNamespace(get=lambda *_: SimpleNamespace(unary_unary=lambda _: probe))
+    watching = asyncio.create_task(nodes.Nodes(["n1"], channels, needs_tokens=False).watch())
+    await began.wait()
+    watching.cancel()
+    await asyncio.wait([watching], timeout=SECONDS_MAX)
+    assert watching.cancelled()

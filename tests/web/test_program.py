@@ -1,12 +1,14 @@
 """Tests `spillway web` beside three nodes without tokens: whom it keeps out, and what happens when nodes die."""
 from __future__ import annotations
 
+import socket
 import threading
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 import pytest
+from spillway.client.servers import host_and_port
 from spillway.v1 import simple_service_pb2 as pb
 from spillway.v1.simple_service_pb2_grpc import SimpleServiceStub
 
@@ -22,9 +24,51 @@ def server(tmp_path_factory):
 
 
 @pytest.mark.parametrize("headers", [{"Origin": "https://other.example"}, {"Origin": "null"}, {"Origin": "http://127.0.0.1:1"},
-                                     {"Host": "other.example:8070", "Origin": "http://other.example:8070"}])
+                                     {"Host": "other.example:8070", "Origin": "http://other.example:8070"},
+                                     {"Host": "intranet:8070", "Origin": "http://intranet:8070"}])
 def test_pages_of_other_sites_cannot_make_calls(server, headers):
     assert server.request("/v1/admin/ListDestinations", headers=headers)[0] == 403
+
+
+@pytest.mark.parametrize("headers", [{"Host": "web:8070"}, {"Host": "localhost:8070", "Origin": "http://localhost:8070"},
+                                     {"Authorization": "Basic YTpiIGM="}, {"Authorization": "Negotiate abc"}])
+def test_short_names_of_containers_and_the_password_of_a_proxy_do_no_harm(server, headers):
+    assert server.request("/v1/admin/ListDestinations", headers=headers)[0] == 200
+
+
+def test_a_console_behind_a_proxy_that_changes_the_host_is_told_the_remedy(server):
+    said = server.request("/v1/admin/GetCaller", headers={"Origin": "https://console.example"})[1]["error"]["message"]
+    assert "--behind-proxy" in said and "proxy_set_header Host" in said
+
+
+@pytest.mark.parametrize("cut", [20, -3])
+def test_a_stop_finishes_a_request_whose_head_or_body_is_still_arriving(server, cut):
+    request = f"POST /v1/send/half{cut} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\r\nwhole".encode()
+    with serving(server.nodes, "--grace-seconds", "60") as stopping, connect(stopping) as sender, connect(stopping):
+        until(lambda: stopping.answers("/readyz"))
+        sender.sendall(request[:cut])
+        assert stopping.answers("/livez")
+        stopping.process.terminate()
+        until(lambda: not stopping.answers("/livez"))
+        sender.sendall(request[cut:])
+        with sender.makefile("rb") as response:
+            said = response.read()
+        assert said.startswith(b"HTTP/1.1 200") and b"Connection: close" in said
+        stopping.process.wait(30)  # the idle connection does not hold it up
+    assert server.take(f"half{cut}", 1)[0]["message"]["text"] == "whole"
+
+
+def test_a_stop_does_not_wait_for_ever_for_a_body(server):
+    with serving(server.nodes, "--grace-seconds", "0") as stopping, connect(stopping) as sender:
+        sender.sendall(b"POST /v1/send/never HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\r\n")
+        assert stopping.answers("/livez")
+        stopping.process.terminate()
+        stopping.process.wait(30)
+    assert "1 requests did not finish" in stopping.log.read_text()
+
+
+def connect(server):
+    return socket.create_connection(host_and_port(server.address), 60)
 
 
 def test_it_does_not_open_a_cluster_without_tokens_to_the_network(server):

@@ -11,7 +11,13 @@ from spillway.client.web.refusals import Refusal
 class Node:
     def __init__(self, seconds):
         self.seconds, self.now, self.calls, self.refuses = seconds, 0.0, 0, False
-        self.recent = Recent(lambda: self.now)
+        self.revoked, self.checks = False, 0
+        self.recent = Recent(self.check, lambda: self.now)
+
+    async def check(self, token):
+        self.checks += 1
+        if self.revoked:
+            raise Refusal("UNAUTHENTICATED", "revoked")
 
     async def count(self):
         self.calls += 1
@@ -32,7 +38,7 @@ async def test_twenty_pages_cost_as_much_as_one_and_slow_calls_are_made_rarely(s
     for _ in range(150):
         await asyncio.gather(*(node.look() for _ in range(20)))
         node.now += 2.001
-    assert node.calls == calls
+    assert node.calls == calls and node.checks <= 151
 
 
 async def test_a_change_and_a_refusal_drop_the_last_answer():
@@ -44,3 +50,13 @@ async def test_a_change_and_a_refusal_drop_the_last_answer():
     assert await node.look() == b"2"
     with pytest.raises(Refusal):
         await node.look()
+
+
+async def test_a_revoked_token_gets_no_answer_that_is_still_fresh():
+    node = Node(0.001)
+    assert await node.look() == await node.look()
+    node.revoked = True
+    node.now += 0.6
+    with pytest.raises(Refusal):
+        await node.look()
+    assert node.calls == 1

@@ -109,7 +109,7 @@
 {{- end }}
 {{- $names = append $names .name }}
 {{- if and .secrets (not .sender) }}
-{{- fail (printf "web.hooks: %q has secrets and no sender: set its sender to github, stripe or standard" .name) }}
+{{- fail (printf "web.hooks: %q has secrets and no sender: set its sender to github, stripe, shopify, slack, standard or svix" .name) }}
 {{- end }}
 {{- if and .secrets (ne $v.auth.mode "none") (not $w.tokenSecret) }}
 {{- fail (printf "web.hooks: %q has secrets, so its events are stored with the program's own token. %s" .name $create) }}

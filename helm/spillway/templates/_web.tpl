@@ -39,6 +39,7 @@ args:
   {{- if eq .Values.auth.mode "none" }}
   # Without tokens it answers only to names that it knows. It always knows localhost, which port-forward uses.
   - --allow-insecure
+  - --host={{ $name }}
   {{- range list "" ".svc" (printf ".svc.%s" .Values.clusterDomain) }}
   - --host={{ $name }}.{{ $.Release.Namespace }}{{ . }}
   {{- end }}

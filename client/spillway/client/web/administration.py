@@ -34,7 +34,7 @@ class Administration:
 
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
-        self._recent = Recent()
+        self._recent = Recent(lambda token: nodes.call("AdminService/GetCaller", b"", token))
 
     async def call(self, request: web.Request, body: bytes, work: Work) -> web.StreamResponse:
         """Makes the call that the path names. Raises Refusal."""

@@ -16,12 +16,13 @@ from spillway.client.web.nodes import Nodes
 from spillway.client.web.parse_time import ParseTime, Work
 from spillway.client.web.receiving import Receiving
 from spillway.client.web.refusals import Refusal, invalid, json_response
-from spillway.client.web.requests import check_origin, check_url, token_of
+from spillway.client.web.requests import CONSOLE_HEADER, check_origin, check_url, token_of
 from spillway.client.web.segment import Segment
 from spillway.client.web.shares import Customer
 from spillway.client.web.tokens import Tokens
 
 Handler = Callable[[web.Request, bytes, Work], Awaitable[web.StreamResponse]]
+STOP = web.AppKey[Callable[[], None]]("stop")  # ends the requests that only wait
 
 
 def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[], str], hosts: Sequence[str] | None) -> web.Application:
@@ -39,11 +40,8 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
     async def admit(request: web.Request) -> tuple[bytes, Customer]:
         """Returns the body of a request, and whose it is. A token in a header is checked before the body is read. Raises Refusal."""
         name, tenant = request.match_info.get("name"), request.match_info.get("tenant")
-        if name is not None:
-            if name not in hooks:
-                raise Refusal("NOT_FOUND", "there is no such hook; add it to the file of --hooks")
-            if hooks[name].secrets:
-                return await bodies.read_unchecked(request, webhooks.identify)
+        if name is not None and hooks[name].secrets:
+            return await bodies.read_unchecked(request, webhooks.identify)
         token = token_of(request, basic=name is not None or tenant is not None)
         if not tokens.knows(token):
             if tenant is not None and not token:
@@ -66,7 +64,10 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
                 body, customer = await admit(request)
                 return await handler(request, body, Work(parse_time, customer))
             except Refusal as refusal:
-                return refusal.response()
+                response = refusal.response()
+                if response.status == 401 and CONSOLE_HEADER in request.headers and "Authorization" in request.headers:
+                    response.set_status(403)  # after a 401, the browser would forget the password of the proxy
+                return response
             finally:
                 bodies.release(body, customer)
         return web.route("*", path, serve)
@@ -77,15 +78,13 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
     async def unknown(request: web.Request) -> web.Response:
         return Refusal("NOT_FOUND", "there is no such path; /openapi.json lists all").response()
 
-    async def stop(_: web.Application) -> None:
-        receiving.stop()
-
     made = web.Application(middlewares=[note_head])
-    made.on_shutdown.append(stop)
+    made[STOP] = receiving.stop
     made.add_routes([
         post("/v1/send", messages.send), post("/v1/send/{destination:(?s:.+)}", messages.send_one, takes_query=True),
         post("/v1/receive", messages.receive), post("/v1/settle", messages.settle), post("/v1/admin/{method}", Administration(nodes).call),
-        post("/hooks/{name}", webhooks.take, takes_query=True, checks_origin=True),
+        *(web.route("*", path, webhooks.around(post(path, webhooks.take, takes_query=True, checks_origin=True).handler))
+          for path in ("/hooks/{name}", "/hooks/{name}/")),
         post("/segment/{destination:[^/]+}/{tenant:[^/]+}/v1/{call:batch/?|import/?}", segment.take),
         web.get("/livez", probe), web.get("/readyz", probe), *files.routes(), web.route("*", "/{rest:(?s:.*)}", unknown)])
     return made

@@ -1,4 +1,8 @@
-"""Closes connections on which the head of a request does not arrive. aiohttp would wait as long as it keeps an idle one."""
+"""Knows what each connection is doing.
+
+It closes those on which the head of a request does not arrive: aiohttp would wait as long as it keeps an idle one. And it lets requests
+finish when the program stops: aiohttp would no longer read their bodies.
+"""
 from __future__ import annotations
 
 import asyncio
@@ -12,6 +16,7 @@ HEAD_SECONDS = 10.0  # from the first byte of a head to its last
 FIRST_BYTE_SECONDS = 60.0  # proxies and browsers connect before they have a request
 KEEPALIVE_SECONDS = 620.0  # longer than load balancers keep a connection
 LOOK_SECONDS = 1.0  # one look at all connections is cheaper than a timer for each request
+DRAIN_LOOK_SECONDS = 0.05
 
 
 class Connection(web.RequestHandler):
@@ -22,11 +27,19 @@ class Connection(web.RequestHandler):
                          access_log=None)  # type: ignore[arg-type]  # aiohttp documents None
         self.head_due = time.monotonic() + FIRST_BYTE_SECONDS
         self.serving = False
+        self.last = False  # it takes no request after this one
+        self.head_begun = False
+
+    @property
+    def busy(self) -> bool:
+        """Whether a request is arriving or being served, or its response is not written yet."""
+        return self.transport is not None and (self.head_begun or self.serving or self.transport.get_write_buffer_size() > 0)
 
     def data_received(self, data: bytes) -> None:
         """See asyncio.Protocol."""
         if data and not self.serving:
             self.head_due = min(self.head_due, time.monotonic() + HEAD_SECONDS)
+            self.head_begun = True
         super().data_received(data)
 
 
@@ -35,9 +48,12 @@ async def note_head(request: web.Request, handler: Handler) -> web.StreamRespons
     """Tells a connection that its head has arrived."""
     connection = request.protocol
     assert isinstance(connection, Connection)
-    connection.head_due, connection.serving = math.inf, True
+    connection.head_due, connection.head_begun, connection.serving = math.inf, False, True
     try:
-        return await handler(request)
+        response = await handler(request)
+        if connection.last:
+            response.force_close()
+        return response
     finally:
         if request.content.is_eof():
             connection.serving = False
@@ -50,6 +66,22 @@ async def close_late(server: web.Server) -> None:
     while True:
         await asyncio.sleep(LOOK_SECONDS)
         now = time.monotonic()
-        for connection in server.connections:
-            if isinstance(connection, Connection) and connection.head_due < now:
+        for connection in _connections(server):
+            if connection.head_due < now:
                 connection.force_close()
+
+
+async def drain(server: web.Server, seconds: float) -> int:
+    """Waits until no request is under way, or the time is over. Returns how many still are. Stop listening first."""
+    end = time.monotonic() + seconds
+    while True:
+        for connection in _connections(server):
+            connection.last = True
+        await asyncio.sleep(DRAIN_LOOK_SECONDS)  # also before the first look: a request may have arrived, and not be read yet
+        busy = sum(connection.busy for connection in _connections(server))
+        if not busy or time.monotonic() >= end:
+            return busy
+
+
+def _connections(server: web.Server) -> list[Connection]:
+    return [one for one in server.connections if isinstance(one, Connection)]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 from spillway.client.errors import InvalidArgument
-from spillway.client.web.senders import SENDERS
+from spillway.client.web.senders import SENDERS, STANDARD
 from spillway.client.web.shapes import misfit
 from spillway.contract.limits import NAME_BYTES_MAX
 from spillway.contract.secrets import SYMMETRIC, signing_key
@@ -47,7 +47,7 @@ def load_hooks(path: Path) -> dict[str, Hook]:
         if (hook.secrets or hook.sender is not None) and hook.sender not in SENDERS:
             raise InvalidArgument(f"{where}.sender", f"must be one of: {', '.join(SENDERS)}")
         hook.secrets = [_secret(f"{where}.secrets[{n}]", one, path.parent) for n, one in enumerate(hook.secrets)]
-        if hook.sender == "standard" and not all(one.startswith(SYMMETRIC) and signing_key(one) for one in hook.secrets):
+        if hook.sender in STANDARD and not all(one.startswith(SYMMETRIC) and signing_key(one) for one in hook.secrets):
             raise InvalidArgument(f"{where}.secrets", f"must each be {SYMMETRIC!r} and base64 of 24 to 64 bytes")
         hooks[hook.name] = hook
     return hooks
@@ -61,7 +61,8 @@ def _check_target(where: str, hook: Hook) -> None:
         if len(name.encode()) > NAME_BYTES_MAX or re.search(r"[\x00-\x1f\x7f-\x9f]", name):
             raise InvalidArgument(f"{where}.{field}", f"must have at most {NAME_BYTES_MAX} bytes, and no control characters")
     if hook.key_field and (hook.key_field.startswith("$.") or "[" in hook.key_field or not all(hook.key_field.split("."))):
-        raise InvalidArgument(f"{where}.key_field", 'must be names of fields with full stops between them, as "data.object.customer"')
+        raise InvalidArgument(f"{where}.key_field", 'must be names of fields or positions in lists, with full stops between them, as '
+                                                    '"data.object.customer" or "items.0.id"')
 
 
 def _secret(field: str, reference: str, folder: Path) -> str:

@@ -1,32 +1,34 @@
-"""Takes in the webhooks of other services, with their bodies and headers as they came."""
+"""Takes in the webhooks of other services, with their bodies as they came."""
 from __future__ import annotations
 
 import logging
 import time
+from codecs import BOM_UTF8
 from collections.abc import Callable, Mapping
+from functools import partial
 from urllib.parse import unquote_to_bytes
 
 import msgspec
 from aiohttp import web
+from aiohttp.typedefs import Handler
 from spillway.client.web.hook_file import Hook
+from spillway.client.web.hook_headers import is_kept
 from spillway.client.web.joining import Joining
 from spillway.client.web.messages import answer_for_one
-from spillway.client.web.names import as_name, name_in
+from spillway.client.web.names import as_name, text_in
 from spillway.client.web.parse_time import STRANGERS, ParseTime, Work
 from spillway.client.web.records import header_text
-from spillway.client.web.refusals import Refusal
+from spillway.client.web.refusals import Refusal, json_response
 from spillway.client.web.requests import token_of
-from spillway.client.web.senders import SENDERS, fault
+from spillway.client.web.senders import fault, sender_of
 from spillway.client.web.shares import Customer
 from spillway.contract.limits import FRAME_BYTES_MAX
 from spillway.v1.simple_service_pb2 import SendRequest
 
 log = logging.getLogger("spillway.web")
 
-# These have credentials, or describe only the way here.
-_LEFT_OUT = frozenset(("authorization", "proxy-authorization", "cookie", "host", "connection", "keep-alive", "expect", "content-length",
-                       "transfer-encoding", "content-encoding", "accept-encoding"))
-_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode  # what is nested stays unparsed
+_Fields = dict[str, msgspec.Raw]  # what is nested stays unparsed
+_object, _array = msgspec.json.Decoder(_Fields).decode, msgspec.json.Decoder(list[msgspec.Raw]).decode
 
 
 class Hooks:
@@ -41,11 +43,28 @@ class Hooks:
         self._check_origin = check_origin
         self._logged: set[str] = set()  # the hooks whose last webhook failed for lack of a token
 
+    def around(self, post: Handler) -> Handler:
+        """Adds to the handler of POST what senders expect of a hook's URL."""
+        async def serve(request: web.Request) -> web.StreamResponse:
+            if (hook := self._hooks.get(request.match_info["name"])) is None:
+                return Refusal("NOT_FOUND", "there is no such hook; add it to the file of --hooks").response()
+            if request.method in ("GET", "HEAD"):  # Mailchimp and Trello check a URL before they save it
+                return json_response({})
+            response = await post(request)
+            if response.status == 405:
+                response.headers["Allow"] = "GET, HEAD, POST"
+            elif response.status == 401 and not hook.secrets:  # Twilio and SNS send the password of a URL only when asked for it
+                response.headers["WWW-Authenticate"] = 'Basic realm="spillway"'
+                response.headers.add("WWW-Authenticate", 'Bearer realm="spillway"')
+            return response
+        return serve
+
     async def identify(self, request: web.Request, body: bytes) -> Customer:
         """Checks the signature of a request to a hook that has secrets. Raises Refusal."""
         hook = self._hooks[request.match_info["name"]]
         with self._unchecked:
-            if why := fault(sender := SENDERS[hook.sender or ""], hook.secrets, _headers(request), body, time.time()):
+            headers = _headers(request)
+            if why := fault(sender := sender_of(hook.sender or "", headers), hook.secrets, headers, body, time.time()):
                 raise Refusal("UNAUTHENTICATED", why, sender.header)
         return "", f"/hooks/{hook.name}"
 
@@ -56,10 +75,17 @@ class Hooks:
         if not hook.secrets:
             self._check_origin(request)
         with work:
-            wanted = _request(hook, _headers(request), body)
+            event = _event(body) if hook.sender or hook.key_field else b""
+            field = partial(_text, event, _fields(event) if event else {})
+            if hook.sender == "slack" and field("type") == "url_verification":
+                return json_response({"challenge": field("challenge")})
+            wanted = _request(hook, _headers(request), body, field)
         if hook.secrets:
-            return await self._store_signed(hook, wanted)
-        return answer_for_one(await self._joining.send(wanted, token_of(request, basic=True)))
+            response = await self._store_signed(hook, wanted)
+        else:
+            response = answer_for_one(await self._joining.send(wanted, token_of(request, basic=True)))
+        # Slack sends commands and clicks as forms, and shows the response to its user.
+        return web.Response() if hook.sender == "slack" and not body.startswith(b"{") else response
 
     async def _store_signed(self, hook: Hook, wanted: SendRequest) -> web.Response:
         """If the nodes refuse this program's token, that is the operator's to mend, and the sender should try again."""
@@ -79,43 +105,47 @@ class Hooks:
 
 def _headers(request: web.Request) -> dict[str, str]:
     names = dict.fromkeys(map(str.lower, request.headers))
-    return {name: header_text(", ".join(request.headers.getall(name))) for name in names if name not in _LEFT_OUT}
+    return {name: header_text(", ".join(request.headers.getall(name))) for name in names if is_kept(name)}
 
 
-def _event(body: bytes) -> dict[str, msgspec.Raw]:
-    """Returns the fields of a JSON body. Unless told otherwise, GitHub sends it as a field of a form."""
+def _event(body: bytes) -> bytes:
+    """Returns the JSON in a body. Unless told otherwise, GitHub sends it as a field of a form."""
     if len(body) > FRAME_BYTES_MAX // 2:  # no node takes such a payload
-        return {}
+        return b""
     if body.startswith(b"payload="):
-        body = unquote_to_bytes(body.removeprefix(b"payload=").partition(b"&")[0].replace(b"+", b" "))
-    return _fields(body)
+        return unquote_to_bytes(body.removeprefix(b"payload=").partition(b"&")[0].replace(b"+", b" "))
+    return body.removeprefix(BOM_UTF8)
 
 
-def _fields(value: bytes | msgspec.Raw) -> dict[str, msgspec.Raw]:
+def _fields(value: bytes | msgspec.Raw) -> _Fields:
     try:
         return _object(value)
     except (ValueError, RecursionError):
         return {}
 
 
-def _request(hook: Hook, headers: dict[str, str], body: bytes) -> SendRequest:
-    event = _event(body) if hook.sender or hook.key_field else {}
+def _text(value: bytes | msgspec.Raw, fields: _Fields, path: str) -> str:
+    """Returns the text or number at a path such as "items.0.id", or "". `fields` are those of `value`, which is parsed only once."""
+    step, _, rest = path.partition(".")
+    try:
+        if not fields and step.isdecimal():
+            fields = {step: _array(value)[int(step)]}
+        return _text(fields[step], _fields(fields[step]), rest) if rest else text_in(fields, step)
+    except (ValueError, LookupError, RecursionError):
+        return ""
 
-    def find(place: str) -> str:
-        if not place.startswith("."):
-            return as_name(headers.get(place, ""))
-        fields, (*steps, last) = event, place[1:].split(".")
-        for step in steps:
-            fields = _fields(fields.get(step, b"{}"))
-        try:
-            return name_in(fields, last)
-        except ValueError:
-            return ""
 
-    event_id = ""
+def _request(hook: Hook, headers: dict[str, str], body: bytes, field: Callable[[str], str]) -> SendRequest:
+    def find(places: tuple[str, ...]) -> str:
+        return as_name(next(filter(None, (field(one[1:]) if one.startswith(".") else headers.get(one) for one in places)), ""))
+
+    event_id = dedup_id = ""
     if hook.sender is not None:
-        event_id, headers["event-type"] = find(SENDERS[hook.sender].id), find(SENDERS[hook.sender].type)
+        sender = sender_of(hook.sender, headers)
+        event_id, headers["event-type"] = find(sender.id), find(sender.type)
+        # GitHub gives all apps the same id for an event, and Shopify gives it to all topics.
+        dedup_id = event_id and as_name(f"{hook.name}/{headers['event-type']}/{event_id}")
     request = SendRequest()
-    request.records.add(destination=hook.destination, tenant=hook.tenant, key=hook.key_field and find(f".{hook.key_field}"),
-                        dedup_id=event_id, message={"id": event_id, "headers": headers, "payload": body})
+    request.records.add(destination=hook.destination, tenant=hook.tenant, key=hook.key_field and as_name(field(hook.key_field)),
+                        dedup_id=dedup_id, message={"id": event_id, "headers": headers, "payload": body})
     return request

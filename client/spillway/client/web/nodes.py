@@ -44,22 +44,18 @@ class Node:
             self.doubted |= error.code() is grpc.StatusCode.UNAVAILABLE
             raise of_call(error) from None
         except asyncio.CancelledError:
-            if (task := asyncio.current_task()) is not None and task.cancelling():
-                raise
-            raise unanswered("it hangs, or cannot be reached") from None  # only the call was cancelled
+            raise unanswered("it hangs, or cannot be reached") from None  # unless the task was cancelled, too
         finally:
             self.calls.discard(call)
             call.cancel()
+            _pass_on_cancellation()
 
     async def see_out(self) -> None:
         """Lets the calls under way finish, unless the node is silent. One that is stopping refuses probes, but does finish its calls."""
         while self.calls:
-            try:
-                await self.channel.unary_unary(_HEALTH)(b"", timeout=SILENT_SECONDS)
-            except grpc.aio.AioRpcError as error:
-                if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-                    for call in list(self.calls):
-                        call.cancel()
+            if await _probe(self.channel, _HEALTH, SILENT_SECONDS) is grpc.StatusCode.DEADLINE_EXCEEDED:
+                for call in list(self.calls):
+                    call.cancel()
             await asyncio.sleep(PROBE_SECONDS)
 
 
@@ -104,25 +100,21 @@ class Nodes:
         """Returns False as soon as a node no longer serves."""
         while not node.doubted:
             with suppress(TimeoutError):
-                await asyncio.wait_for(node.channel.wait_for_state_change(grpc.ChannelConnectivity.READY), PROBE_SECONDS)
+                async with asyncio.timeout(PROBE_SECONDS):  # the wait_for of Python 3.11 can swallow a cancellation
+                    await node.channel.wait_for_state_change(grpc.ChannelConnectivity.READY)
                 return False
             if not await self._serves(node.channel):
                 return False
         return True
 
     async def _serves(self, channel: Any) -> bool:
-        try:
-            return bool(await channel.unary_unary(_HEALTH)(b"", timeout=PROBE_SECONDS) == _SERVING)
-        except grpc.aio.AioRpcError:
-            return False
+        return await _probe(channel, _HEALTH, PROBE_SECONDS) == _SERVING
 
     async def _is_safe(self, address: str, channel: Any) -> bool:
         if not self._needs_tokens:
             return True
-        try:
-            await channel.unary_unary("/spillway.v1.ClusterService/GetTopology")(b"", timeout=PROBE_SECONDS)
-        except grpc.aio.AioRpcError as error:
-            return error.code() is grpc.StatusCode.UNAUTHENTICATED
+        if isinstance(code := await _probe(channel, "/spillway.v1.ClusterService/GetTopology", PROBE_SECONDS), grpc.StatusCode):
+            return code is grpc.StatusCode.UNAUTHENTICATED
         trouble = "the nodes ask for no tokens, so anybody could do anything here; start them with --auth tokens, or say --allow-insecure"
         if trouble != self._trouble:
             self._trouble = trouble
@@ -134,7 +126,8 @@ class Nodes:
             raise Refusal("TOO_LARGE", f"the request takes {len(request)} bytes, and at most {FRAME_BYTES_MAX} fit; split it")
         if not self._found.is_set():
             try:
-                await asyncio.wait_for(self._found.wait(), PATIENCE_SECONDS)
+                async with asyncio.timeout(PATIENCE_SECONDS):
+                    await self._found.wait()
             except TimeoutError:
                 raise Refusal("UNAVAILABLE", self._trouble) from None
         return self.node
@@ -154,6 +147,22 @@ class Nodes:
         with node.making(call):
             async for response in call:
                 yield response
+
+
+async def _probe(channel: Any, method: str, seconds: float) -> bytes | grpc.StatusCode:
+    """Returns the response to an empty request, or the code of its error."""
+    try:
+        return bytes(await channel.unary_unary(method)(b"", timeout=seconds))
+    except grpc.aio.AioRpcError as error:
+        return error.code()
+    finally:
+        _pass_on_cancellation()
+
+
+def _pass_on_cancellation() -> None:
+    """If a task is cancelled just as its call ends, gRPC gives it the call's result instead."""
+    if (task := asyncio.current_task()) is not None and task.cancelling():
+        raise asyncio.CancelledError
 
 
 def _metadata(token: str) -> tuple[tuple[str, str], ...]:

@@ -10,7 +10,7 @@ import resource
 import signal
 import ssl
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -25,15 +25,18 @@ from spillway.client.errors import InvalidArgument
 from spillway.client.exit_codes import EXIT_USAGE
 from spillway.client.security import Security
 from spillway.client.servers import event_loop, host_and_port
-from spillway.client.web.application import application
-from spillway.client.web.connections import Connection, close_late
+from spillway.client.web.application import STOP, application
+from spillway.client.web.connections import Connection, close_late, drain
 from spillway.client.web.hook_file import load_hooks
 from spillway.client.web.nodes import Nodes
 from spillway.contract.listening import bound_host
 from spillway.contract.telemetry import logs
 
+log = logging.getLogger("spillway.web")
+
 LISTEN = "127.0.0.1:8070"
-GRACE_SECONDS = 2.5  # for requests under way at the end; aiohttp waits up to twice as long
+GRACE_SECONDS = 10.0  # for requests under way at the end
+CLOSE_SECONDS = 0.25  # after that; aiohttp waits up to twice as long
 
 
 def parser() -> argparse.ArgumentParser:
@@ -51,14 +54,27 @@ def parser() -> argparse.ArgumentParser:
     out.add_argument("--allow-insecure", action="store_true", help="listen beyond loopback even without https, or without tokens")
     out.add_argument("--host", metavar="NAME", action="append", default=[], type=str.lower,
                      help="a DNS name by which it is called, on loopback or with --allow-insecure; may be repeated")
+    out.add_argument("--grace-seconds", type=_up_to(3600), default=GRACE_SECONDS,
+                     help="on SIGTERM, how long to wait for requests under way (default: %(default)s)")
     out.add_argument("--log-format", choices=logs.FORMATS, default=os.environ.get("SPILLWAY_LOG_FORMAT", "text"),
                      help="json writes one object a line (default: %(default)s; variable SPILLWAY_LOG_FORMAT)")
     out.add_argument("--log-level", choices=("debug", "info", "warning", "error"), default="info", help="(default: %(default)s)")
     return out
 
 
+def _up_to(most: float) -> Callable[[str], float]:
+    def number(text: str) -> float:
+        if not 0 <= float(text) <= most:
+            raise argparse.ArgumentTypeError(f"must be 0 to {most:g}")
+        return float(text)
+    return number
+
+
 async def serve(options: argparse.Namespace) -> None:
     """Serves until SIGTERM or SIGINT. Raises InvalidArgument, ContextError, and OSError if it cannot listen."""
+    stopped = asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, stopped.set)
     host, port = host_and_port(options.listen)
     tls, connection = _tls(options), from_arguments(options)
     public = (options.behind_proxy or not is_loopback(options.listen)) and not options.allow_insecure
@@ -70,10 +86,7 @@ async def serve(options: argparse.Namespace) -> None:
     own = Security(token=connection.token or "", token_file=connection.token_file or "")
     nodes = Nodes(connection.address, channels, needs_tokens=public)
     made = application(nodes, load_hooks(options.hooks) if options.hooks else {}, own.token, None if public else options.host)
-    runner = web.AppRunner(made, handler_cancellation=True, shutdown_timeout=GRACE_SECONDS)
-    stopped = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stopped.set)
+    runner = web.AppRunner(made, handler_cancellation=True, shutdown_timeout=CLOSE_SECONDS)
     await runner.setup()
     assert runner.server is not None
     watching, closing = asyncio.create_task(nodes.watch()), asyncio.create_task(close_late(runner.server))
@@ -84,10 +97,14 @@ async def serve(options: argparse.Namespace) -> None:
         print(f"spillway: the console and the HTTP calls are at {where}", file=sys.stderr, flush=True)
         await stopped.wait()
         listener.close()
+        made[STOP]()
+        if cut := await drain(runner.server, options.grace_seconds):
+            log.warning("%d requests did not finish within --grace-seconds, and are cut off", cut)
     finally:
         await runner.cleanup()
         watching.cancel()
         closing.cancel()
+        await asyncio.wait((watching, closing))
         await channels.close()
 
 

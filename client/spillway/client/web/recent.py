@@ -5,9 +5,10 @@ An answer is used for 50 to 300 times as long as it took. While the next one is 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import NamedTuple
 
 REST_FACTOR_MIN, REST_FACTOR = 50, 300
@@ -15,6 +16,7 @@ LIVE_SECONDS = 4.0  # beyond this the lower factor counts: a busy node answers l
 FRESH_SECONDS_MIN, FRESH_SECONDS_MAX = 1.5, 30.0
 FIRST_SECONDS = 0.005  # the most that a first call counts for: it also fills the caches of nodes
 STALE_SECONDS = 5.0  # for which an answer is still used after that
+CHECK_SECONDS = 0.5  # for which a token counts as valid; nodes take about a second to learn that it is revoked
 ANSWERS_MAX, ANSWER_BYTES_MAX = 1024, 256 << 10
 
 
@@ -36,13 +38,18 @@ class _Entry:
 class Recent:
     """Keeps answers by token and question. Errors are never kept."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, check: Callable[[str], Awaitable[object]], clock: Callable[[], float] = time.monotonic) -> None:
+        """`check` raises Refusal unless a token is valid."""
+        self._check = check
+        self._checked: dict[str, float] = {}  # when each token was last valid
         self._clock = clock
         self._entries: OrderedDict[tuple[str, bytes], _Entry] = OrderedDict()
 
     async def get(self, token: str, question: bytes, fetch: Callable[[], Coroutine[None, None, bytes]],
                   seconds_max: float = FRESH_SECONDS_MAX) -> Answer:
-        """Returns a recent answer. Raises what `fetch` raises."""
+        """Returns a recent answer. Raises what `fetch` or `check` raises."""
+        if token and (token, question) in self._entries:
+            await self._check_again(token)
         key, now = (token, question), self._clock()
         entry = self._entries.setdefault(key, _Entry())
         self._entries.move_to_end(key)
@@ -55,6 +62,13 @@ class Recent:
             return entry.answer
         assert entry.fetching is not None
         return await asyncio.shield(entry.fetching)
+
+    async def _check_again(self, token: str) -> None:
+        if (now := self._clock()) >= self._checked.get(token, -math.inf) + CHECK_SECONDS:
+            await self._check(token)
+            if len(self._checked) >= ANSWERS_MAX:
+                self._checked.clear()
+            self._checked[token] = now
 
     async def _fetch(self, entry: _Entry, fetch: Callable[[], Coroutine[None, None, bytes]], seconds_max: float) -> Answer:
         start = self._clock()
@@ -70,6 +84,7 @@ class Recent:
         return answer
 
     def forget(self, token: str) -> None:
-        """Drops a token's answers, as it has changed something."""
+        """Drops a token's answers, as it has changed something. It may have revoked another token."""
+        self._checked.clear()
         for key in [key for key in self._entries if key[0] == token]:
             del self._entries[key]

@@ -4,6 +4,7 @@ from __future__ import annotations
 import hmac
 from base64 import b64encode
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import NamedTuple
 
 from spillway.contract.secrets import signing_key
@@ -23,12 +24,13 @@ class Signed(NamedTuple):
 
 
 class Sender(NamedTuple):
-    """Describes one kind of sender. `id` and `type` name a header, or after a full stop a field of the JSON body."""
+    """Describes one kind of sender. `id` and `type` list places, of which the first with a value counts: a header, or after a full stop
+    a field of the JSON body."""
 
     header: str
     signed: Callable[[str, str, Headers, bytes], Signed]  # takes the secret, and the value of `header`
-    id: str
-    type: str
+    id: tuple[str, ...]
+    type: tuple[str, ...]
 
 
 def _github(secret: str, value: str, headers: Headers, body: bytes) -> Signed:
@@ -41,17 +43,37 @@ def _stripe(secret: str, value: str, headers: Headers, body: bytes) -> Signed:
     return Signed(parts, "v1=" + hmac.digest(secret.encode(), f"{time}.".encode() + body, "sha256").hex(), time)
 
 
-def _standard(secret: str, value: str, headers: Headers, body: bytes) -> Signed:
-    time, key = headers.get("webhook-timestamp", ""), signing_key(secret)
+def _standard(prefix: str, secret: str, value: str, headers: Headers, body: bytes) -> Signed:
+    time, key = headers.get(f"{prefix}-timestamp", ""), signing_key(secret)
     assert key is not None, "checked when the file was read"
-    digest = hmac.digest(key, f"{headers.get('webhook-id', '')}.{time}.".encode() + body, "sha256")
+    digest = hmac.digest(key, f"{headers.get(f'{prefix}-id', '')}.{time}.".encode() + body, "sha256")
     return Signed(value.split(), "v1," + b64encode(digest).decode(), time)
 
 
+def _shopify(secret: str, value: str, headers: Headers, body: bytes) -> Signed:
+    return Signed([value], b64encode(hmac.digest(secret.encode(), body, "sha256")).decode())
+
+
+def _slack(secret: str, value: str, headers: Headers, body: bytes) -> Signed:
+    time = headers.get("x-slack-request-timestamp", "")
+    return Signed([value], "v0=" + hmac.digest(secret.encode(), f"v0:{time}:".encode() + body, "sha256").hex(), time)
+
+
 SENDERS = {
-    "github": Sender("x-hub-signature-256", _github, "x-github-delivery", "x-github-event"),
-    "stripe": Sender("stripe-signature", _stripe, ".id", ".type"),
-    "standard": Sender("webhook-signature", _standard, "webhook-id", ".type")}
+    "github": Sender("x-hub-signature-256", _github, ("x-github-delivery",), ("x-github-event",)),
+    "stripe": Sender("stripe-signature", _stripe, (".id",), (".type",)),
+    "shopify": Sender("x-shopify-hmac-sha256", _shopify, ("x-shopify-webhook-id", "x-shopify-event-id"), ("x-shopify-topic",)),
+    "slack": Sender("x-slack-signature", _slack, (".event_id",), (".event.type", ".type")),
+    "standard": Sender("webhook-signature", partial(_standard, "webhook"), ("webhook-id",), (".type",)),
+    "svix": Sender("svix-signature", partial(_standard, "svix"), ("svix-id",), (".type",))}
+STANDARD = ("standard", "svix")  # they differ only in the names of the headers, which a service may change
+
+
+def sender_of(name: str, headers: Headers) -> Sender:
+    """Returns how to read a request to a hook with this kind of sender."""
+    if name in STANDARD and SENDERS[name].header not in headers:
+        name = next((one for one in STANDARD if SENDERS[one].header in headers), name)
+    return SENDERS[name]
 
 
 def fault(sender: Sender, secrets: list[str], headers: Headers, body: bytes, now: float) -> str:

@@ -21,8 +21,7 @@ function checked(answer) {
 
 /** Returns the answer, or the last one of a stream. Its `at` says when the cluster gave it, and `seconds` how long ago. */
 export async function call(method, request = {}, { recent = false, signal } = {}) {
-  const headers = {};
-  if (token.get()) headers.Authorization = `Bearer ${token.get()}`;
+  const headers = { "Spillway-Authorization": `Bearer ${token.get()}` }; // Authorization may carry the password of a proxy
   if (recent) headers["Cache-Control"] = "max-stale";
   let response, answer;
   try {
@@ -32,7 +31,7 @@ export async function call(method, request = {}, { recent = false, signal } = {}
     answer = undefined;
   }
   if (!answer || (!response.ok && !answer.error?.code)) throw new Error("The server does not answer."); // or a proxy did, in its place
-  if (response.status === 401 && method !== "GetCaller") news.dispatchEvent(new Event("refused"));
+  if (answer.error?.code === "UNAUTHENTICATED" && method !== "GetCaller") news.dispatchEvent(new Event("refused"));
   const at = Number(response.headers.get("Spillway-Time") ?? Date.now());
   return { ...checked(answer), at, seconds: Number(response.headers.get("Age")) };
 }
