@@ -1,8 +1,7 @@
-"""Tests how webhooks of other services, and Segment's batches, are taken in."""
+"""Tests how webhooks of other services are taken in."""
 from __future__ import annotations
 
 import hmac
-import json
 import time
 from base64 import b64encode
 from datetime import UTC, datetime
@@ -88,27 +87,6 @@ def test_the_servers_own_token_is_for_signed_webhooks_only(server, hooks):
     assert hooks.request("/v1/admin/ListTokens")[0] == 401
     assert hooks.request("/hooks/plain", BODY, basic(f"user:{server.token}") | {"Cookie": "a=b", "X-Name": "Zoë"})[0] == 200
     assert server.take("plain", 1)[0]["message"]["headers"] == {"x-name": "Zoë"}
-
-
-def test_a_batch_of_segment_becomes_messages_in_the_queues_of_its_users(server):
-    key = server.make_token("produce", destinations="track", tenants="acme")
-    first = {"type": "track", "event": "Paid", "userId": 17, "messageId": "m1", "context": {"ip": "own"}}
-    batch = {"batch": [first | {"writeKey": key}, {"type": "page", "userId": None, "anonymousId": "anon", "messageId": "m2"}],
-             "context": {"ip": "all", "locale": "de"}}
-    assert server.request("/segment/track/rival/v1/batch", batch, basic(f"{key}:"), token="")[0] == 403
-    assert server.request("/segment/track/acme/v1/batch", batch, basic(f"{key}:"), token="") == (200, {"success": True})
-    assert server.request("/segment/track/acme/v1/batch", batch | {"writeKey": key}, token="") == (200, {"success": True})
-    got = {one["key"]: one["message"] for one in server.take("track", 2)}
-    assert got.keys() == {"17", "anon"} and server.stats("track")["enqueued_total"] == "2"
-    assert json.loads(got["17"]["text"]) == first | {"context": {"ip": "own", "locale": "de"}}
-    assert got["17"]["headers"] == {"type": "track", "event": "Paid"}
-
-
-def test_an_odd_value_in_one_event_does_not_lose_a_batch_of_segment(server):
-    """Libraries write NaN and halves of an emoji, and drop a batch that is refused."""
-    values = ["fine 😀", float("nan"), "cut \ud83d", "NaN"]
-    assert server.request("/segment/odd/acme/v1/batch", {"batch": [{"value": one} for one in values]})[0] == 200
-    assert [json.loads(one["message"]["text"])["value"] for one in server.take("odd", 4)] == ["fine 😀", None, "cut \ufffd", "NaN"]
 
 
 @pytest.mark.parametrize(("more", "said"), [

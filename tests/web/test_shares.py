@@ -130,7 +130,8 @@ SEGMENT = "/segment/d/t/v1/batch"
     ("/v1/send", RECORD % b'"message": {"headers": {%b"":""}}' % (b'"":"",' * 500_000), 413),
     ("/v1/send", RECORD % b'"message": {}, "ttl": "%b"' % (b"1s" * 400_000), 400),
     (SEGMENT, b'{"batch": [{"userId": %b}]}' % NESTED, 200), (SEGMENT, b'{"batch": [%b{}]}' % (b"{}," * 500_000), 413),
-    (SEGMENT, b'{"batch": [{"a": NaN, "b": %b}]}' % NESTED, 400), ("/hooks/keyed", b'{"a": {"b": %b}}' % NESTED, 200),
+    (SEGMENT, b'{"batch": [%b1]}' % (b"1," * 600_000), 413), (SEGMENT, b'{"batch": [{"a": [%bNaN]}]}' % (b'"ab",' * 300_000), 400),
+    (SEGMENT, b'{"batch": [{"a": NaN, "b": %b}]}' % NESTED, 200), ("/hooks/keyed", b'{"a": {"b": %b}}' % NESTED, 200),
 ], ids=lambda value: str(value)[:30])
 async def test_parsing_takes_little_more_memory_than_the_body(path, body, status):
     async with serving() as served:

@@ -8,6 +8,7 @@ from spillway.client.web import files
 from spillway.client.web.administration import Administration
 from spillway.client.web.bodies import Bodies
 from spillway.client.web.connections import note_head
+from spillway.client.web.cors import Cors
 from spillway.client.web.hook_file import Hook
 from spillway.client.web.hooks import Hooks
 from spillway.client.web.joining import Joining
@@ -17,7 +18,7 @@ from spillway.client.web.parse_time import ParseTime, Work
 from spillway.client.web.receiving import Receiving
 from spillway.client.web.refusals import Refusal, invalid, json_response
 from spillway.client.web.requests import CONSOLE_HEADER, check_origin, check_url, token_of
-from spillway.client.web.segment import Segment
+from spillway.client.web.segment import CALL_PATH, PREFIXES, SETTINGS_PATH, Segment, is_call
 from spillway.client.web.shares import Customer
 from spillway.client.web.tokens import Tokens
 
@@ -25,32 +26,34 @@ Handler = Callable[[web.Request, bytes, Work], Awaitable[web.StreamResponse]]
 STOP = web.AppKey[Callable[[], None]]("stop")  # ends the requests that only wait
 
 
-def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[], str], hosts: Sequence[str] | None) -> web.Application:
-    """Makes the server. `hosts` are the names by which it may be called; None allows all, because callers need tokens."""
+def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[], str], hosts: Sequence[str] | None,
+                origins: Sequence[str] = ()) -> web.Application:
+    """Makes the server. `hosts` are the names by which it may be called; None allows all, because callers need tokens. Pages of
+    `origins` may send events. Raises InvalidArgument."""
     joining, tokens, parse_time = Joining(nodes), Tokens(nodes), ParseTime()
     receiving, bodies = Receiving(nodes, joining), Bodies(parse_time)
-    messages, segment = Messages(receiving, joining), Segment(joining, tokens, parse_time)
+    messages, segment, cors = Messages(receiving, joining), Segment(joining, tokens, bodies, parse_time), Cors(origins)
 
-    def check(request: web.Request) -> None:
+    def check(request: web.Request, for_pages: bool = False) -> None:
         if hosts is not None:
-            check_origin(request, hosts)
+            check_origin(request, hosts, for_pages and cors.allows(request))
 
     webhooks = Hooks(hooks, joining, parse_time, own_token, check)
 
     async def admit(request: web.Request) -> tuple[bytes, Customer]:
         """Returns the body of a request, and whose it is. A token in a header is checked before the body is read. Raises Refusal."""
-        name, tenant = request.match_info.get("name"), request.match_info.get("tenant")
+        if "call" in request.match_info:
+            return await segment.admit(request)
+        name = request.match_info.get("name")
         if name is not None and hooks[name].secrets:
             return await bodies.read_unchecked(request, webhooks.identify)
-        token = token_of(request, basic=name is not None or tenant is not None)
+        token = token_of(request, basic=name is not None)
         if not tokens.knows(token):
-            if tenant is not None and not token:
-                return await bodies.read_unchecked(request, segment.identify)
             await tokens.check(token)
-        customer = token, name or tenant or request.query.get("tenant", "")
+        customer = token, name or request.query.get("tenant", "")
         return await bodies.read(request, customer), customer
 
-    def post(path: str, handler: Handler, takes_query: bool = False, checks_origin: bool = False) -> web.RouteDef:
+    def post(path: str, handler: Handler, takes_query: bool = False, checks_origin: bool = False, for_pages: bool = False) -> web.RouteDef:
         async def serve(request: web.Request) -> web.StreamResponse:
             body, customer = b"", ("", "")
             try:
@@ -60,31 +63,33 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
                 if not takes_query and request.query:  # a "?tenant=acme" that was ignored could purge all tenants
                     raise invalid(next(iter(request.query)), "belongs in the JSON body, not in the URL")
                 if not checks_origin:
-                    check(request)
+                    check(request, for_pages)
                 body, customer = await admit(request)
                 return await handler(request, body, Work(parse_time, customer))
             except Refusal as refusal:
-                response = refusal.response()
+                response = refusal.response(is_call(request.path))
                 if response.status == 401 and CONSOLE_HEADER in request.headers and "Authorization" in request.headers:
                     response.set_status(403)  # after a 401, the browser would forget the password of the proxy
                 return response
             finally:
                 bodies.release(body, customer)
-        return web.route("*", path, serve)
+        return cors.opened(web.route("*", path, serve)) if for_pages else web.route("*", path, serve)
 
     async def probe(request: web.Request) -> web.Response:
         return Refusal("UNAVAILABLE", nodes.trouble).response() if nodes.trouble and request.path == "/readyz" else json_response({})
 
     async def unknown(request: web.Request) -> web.Response:
-        return Refusal("NOT_FOUND", "there is no such path; /openapi.json lists all").response()
+        return Refusal("NOT_FOUND", "there is no such path; /openapi.json lists all").response(is_call(request.path))
 
     made = web.Application(middlewares=[note_head])
     made[STOP] = receiving.stop
     made.add_routes([
-        post("/v1/send", messages.send), post("/v1/send/{destination:(?s:.+)}", messages.send_one, takes_query=True),
+        post("/v1/send", messages.send, for_pages=True),
+        post("/v1/send/{destination:(?s:.+)}", messages.send_one, takes_query=True, for_pages=True),
         post("/v1/receive", messages.receive), post("/v1/settle", messages.settle), post("/v1/admin/{method}", Administration(nodes).call),
         *(web.route("*", path, webhooks.around(post(path, webhooks.take, takes_query=True, checks_origin=True).handler))
           for path in ("/hooks/{name}", "/hooks/{name}/")),
-        post("/segment/{destination:[^/]+}/{tenant:[^/]+}/v1/{call:batch/?|import/?}", segment.take),
+        *(post(prefix + CALL_PATH, segment.take, for_pages=True) for prefix in PREFIXES),
+        *(cors.opened(web.get(prefix + SETTINGS_PATH, segment.settings)) for prefix in PREFIXES),
         web.get("/livez", probe), web.get("/readyz", probe), *files.routes(), web.route("*", "/{rest:(?s:.*)}", unknown)])
     return made

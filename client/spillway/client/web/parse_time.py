@@ -64,6 +64,10 @@ class Work:
         self._checked = checked
         self._began = 0.0
 
+    def continued(self) -> Work:
+        """Returns the same for a later step of a request that was let in, which is not refused halfway."""
+        return Work(self._time, self._customer, checked=False)
+
     def __enter__(self) -> None:
         if self._checked:
             self._time.check(self._customer)

@@ -52,6 +52,8 @@ def parser() -> argparse.ArgumentParser:
     out.add_argument("--https-key", metavar="FILE", help="the key of that certificate (PEM)")
     out.add_argument("--behind-proxy", action="store_true", help="a proxy in front of it serves https; callers still need tokens")
     out.add_argument("--allow-insecure", action="store_true", help="listen beyond loopback even without https, or without tokens")
+    out.add_argument("--allow-origin", metavar="ORIGIN", action="append", default=[],
+                     help="let pages of this site send events (CORS): https://shop.example, https://*.shop.example or *; may be repeated")
     out.add_argument("--host", metavar="NAME", action="append", default=[], type=str.lower,
                      help="a DNS name by which it is called, on loopback or with --allow-insecure; may be repeated")
     out.add_argument("--grace-seconds", type=_up_to(3600), default=GRACE_SECONDS,
@@ -85,7 +87,8 @@ async def serve(options: argparse.Namespace) -> None:
                                  tls_server_name=connection.tls_server_name or ""))
     own = Security(token=connection.token or "", token_file=connection.token_file or "")
     nodes = Nodes(connection.address, channels, needs_tokens=public)
-    made = application(nodes, load_hooks(options.hooks) if options.hooks else {}, own.token, None if public else options.host)
+    made = application(nodes, load_hooks(options.hooks) if options.hooks else {}, own.token, None if public else options.host,
+                       options.allow_origin)
     runner = web.AppRunner(made, handler_cancellation=True, shutdown_timeout=CLOSE_SECONDS)
     await runner.setup()
     assert runner.server is not None

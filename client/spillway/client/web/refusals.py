@@ -33,11 +33,13 @@ class Refusal(SpillwayError):
         """Returns the body of the answer."""
         return {"error": {"code": self.code, "field": _shown(self.field), "message": _shown(str(self))}}
 
-    def response(self) -> web.Response:
-        """Returns the answer."""
-        status = STATUSES.get(self.code, 500)
+    def response(self, for_segment: bool = False) -> web.Response:
+        """Returns the answer. Segment's and RudderStack's libraries read `code` and `message` at its top."""
+        status, content = STATUSES.get(self.code, 500), self.content()
         headers = {"Retry-After": str(self.retry_seconds)} if self.retry_seconds else _HEADERS.get(status)
-        return json_response(self.content(), status, headers)
+        if for_segment:
+            content |= {"success": False, "code": self.code, "message": content["error"]["message"]}
+        return json_response(content, status, headers)
 
 
 def invalid(field: str, description: str) -> Refusal:

@@ -48,7 +48,7 @@ def check_url(request: web.Request) -> None:
             raise invalid("URL", "is not UTF-8; write é as %C3%A9") from None
 
 
-def check_origin(request: web.Request, hosts: Sequence[str]) -> None:
+def check_origin(request: web.Request, hosts: Sequence[str], origin_allowed: bool = False) -> None:
     """Raises Refusal if a page of another site may have sent a request. That matters where no tokens are needed: the browser of anybody
     nearby could purge queues. Such a page gives itself away by its Origin, or by a Host name that it has pointed at this address."""
     host = request.headers.get("Host", "").lower()
@@ -57,7 +57,7 @@ def check_origin(request: web.Request, hosts: Sequence[str]) -> None:
     # Programs call it by the short name of a container. A browser, which always sends Origin, can be misled by such a name, too.
     if ("." in name or origin is not None) and name not in ("localhost", "127.0.0.1") and name not in hosts and not _is_address(name):
         raise Refusal("PERMISSION_DENIED", f"is not a known name of this server; start it with --host {name}", "Host")
-    if origin is not None and origin.partition("://")[2].lower() != host:
+    if origin is not None and not origin_allowed and origin.partition("://")[2].lower() != host:
         raise Refusal("PERMISSION_DENIED", "pages of other sites may not make calls here. If this is the console behind a proxy, start "
                       "spillway web with --behind-proxy. For a cluster without tokens, use --host NAME instead, and let the proxy pass "
                       "the Host header on (nginx: proxy_set_header Host $http_host)", "Origin")

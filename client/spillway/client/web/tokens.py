@@ -2,11 +2,21 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from spillway.client.web.nodes import Nodes
+from spillway.v1.token_pb2 import TOKEN_ACTION_PRODUCE, GetCallerResponse, TokenScope
 
 VALID_SECONDS = 300.0  # so that thousands of tokens need only a few checks a second
 TOKENS_MAX = 10_000  # as many as a cluster has
+
+
+class Place(NamedTuple):
+    """Says where the events of a request go."""
+
+    destination: str
+    tenant: str
 
 
 class Tokens:
@@ -14,17 +24,31 @@ class Tokens:
 
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
-        self._valid_until: dict[str, float] = {}
+        self._known: dict[str, tuple[float, Place | None]] = {}  # each with the time until which it counts as valid
 
     def knows(self, token: str) -> bool:
         """Returns whether a token was valid lately."""
-        return self._valid_until.get(token, 0.0) > time.monotonic()
+        return token in self._known and self._known[token][0] > time.monotonic()
 
-    async def check(self, token: str) -> None:
-        """Raises Refusal unless the token is valid."""
+    async def check(self, token: str) -> Place | None:
+        """Returns the place that a token stands for, if there is exactly one. Raises Refusal unless the token is valid."""
         if not self.knows(token):
-            await self._nodes.call("AdminService/GetCaller", b"", token)
-            self._valid_until.pop(token, None)
-            if len(self._valid_until) >= TOKENS_MAX:
-                del self._valid_until[next(iter(self._valid_until))]
-            self._valid_until[token] = time.monotonic() + VALID_SECONDS
+            caller = GetCallerResponse.FromString(await self._nodes.call("AdminService/GetCaller", b"", token))
+            self._known.pop(token, None)
+            if len(self._known) >= TOKENS_MAX:
+                del self._known[next(iter(self._known))]
+            self._known[token] = time.monotonic() + VALID_SECONDS, _only_place(caller.scopes) if caller.scopes else _named_place(token)
+        return self._known[token][1]
+
+
+def _only_place(scopes: Sequence[TokenScope]) -> Place | None:
+    """A scope for all tenants stands for the tenant without a name."""
+    places = {Place(one.destinations, "" if one.tenants == "*" else one.tenants) for one in scopes if one.action == TOKEN_ACTION_PRODUCE}
+    place = places.pop() if len(places) == 1 else None
+    return place if place and place.destination and "*" not in place.destination + place.tenant else None
+
+
+def _named_place(token: str) -> Place | None:
+    """A cluster that asks for no tokens takes any text as one. A real token must not become a name, which everybody can read."""
+    destination, _, tenant = token.partition("/")
+    return Place(destination, tenant) if destination and not token.startswith(("spw_", "eyJ")) else None
