@@ -11,8 +11,9 @@ from typing import Any
 from google.protobuf.descriptor import FieldDescriptor as Field
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from spillway.client.web.administration import METHODS
-from spillway.client.web.json_form import DURATION, TIMESTAMP, is_map
+from spillway.client.web.json_form import DURATION, PROTOBUF_JSON, TIMESTAMP, is_map
 from spillway.client.web.records import QUERY
+from spillway.client.web.segment import CALLS
 from spillway.contract.version import VERSION
 from spillway.v1 import simple_service_pb2
 
@@ -27,6 +28,12 @@ ERROR = {"type": "object", "required": ["error"], "properties": {"error": {"type
     "code": {**TEXT, "description": "The kind of error, such as INVALID_ARGUMENT."},
     "field": {**TEXT, "description": "The field at fault, such as records[3].tenant; may be empty."},
     "message": {**TEXT, "description": "What is wrong and what to do, for people."}}}}}
+SEGMENT_ERROR = {**ERROR, "properties": {**ERROR["properties"], "success": {"type": "boolean"}, "code": TEXT, "message": TEXT}}
+SEGMENT_RESULT = {"type": "object", "required": ["success"], "properties": {"success": {"type": "boolean"}, "rejected": {
+    "type": "array", "description": "The events that can never be stored. The others are.",
+    "items": {"type": "object", "properties": {"index": {"type": "integer"}, "message": TEXT}}}}}
+SCHEMES = {"token": {"type": "http", "scheme": "bearer"},
+           "write_key": {"type": "http", "scheme": "basic", "description": "A token as the user, with an empty password."}}
 RAW = {"content": {"*/*": {"schema": {**TEXT, "format": "binary"}}}}
 ONCE = {"name": "Idempotency-Key", "in": "header", "schema": TEXT, "description": "Gives a dedup_id to each record that has none."}
 
@@ -53,7 +60,7 @@ class Schemas(dict[str, Any]):
     """Collects the schemas of all messages and enums that are referred to."""
 
     def __init__(self) -> None:
-        super().__init__(Error=ERROR)
+        super().__init__(Error=ERROR, SegmentError=SEGMENT_ERROR, SegmentResult=SEGMENT_RESULT)
         self.comments = comments()
 
     def of_message(self, message: Any) -> dict[str, Any]:
@@ -94,6 +101,34 @@ def operation(name: str, description: str, body: dict[str, Any], answer: dict[st
                           "default": {"description": "Error.", **content(reference("Error"))}}}
 
 
+def segment_paths() -> dict[str, dict[str, Any]]:
+    """Returns the operations of Segment's API, by path."""
+    def call(name: str, description: str, body: dict[str, Any], *in_path: str) -> dict[str, Any]:
+        made = operation(name, description, content({"type": "object", **body}), content(reference("SegmentResult")), *in_path)
+        made["responses"]["default"] |= content(reference("SegmentError"))
+        return made | {"security": [{"token": []}, {"write_key": []}, {}]}
+
+    paths = {}
+    for prefix, suffix, in_path in (("", "ByToken", ()), ("/segment/{destination}/{tenant}", "", ("destination", "tenant"))):
+        where = "" if in_path else " The token says for which destination and tenant."
+        for name, event_type in CALLS.items():
+            if name == (event_type or "batch"):
+                others = [other for other, same in CALLS.items() if same == event_type and other != name]
+                what = f"an event of the type {name}" if event_type else "a batch"
+                paths[f"{prefix}/v1/{name}"] = call(
+                    f"TakeSegment{name.title()}{suffix}", f"Stores {what} of Segment's HTTP API.{where} The path may also end in "
+                    f"/{' or /'.join(others)}.", {} if event_type else {"required": ["batch"]}, *in_path)
+    return paths
+
+
+def segment_settings() -> dict[str, Any]:
+    """Returns the operation that Segment's libraries for browsers and apps begin with."""
+    made = operation("GetSegmentSettings", "Tells Segment's libraries for browsers and apps to send here. The path may also begin with "
+                     "/segment/{destination}/{tenant}.", {}, content({"type": "object"}), "write_key")
+    del made["requestBody"]
+    return made | {"security": []}
+
+
 def document() -> dict[str, Any]:
     """Returns the content of the file."""
     schemas, receipt = Schemas(), content(reference("Receipt"))
@@ -103,22 +138,22 @@ def document() -> dict[str, Any]:
         **{f"/v1/{method.name.lower()}": schemas.of_method(method)
            for method in simple_service_pb2.DESCRIPTOR.services_by_name["SimpleService"].methods},
         "/hooks/{name}": operation("TakeWebhook", "Stores a webhook of another service, with its headers.", RAW, receipt, "name"),
-        "/segment/{destination}/{tenant}/v1/batch": operation(
-            "TakeSegmentBatch", "Stores a batch of Segment's HTTP API.", content({"type": "object", "required": ["batch"]}),
-            content({"type": "object"}), "destination", "tenant"),
+        **segment_paths(),
         **{f"/v1/admin/{name}": schemas.of_method(method) for name, method in METHODS.items()}}
 
     record, message = schemas["ProduceRecord"]["properties"], schemas["Message"]["properties"]
     del record["producer_sequence"]
     schemas["ProduceRecord"]["required"] = ["destination", "message"]
-    message["payload"] = {**TEXT, "contentEncoding": "base64", "description": "The payload in base64. In answers only if it is not UTF-8."}
+    message["payload"] = {**TEXT, "contentEncoding": "base64", "description": (
+        f"The payload in base64. In responses only if it is not UTF-8, or if the request has the header Accept: {PROTOBUF_JSON}.")}
     message["text"] = {**TEXT, "description": "The payload as text."}
     message["json"] = {"writeOnly": True, "description": "The payload as a JSON value, which is stored exactly as it is written."}
     one["parameters"] += [ONCE, *({"name": name, "in": "query", "schema": (record | message)[name]} for name in QUERY)]
     paths["/v1/send"]["parameters"].append(ONCE)
     return {"openapi": "3.1.0", "info": {"title": "Spillway", "version": VERSION}, "security": [{"token": []}, {}],
-            "paths": {path: {"post": post} for path, post in paths.items()},
-            "components": {"securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}, "schemas": dict(sorted(schemas.items()))}}
+            "paths": {path: {"post": post} for path, post in paths.items()}
+            | {"/v1/projects/{write_key}/settings": {"get": segment_settings()}},
+            "components": {"securitySchemes": SCHEMES, "schemas": dict(sorted(schemas.items()))}}
 
 
 def as_text(value: Any, name: str = "") -> str:

@@ -287,6 +287,8 @@ web:
   tlsSecret: ""
   # -- Declare that callers come only through something that encrypts, such as a gateway, a mesh or `kubectl port-forward`. The chart then asks for no certificate. Needs tokens.
   behindProxy: false
+  # -- Sites whose pages may send events from a browser (CORS), such as https://shop.example, https://*.shop.example or "*".
+  allowOrigins: []
   # -- Webhooks to take in, as in docs/incoming.md: a list of {name, destination, tenant, keyField, sender, secrets}. `secrets` is a list of {name, key} of Kubernetes secrets.
   hooks: []
   # -- Secret with the token (key `token`) that stores the events of hooks with secrets, required for those if auth.mode is tokens. Let it only produce to their destinations.

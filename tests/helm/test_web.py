@@ -72,6 +72,15 @@ def test_pods_get_no_secret_that_they_do_not_need(web: Values, own: set[str]) ->
     assert ("SPILLWAY_TOKEN_FILE" in [one["name"] for one in pod["containers"][0]["env"]]) == bool(own)
 
 
+def test_the_program_takes_the_allowed_origins() -> None:
+    """No site may send unless it is listed, and what is no origin fails the installation instead of the pods."""
+    origins = ["*", "https://*.shop.example", "http://[::1]:3000"]
+    assert options_of(render(with_web({}))).allow_origin == []
+    assert options_of(render(with_web({}, allowOrigins=origins))).allow_origin == origins
+    with pytest.raises(helm_python.HelmValuesError, match="allowOrigins"):
+        render(with_web({}, allowOrigins=["shop.example"]))
+
+
 def test_the_program_takes_the_hooks(tmp_path: Path) -> None:
     """The program reads each hook as the values give it, with the right secrets. A changed hook restarts the pods."""
     odd = 'a "b" \\ <ü>: #'

@@ -12,7 +12,10 @@ from pathlib import Path
 import jsonschema
 import pytest
 import trustme
+from google.protobuf import json_format
 from spillway.client.web import records
+from spillway.v1.admin_service_pb2 import PeekMessagesResponse
+from spillway.v1.simple_service_pb2 import ReceiveResponse
 
 from tests.web.server import serving
 
@@ -47,9 +50,17 @@ def test_payloads_in_json_stay_exact_and_a_repeated_request_stores_nothing(serve
     assert [one["message"]["text"] for one in server.take("forms", 4)] == ['{"n": 12345678901234567890.10}', "é", "hi", "null"]
 
 
+def test_protobufs_own_parser_reads_the_responses_that_are_asked_for_in_its_json(server):
+    server.send("typed", "é")
+    for path, kind in (("admin/PeekMessages", PeekMessagesResponse), ("receive", ReceiveResponse)):
+        _, answer = server.request(f"/v1/{path}", {"destination": "typed"}, {"Accept": "application/protobuf+json"})
+        assert json_format.ParseDict(answer, kind()).messages[0].message.payload == "é".encode()
+
+
 def test_the_quick_reader_has_the_fields_of_the_protocol():
     for name, kind in (("SendRequest", records.JsonRequest), ("ProduceRecord", records.JsonRecord), ("Message", records.JsonMessage)):
-        assert set(kind.__struct_fields__) == set(OPENAPI["components"]["schemas"][name]["properties"])
+        assert set(filter(str.islower, kind.__struct_fields__)) - {"producer_sequence"} == set(
+            OPENAPI["components"]["schemas"][name]["properties"])
 
 
 def one(**fields):
@@ -85,7 +96,8 @@ def test_an_error_names_its_field(server, path, body, status, field):
 
 
 @pytest.mark.parametrize(("body", "said"), [
-    (one(dedupId="a"), "records[0].dedupId: is not a field; there are: destination, message, tenant, key, dedup_id,"),
+    (one(dedupId="a", dedup_id="b"), "records[0].dedupId: is another name for dedup_id"), (one(lane=9), "must be one of: live, bulk"),
+    (one(dedup="a"), "records[0].dedup: is not a field; there are: destination, message, tenant, key, dedup_id,"),
     (one(message={"body": "a"}), "there are: id, headers, payload, text, json"), (one(key=7), "must be a string, not a number"),
     ({"records": [{"destination": "d"}]}, "records[0].message: is missing"), ({"records": []}, "must have 1 to 4096 entries"),
     (one(message={"payload": "hello world"}), "use text or json"), (one(message={"payload": {}}), "use text or json")])

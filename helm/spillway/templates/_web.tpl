@@ -46,6 +46,9 @@ args:
   {{- else if not $w.tlsSecret }}
   - --behind-proxy
   {{- end }}
+  {{- range $w.allowOrigins }}
+  - {{ printf "--allow-origin=%s" . | quote }}
+  {{- end }}
   {{- if $w.hooks }}
   - --hooks=/etc/spillway/hooks/hooks.toml
   {{- end }}

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 from google.protobuf.message_factory import GetMessageClass
-from spillway.client.web.json_form import parse, plain
+from spillway.client.web.json_form import parse, plain, wants_base64
 from spillway.client.web.nodes import CALL_SECONDS, Nodes
 from spillway.client.web.parse_time import Work
 from spillway.client.web.recent import FRESH_SECONDS_MAX, Recent
@@ -47,7 +47,8 @@ class Administration:
         path, data, reads = f"{method.containing_service.name}/{name}", wanted.SerializeToString(), name.startswith(_READS)
 
         async def fetch() -> bytes:
-            return _line(method, await self._nodes.call(path, data, token, CALL_SECONDS if reads else CHANGE_SECONDS))
+            answer = await self._nodes.call(path, data, token, CALL_SECONDS if reads else CHANGE_SECONDS)
+            return _line(method, answer, wants_base64(request.headers))
 
         if name in SHARED and request.headers.get("Cache-Control") == "max-stale":
             answer = await self._recent.get(token, name.encode() + hashlib.sha256(data).digest(), fetch, SHARED[name])
@@ -76,5 +77,5 @@ class Administration:
         return response
 
 
-def _line(method: Any, data: bytes) -> bytes:
-    return msgspec.json.encode(plain(GetMessageClass(method.output_type).FromString(data))) + b"\n"
+def _line(method: Any, data: bytes, base64: bool = False) -> bytes:
+    return msgspec.json.encode(plain(GetMessageClass(method.output_type).FromString(data), base64)) + b"\n"

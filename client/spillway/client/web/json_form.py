@@ -5,9 +5,11 @@ enums may be short ("retry"), durations may be "5m" or a number of seconds, and 
 """
 from __future__ import annotations
 
+import re
 import time
 from base64 import b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import cache
 from typing import Any, TypeVar
 
@@ -20,6 +22,7 @@ from spillway.client.web.refusals import Refusal, invalid
 from spillway.client.web.shapes import misfit
 
 DURATION, TIMESTAMP, EVENT = "google.protobuf.Duration", "google.protobuf.Timestamp", "spillway.v1.Message"
+PROTOBUF_JSON = "application/protobuf+json"  # who accepts this gets every payload in base64, as protobuf's parsers need it
 CONCURRENCY = "spillway.v1.HttpTarget.concurrency_max"  # may be "auto", as in policy files
 ITEMS_MAX = 10_000  # of a list or a map; nodes take no more
 VALUES_MAX = 50_000  # of a request without events; each takes microseconds, and 1,000 tenants with all their settings have fewer
@@ -27,6 +30,7 @@ FIELDS_MAX = 500_000  # of a request with events: one in eight bytes of the larg
 _WANTED = {FieldDescriptor.CPPTYPE_STRING: "a string", FieldDescriptor.CPPTYPE_BOOL: "true or false",
            FieldDescriptor.CPPTYPE_DOUBLE: "a number", FieldDescriptor.CPPTYPE_MESSAGE: 'a time such as "2030-01-31T08:00:00Z"'}
 _LONG = (FieldDescriptor.CPPTYPE_INT64, FieldDescriptor.CPPTYPE_UINT64)
+_SECONDS = re.compile(r"[0-9]{1,12}\.[0-9]{1,9}s")  # as protobuf writes a duration with nanoseconds
 _ANY = msgspec.json.Decoder()
 
 T = TypeVar("T")
@@ -94,7 +98,8 @@ def _set_many(message: Any, field: Any, value: Any, path: str) -> None:
         for key, one in value.items() if isinstance(value, dict) else enumerate(value):
             _fill(target[key] if of_map else target.add(), one, f"{path}[{key!r:.300}]")  # each field inside copies the path
     else:
-        usual = {key: _usual(item, one, f"{path}[{key!r}]") for key, one in value.items()} if isinstance(value, dict) else value
+        usual = ({key: _usual(item, one, f"{path}[{key!r}]") for key, one in value.items()} if isinstance(value, dict)
+                 else [_usual(item, one, f"{path}[{i}]") for i, one in enumerate(value)])
         _set_plain(message, field, usual, path, f"{_wanted(item)} in each entry")
 
 
@@ -119,8 +124,12 @@ def _usual(field: Any, value: Any, path: str) -> Any:
         prefix = enum.values[0].name.removesuffix("UNSPECIFIED")
         if (name := prefix + str(value).upper().removeprefix(prefix)) in enum.values_by_name:
             return name
+        if numbered := next((one for one in enum.values if value in (one.number, str(one.number)) and not isinstance(value, bool)), None):
+            return numbered.name
         raise invalid(path, f"must be one of: {', '.join(one.name.removeprefix(prefix).lower() for one in enum.values if one.number)}")
     if field.message_type is not None and field.message_type.full_name == DURATION:
+        if isinstance(value, str) and _SECONDS.fullmatch(value):
+            return value
         try:
             return f"{parse_duration(value):.6f}s"
         except ValueError as error:
@@ -133,29 +142,36 @@ def is_map(field: Any) -> bool:
     return field.is_repeated and field.message_type is not None and bool(field.message_type.GetOptions().map_entry)
 
 
-def plain(message: Any) -> dict[str, Any]:
-    """Returns a message as JSON values. Zeros and empty lists are there; only unset optional fields are left out."""
-    return {name: write(getattr(message, name)) for name, optional, write in _writers(message.DESCRIPTOR)
+def plain(message: Any, base64: bool = False) -> dict[str, Any]:
+    """Returns a message as JSON values. Zeros and empty lists are there; only unset optional fields are left out. With `base64`, no
+    payload is `text`."""
+    return {name: write(getattr(message, name)) for name, optional, write in _writers(message.DESCRIPTOR, base64)
             if not optional or message.HasField(name)}
 
 
+def wants_base64(headers: Mapping[str, str]) -> bool:
+    """Returns whether a request asks for protobuf's own JSON."""
+    return PROTOBUF_JSON in headers.get("Accept", "")
+
+
 @cache
-def _writers(descriptor: Any) -> list[tuple[str, bool, Callable[[Any], Any]]]:
-    return [(field.name, field.has_presence, _writer(field)) for field in descriptor.fields]
+def _writers(descriptor: Any, base64: bool) -> list[tuple[str, bool, Callable[[Any], Any]]]:
+    return [(field.name, field.has_presence, _writer(field, base64)) for field in descriptor.fields]
 
 
-def _writer(field: Any) -> Callable[[Any], Any]:
+def _writer(field: Any, base64: bool) -> Callable[[Any], Any]:
     if is_map(field):
-        write = _item_writer(field.message_type.fields_by_name["value"])
+        write = _item_writer(field.message_type.fields_by_name["value"], base64)
         return lambda entries: {key: write(one) for key, one in entries.items()}
-    write = _item_writer(field)
+    write = _item_writer(field, base64)
     return (lambda items: [write(one) for one in items]) if field.is_repeated else write
 
 
-def _item_writer(field: Any) -> Callable[[Any], Any]:
+def _item_writer(field: Any, base64: bool) -> Callable[[Any], Any]:
     if field.message_type is not None:
-        special: dict[str, Callable[[Any], Any]] = {DURATION: lambda one: one.ToJsonString(), TIMESTAMP: _time, EVENT: _event}
-        return special.get(field.message_type.full_name, plain)
+        special: dict[str, Callable[[Any], Any]] = {
+            DURATION: lambda one: one.ToJsonString(), TIMESTAMP: _time, EVENT: lambda one: _event(one, base64)}
+        return special.get(field.message_type.full_name, lambda one: plain(one, base64))
     if field.enum_type is not None:
         names = {one.number: one.name for one in field.enum_type.values}
         return lambda number: names.get(number, number)
@@ -166,12 +182,12 @@ def _time(stamp: Any) -> str:
     return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(stamp.seconds))}.{stamp.nanos // 1_000_000:03}Z"
 
 
-def _event(message: Any) -> dict[str, Any]:
-    return {"id": message.id, "headers": dict(message.headers), **_payload(message.payload)}
+def _event(message: Any, base64: bool) -> dict[str, Any]:
+    return {"id": message.id, "headers": dict(message.headers), **_payload(message.payload, base64)}
 
 
-def _payload(payload: bytes) -> dict[str, str]:
-    try:
-        return {"text": payload.decode()}
-    except UnicodeDecodeError:
-        return {"payload": b64encode(payload).decode()}
+def _payload(payload: bytes, base64: bool) -> dict[str, str]:
+    if not base64:
+        with suppress(UnicodeDecodeError):
+            return {"text": payload.decode()}
+    return {"payload": b64encode(payload).decode()}

@@ -6,7 +6,7 @@ from typing import Any
 from aiohttp import web
 from spillway.client.web import records
 from spillway.client.web.joining import Joining, Result
-from spillway.client.web.json_form import parse, plain
+from spillway.client.web.json_form import parse, plain, wants_base64
 from spillway.client.web.parse_time import Work
 from spillway.client.web.receiving import Receiving
 from spillway.client.web.refusals import invalid, json_response, of_item
@@ -42,7 +42,8 @@ class Messages:
         """Leases messages."""
         with work:
             parse(body, wanted := pb.ReceiveRequest())
-        return json_response({"messages": [plain(one) for one in await self._receiving.receive(wanted, token_of(request))]})
+        base64 = wants_base64(request.headers)
+        return json_response({"messages": [plain(one, base64) for one in await self._receiving.receive(wanted, token_of(request))]})
 
     async def settle(self, request: web.Request, body: bytes, work: Work) -> web.Response:
         """Settles messages."""
