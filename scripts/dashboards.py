@@ -6,6 +6,7 @@ from typing import Any
 
 NODES = 'job=~"$job", instance=~"$instance"'
 OF = 'job=~"$job", destination=~"$destination"'
+WEB = 'job=~"$web_job"'
 WIDTH, HEIGHT = 8, 7
 Query = tuple[str, str]  # PromQL, legend
 Panel = tuple[str, str, str, list[Query]]  # title, what it answers, unit as Grafana has it, queries
@@ -61,7 +62,21 @@ CLUSTER: list[tuple[str, list[Panel]]] = [
         ("Streams", "How many streams have clients opened?", "none", [(f"spillway_streams{{{NODES}}}", "{{instance}}")]),
         ("Files", "How near is a node to its limit of open files?", "percentunit",
          [(f"process_open_fds{{{NODES}}} / process_max_fds{{{NODES}}}", "{{instance}} {{process}}")]),
-        ("Spans", "Are spans lost, so that traces have gaps?", "cps", [rate("spillway_spans_total", NODES, "result")])])]
+        ("Spans", "Are spans lost, so that traces have gaps?", "cps", [rate("spillway_spans_total", NODES, "result")])]),
+    ("HTTP calls and hooks (spillway web)", [
+        ("HTTP requests", "Which calls are made?", "reqps", [rate("spillway_web_requests_total", WEB, "route")]),
+        ("HTTP errors", "Do callers get errors, and whose fault are they?", "reqps",
+         [rate("spillway_web_requests_total", WEB, "route, status", "{{route}} {{status}}", ', status=~"[45].."')]),
+        ("HTTP latency", "How long do callers wait?", "s",
+         quantiles("spillway_web_request_seconds", f'{WEB}, route!="/v1/receive"', "route")),
+        ("Webhooks", "Does a hook refuse its sender?", "reqps",
+         [rate("spillway_web_webhooks_total", WEB, "hook, result", "{{hook}} {{result}}")]),
+        ("Requests under way", "Do requests pile up, or has a server lost the cluster?", "none",
+         [(f"spillway_web_in_flight{{{WEB}}}", "{{instance}}"),
+          (f"spillway_web_broker_reachable{{{WEB}}} == 0", "{{instance}} reaches no node")]),
+        ("CPU time of the servers", "Is a server near its one core?", "none",
+         [(f"rate(process_cpu_seconds_total[$__rate_interval]) and on (job, instance) spillway_web_in_flight{{{WEB}}}",
+           "{{instance}}")])])]
 
 DESTINATIONS: list[tuple[str, list[Panel]]] = [
     ("Backlog", [
@@ -162,6 +177,7 @@ def rendered(name: str) -> str:
                    "keepTime": True}],
         "templating": {"list": [
             {"name": "datasource", "type": "datasource", "query": "prometheus", "current": {}, "refresh": 1},
-            asked("job", f"label_values({metric}, job)"), asked(variable, f'label_values({metric}{{job=~"$job"}}, {variable})')]},
+            asked("job", f"label_values({metric}, job)"), asked(variable, f'label_values({metric}{{job=~"$job"}}, {variable})'),
+            *([asked("web_job", "label_values(spillway_web_in_flight, job)")] if rows is CLUSTER else [])]},
         "panels": panels}
     return json.dumps(board, indent=1) + "\n"

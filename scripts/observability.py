@@ -10,6 +10,7 @@ from pathlib import Path
 import dashboards
 from spillway.broker.telemetry import registry
 from spillway.client.dispatcher import metrics
+from spillway.client.web import metrics as web_metrics
 from spillway.contract.telemetry.metrics import table
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -31,6 +32,7 @@ def wanted() -> dict[Path, str]:
     text = PAGE.read_text()
     text = filled(text, "metrics of a node", table(registry.ALL))
     text = filled(text, "metrics of a dispatcher", table(metrics.ALL))
+    text = filled(text, "metrics of spillway web", table(web_metrics.ALL))
     return {PAGE: text, **{BOARDS_AT / f"{name}.json": dashboards.rendered(name) for name in dashboards.BOARDS}}
 
 

@@ -205,7 +205,7 @@ metrics:
   # -- Serve /metrics to Prometheus.
   enabled: false
   serviceMonitor:
-    # -- Create a ServiceMonitor for the nodes and a PodMonitor for the dispatchers, which Prometheus' operator reads.
+    # -- Create a ServiceMonitor for the nodes and PodMonitors for dispatchers and web pods, which Prometheus' operator reads.
     enabled: false
     # -- How often to scrape.
     interval: 30s
@@ -229,7 +229,7 @@ metrics:
 tracing:
   # -- Where to send traces and metrics by OTLP over HTTP: http://collector:4318. Empty: nowhere.
   otlpEndpoint: ""
-  # -- Part of the traces that brokers start themselves to sample, 0 to 1; empty: the broker's default.
+  # -- Part of the messages and HTTP requests without a trace for which nodes and web pods start one, 0 to 1; empty: none.
   sampleRatio: ""
 
 dispatcher:

@@ -43,7 +43,7 @@ def test_the_program_takes_its_command(case: str) -> None:
     options, (container,) = options_of(objects), pod_of(objects)["containers"]
     scheme = "https" if options.https_cert else "http"
 
-    assert container["ports"] == [{"name": "web", "containerPort": int(options.listen.rpartition(":")[2])}]
+    assert container["ports"][0] == {"name": "web", "containerPort": int(options.listen.rpartition(":")[2])}
     assert [container[f"{which}Probe"]["httpGet"] for which in ("startup", "readiness", "liveness")] == [
         {"port": "web", "path": path, "scheme": scheme.upper()} for path in ("/livez", "/readyz", "/livez")]
     service = find(objects, "Service", NAME)["spec"]
@@ -99,6 +99,18 @@ def test_the_program_takes_the_hooks(tmp_path: Path) -> None:
     one, other = (find(made, "Deployment")["spec"]["template"]["metadata"] for made in (objects, render(with_web({}, hooks=hooks[:1]))))
     assert one["annotations"] != other["annotations"]
     assert render(with_web({}, hooks=[{**SIGNED, "name": sender, "sender": sender} for sender in SENDERS]))
+
+
+def test_prometheus_and_the_collector_get_what_the_pods_measure() -> None:
+    """A PodMonitor scrapes the port on which the program serves metrics, and the network policy lets it in."""
+    objects = render(with_web({"metrics": {"enabled": True, "serviceMonitor": {"enabled": True}},
+                               "tracing": {"otlpEndpoint": "http://collector:4318", "sampleRatio": 0.25}}))
+    options, monitor = options_of(objects), find(objects, "PodMonitor", NAME)["spec"]
+    assert (options.otlp_endpoint, options.trace_sample_ratio) == ("http://collector:4318", 0.25)
+    assert monitor["selector"] == find(objects, "Deployment", NAME)["spec"]["selector"]
+    port = {"name": monitor["podMetricsEndpoints"][0]["port"], "containerPort": int(options.metrics_listen.rpartition(":")[2])}
+    assert port in pod_of(objects)["containers"][0]["ports"]
+    assert {"ports": [{"port": port["name"]}]} in find(objects, "NetworkPolicy", NAME)["spec"]["ingress"]
 
 
 def test_a_stop_outlasts_open_requests() -> None:

@@ -18,7 +18,7 @@ that are not. A message that already has a `traceparent` keeps it.
 """
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
@@ -29,13 +29,12 @@ from spillway.client.model import Receipt, Record
 from spillway.client.outcomes import ACK, EXTEND
 from spillway.contract.telemetry import names
 from spillway.contract.telemetry.context import LENGTH, TRACEPARENT, TRACESTATE, is_sampled, of_headers, state_of_headers
+from spillway.contract.telemetry.names import LINKS_MAX
 from spillway.contract.version import VERSION
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span, TracerProvider
     from spillway.client.leases import LeasedMessage, LeasedRun, Settlement
-
-LINKS_MAX = 128  # SDKs keep no more links of a span
 
 
 class Tracing:
@@ -123,6 +122,26 @@ class Tracing:
             attributes[names.MESSAGE_ID] = message.id
         return Processing(self._tracer.start_span(f"process {run.destination}", _parent([context]), SpanKind.CONSUMER, attributes,
                                                   [Link(context)]))
+
+    def process_batch(self, run: Any, headers: Iterable[Mapping[str, str]], count: int) -> Processing | None:
+        """Is like `process` for messages of one tenant that are handled together. Returns None if none is sampled.
+
+        The span is linked to the creation of each sampled message, and is a child of the first: without a parent, it would not be sampled.
+        """
+        contexts: dict[str, SpanContext] = {}
+        for one in headers:
+            if (found := one.get(TRACEPARENT)) and found not in contexts and (context := remote(one)) is not None:
+                contexts[found] = context
+                if len(contexts) == LINKS_MAX:
+                    break
+        if not contexts:
+            return None
+        attributes: dict[str, str | int] = {
+            names.SYSTEM: names.SYSTEM_NAME, names.OPERATION_NAME: "process", names.OPERATION_TYPE: "process",
+            names.DESTINATION: run.destination, names.TENANT: run.tenant, names.BATCH_COUNT: count}
+        links = [Link(context) for context in contexts.values()]
+        return Processing(self._tracer.start_span(f"process {run.destination}", _parent([links[0].context]), SpanKind.CONSUMER, attributes,
+                                                  links))
 
     @staticmethod
     def context_of(headers: Mapping[str, str]) -> SpanContext | None:

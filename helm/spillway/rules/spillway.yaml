@@ -1,6 +1,6 @@
 # Alerts for Prometheus. Each links to the entry of docs/runbook.md that says what to do.
 #
-# Without the chart, the rules expect that nodes and dispatchers are scraped by jobs with `spillway` in their names. The chart replaces
+# Without the chart, the rules expect that all programs are scraped by jobs with `spillway` in their names. The chart replaces
 # `job=~".*spillway.*"` by the release's namespace and pods, and `docs/runbook.md` by the value metrics.prometheusRule.runbookUrl.
 #
 # `promtool check rules` checks this file; tests/unit/telemetry/rules.yaml and tests/helm/test_alerts.py test it. Another test compares the
@@ -15,7 +15,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: 'A node or dispatcher cannot be scraped: {{ $labels.instance }}'
+          summary: 'A node, dispatcher or web server cannot be scraped: {{ $labels.instance }}'
           description: 'The process is down or hangs, or Prometheus cannot reach it over the network.'
           runbook_url: docs/runbook.md#node-down
       - alert: SpillwayGone
@@ -313,3 +313,46 @@ groups:
           summary: '{{ $labels.destination }}: one request in twenty takes {{ $value | humanizeDuration }} or longer'
           description: 'The receiver is slow. With concurrency_max requests at a time, fewer messages reach it.'
           runbook_url: docs/runbook.md#backlog-grows
+  - name: spillway-web
+    rules:
+      - alert: SpillwayWebLost
+        expr: >-
+          spillway_web_broker_reachable == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }} cannot reach the cluster'
+          description: 'This instance of spillway web answers every call with 503.'
+          runbook_url: docs/runbook.md#http-calls-fail
+      - alert: SpillwayWebErrors
+        expr: >-
+          sum by (namespace, job) (rate(spillway_web_requests_total{status=~"5.."}[5m])) / sum by (namespace, job) (rate(spillway_web_requests_total[5m])) > 0.05
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $value | humanizePercentage }} of HTTP calls fail'
+          description: 'Callers of spillway web get 5xx responses. Some senders, such as GitHub, do not repeat a webhook.'
+          runbook_url: docs/runbook.md#http-calls-fail
+      - alert: SpillwayWebSlow
+        expr: >-
+          histogram_quantile(0.95, sum by (namespace, job, route, le) (rate(spillway_web_request_seconds_bucket{route!~"/v1/(receive|admin.*)"}[10m]))) > 2
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.route }}: one request in twenty takes {{ $value | humanizeDuration }} or longer'
+          description: 'Senders of webhooks give up after 3 to 10 seconds.'
+          runbook_url: docs/runbook.md#http-calls-fail
+      # Above a half, because a sender that waits for the Basic challenge gets a 401 before each webhook.
+      - alert: SpillwayHookRefuses
+        expr: >-
+          sum by (namespace, job, hook) (increase(spillway_web_webhooks_total{result!="accepted"}[30m])) / sum by (namespace, job, hook) (increase(spillway_web_webhooks_total[30m])) > 0.6
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.hook }}: {{ $value | humanizePercentage }} of webhooks are not stored'
+          description: 'The secret differs from the sender''s, a budget is used up, or somebody else posts to the hook.'
+          runbook_url: docs/runbook.md#hook-refuses-webhooks

@@ -53,9 +53,22 @@ args:
   - --hooks=/etc/spillway/hooks/hooks.toml
   {{- end }}
   - --log-level={{ .Values.log.level }}
+  {{- if .Values.metrics.enabled }}
+  - {{ printf "--metrics-listen=%s:%d" .Values.listenHost (int .Values.ports.metrics) | quote }}
+  {{- end }}
+  {{- with .Values.tracing.otlpEndpoint }}
+  - {{ printf "--otlp-endpoint=%s" . | quote }}
+  {{- with toString $.Values.tracing.sampleRatio }}
+  - --trace-sample-ratio={{ . }}
+  {{- end }}
+  {{- end }}
 ports:
   - name: web
     containerPort: 8070
+  {{- if .Values.metrics.enabled }}
+  - name: metrics
+    containerPort: {{ int .Values.ports.metrics }}
+  {{- end }}
 probe:
   port: web
   scheme: {{ if $w.tlsSecret }}HTTPS{{ else }}HTTP{{ end }}

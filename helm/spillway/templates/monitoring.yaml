@@ -26,22 +26,23 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
 ---
-{{- if .Values.dispatcher.enabled }}
+{{- range $name := list "dispatcher" "web" }}
+{{- if (index $.Values $name | default dict).enabled }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ include "spillway.fullname" . }}-dispatcher
+  name: {{ include "spillway.fullname" $ }}-{{ $name }}
   labels:
-    {{- include "spillway.labels" . | nindent 4 }}
+    {{- include "spillway.labels" $ | nindent 4 }}
     {{- with $m.serviceMonitor.labels }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
   selector:
     matchLabels:
-      {{- include "spillway.component" (list . "dispatcher") | nindent 6 }}
+      {{- include "spillway.component" (list $ $name) | nindent 6 }}
   namespaceSelector:
-    matchNames: [{{ .Release.Namespace }}]
+    matchNames: [{{ $.Release.Namespace }}]
   podMetricsEndpoints:
     - port: metrics
       path: /metrics
@@ -49,8 +50,9 @@ spec:
 ---
 {{- end }}
 {{- end }}
+{{- end }}
 {{- $groups := list }}
-{{- $pods := printf `namespace=%q, pod=~"%s-([0-9]+|dispatcher-.+)"` .Release.Namespace (include "spillway.fullname" .) }}
+{{- $pods := printf `namespace=%q, pod=~"%s-([0-9]+|dispatcher-.+|web-.+)"` .Release.Namespace (include "spillway.fullname" .) }}
 {{- /* Without runbookUrl, alerts name the page and the entry instead of linking to them. */}}
 {{- $runbook := "runbook: docs/runbook.md" }}
 {{- with $m.prometheusRule.runbookUrl }}{{ $runbook = printf "runbook_url: %s" . }}{{ end }}

@@ -76,6 +76,14 @@ spec:
       from:
         {{- toYaml . | nindent 8 }}
       {{- end }}
+    {{- if $v.metrics.enabled }}
+    - ports:
+        - port: metrics
+      {{- with $v.networkPolicy.metricsFrom }}
+      from:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+    {{- end }}
   {{- if $v.networkPolicy.egress }}
   egress:
     - ports:

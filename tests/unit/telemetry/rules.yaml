@@ -87,6 +87,22 @@ tests:
         values: '9x120'
       - series: 'spillway_fairness_index{job="spillway",instance="a",destination="d"}'
         values: '0.99x120'
+      - series: 'spillway_web_broker_reachable{job="spillway-web",instance="c"}'
+        values: '1x120'
+      - series: 'spillway_web_requests_total{job="spillway-web",instance="c",route="/v1/send",status="200"}'
+        values: '0+600x120'
+      - series: 'spillway_web_requests_total{job="spillway-web",instance="c",route="/v1/send",status="429"}'
+        values: '0+60x120'
+      - series: 'spillway_web_request_seconds_bucket{job="spillway-web",instance="c",route="/v1/receive",le="4.096"}'
+        values: '0x120'
+      - series: 'spillway_web_request_seconds_bucket{job="spillway-web",instance="c",route="/v1/receive",le="16.384"}'
+        values: '0+60x120'
+      - series: 'spillway_web_request_seconds_bucket{job="spillway-web",instance="c",route="/v1/receive",le="+Inf"}'
+        values: '0+60x120'
+      - series: 'spillway_web_webhooks_total{job="spillway-web",instance="c",hook="h",result="accepted"}'
+        values: '0+1x120'
+      - series: 'spillway_web_webhooks_total{job="spillway-web",instance="c",hook="h",result="unauthenticated"}'
+        values: '0+1x120'
       - series: 'spillway_dispatcher_broker_reachable{job="spillway-dispatcher",instance="b"}'
         values: '1x120'
       - series: 'spillway_dispatcher_destinations_unusable{job="spillway-dispatcher",instance="b"}'
@@ -182,6 +198,22 @@ tests:
         values: '0+60x120'
       - series: 'spillway_fairness_index{job="spillway",instance="a",destination="d"}'
         values: '0.2x120'
+      - series: 'spillway_web_broker_reachable{job="spillway-web",instance="c"}'
+        values: '0x120'
+      - series: 'spillway_web_requests_total{job="spillway-web",instance="c",route="/v1/send",status="200"}'
+        values: '0+600x120'
+      - series: 'spillway_web_requests_total{job="spillway-web",instance="c",route="/v1/send",status="503"}'
+        values: '0+60x120'
+      - series: 'spillway_web_request_seconds_bucket{job="spillway-web",instance="c",route="/v1/send",le="4.096"}'
+        values: '0x120'
+      - series: 'spillway_web_request_seconds_bucket{job="spillway-web",instance="c",route="/v1/send",le="16.384"}'
+        values: '0+60x120'
+      - series: 'spillway_web_request_seconds_bucket{job="spillway-web",instance="c",route="/v1/send",le="+Inf"}'
+        values: '0+60x120'
+      - series: 'spillway_web_webhooks_total{job="spillway-web",instance="c",hook="h",result="accepted"}'
+        values: '0+1x120'
+      - series: 'spillway_web_webhooks_total{job="spillway-web",instance="c",hook="h",result="unauthenticated"}'
+        values: '0+9x120'
       - series: 'spillway_dispatcher_broker_reachable{job="spillway-dispatcher",instance="b"}'
         values: '0x120'
       - series: 'spillway_dispatcher_destinations_unusable{job="spillway-dispatcher",instance="b"}'
@@ -222,6 +254,8 @@ tests:
             value: 1
           - labels: '{alertname="SpillwayGone"}'
             value: 1
+          - labels: '{alertname="SpillwayHookRefuses"}'
+            value: 1
           - labels: '{alertname="SpillwayIngressSaturated"}'
             value: 1
           - labels: '{alertname="SpillwayLeadersChange"}'
@@ -255,4 +289,10 @@ tests:
           - labels: '{alertname="SpillwayTargetUnusable"}'
             value: 1
           - labels: '{alertname="SpillwayUnfair"}'
+            value: 1
+          - labels: '{alertname="SpillwayWebErrors"}'
+            value: 1
+          - labels: '{alertname="SpillwayWebLost"}'
+            value: 1
+          - labels: '{alertname="SpillwayWebSlow"}'
             value: 1

@@ -10,13 +10,14 @@ from pathlib import Path
 import pytest
 from spillway.broker.telemetry import registry
 from spillway.client.dispatcher import metrics as dispatcher
+from spillway.client.web import metrics as web
 from spillway.contract.telemetry.metrics import Metric
 
 ROOT = Path(__file__).resolve().parents[3]
 RULES = ROOT / "helm/spillway/rules/spillway.yaml"
 BOARDS = sorted((ROOT / "helm/spillway/dashboards").glob("*.json"))
 PROMTOOL = shutil.which("promtool")
-METRICS = {m.name: m for m in (*registry.ALL, *dispatcher.ALL)}
+METRICS = {m.name: m for m in (*registry.ALL, *dispatcher.ALL, *web.ALL)}
 OF_THE_SCRAPE = {"instance", "job", "namespace"}  # labels that Prometheus adds
 needs_promtool = pytest.mark.skipif(PROMTOOL is None, reason="promtool is not installed: apt-get install prometheus")
 

@@ -84,7 +84,7 @@ class Batching:
     async def _send(self, caller: Caller, batches: Batches, items: list[Item]) -> None:
         courier, first = self._courier, items[0]
         body, headers = batches.request(items, self._callers.target.content_type)
-        sent = await courier.exchange(caller, first[0].run.tenant, body, headers)
+        sent = await courier.exchange_batch(caller, items, body, headers)
         answer, outcome = sent.exchange.answer, sent.guess
         try:
             with answer.metered(MESSAGE_SECONDS * len(items)):

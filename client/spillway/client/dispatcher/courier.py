@@ -20,17 +20,18 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from spillway.client.dispatcher.answer import Answer
 from spillway.client.dispatcher.attempts import AttemptLog, Exchange
+from spillway.client.dispatcher.batch import Item, message_of
 from spillway.client.dispatcher.blame import Blame, Event, Request
 from spillway.client.dispatcher.callers import Caller, Callers
 from spillway.client.dispatcher.counts import Counts
 from spillway.client.dispatcher.endpoint import parse
-from spillway.client.dispatcher.headers import request_headers, run_headers
+from spillway.client.dispatcher.headers import message_headers, request_headers, run_headers
 from spillway.client.dispatcher.outcome import DELIVERED, RELEASED, Action, Outcome, decide, pressure
 from spillway.client.dispatcher.source import Message, Run, Target
 from spillway.client.errors import SpillwayError
 from spillway.contract.concurrency import WELL_SECONDS, Concurrency
 from spillway.contract.limits import CONCURRENCY_MAX
-from spillway.contract.telemetry.context import TRACEPARENT
+from spillway.contract.telemetry.context import TRACEPARENT, TRACESTATE
 from spillway.contract.telemetry.metrics import Histogram
 from spillway.contract.telemetry.names import STATUS
 
@@ -204,12 +205,7 @@ class Courier:
         """Sends a message of a sampled trace. The receiver's spans become children of the request's span."""
         assert self._tracing is not None
         processing = self._tracing.process(run, message, context)
-        try:
-            _, host, port = parse(self.callers.of(run.tenant, run.endpoint).own.url or self.target.url).origin
-        except ValueError:  # the request fails, and says why
-            host, port = "", 0
-        span = self._tracing.request(self.target.method, host, port or None, message.attempt)
-        headers[TRACEPARENT] = self._tracing.header_of(span)
+        span = self._request_span(self.callers.of(run.tenant, run.endpoint), message.attempt, headers)
 
         error: BaseException | None = None
         why = "cancelled"
@@ -222,6 +218,39 @@ class Courier:
             raise
         finally:
             self._tracing.ended(span, error)
+            processing.end(None, why)
+
+    def _request_span(self, caller: Caller, attempt: int, headers: dict[str, str]) -> Span:
+        """Begins the span of a request, and names it in the headers."""
+        assert self._tracing is not None
+        try:
+            _, host, port = parse(caller.own.url or self.target.url).origin
+        except ValueError:  # the request fails, and says why
+            host, port = "", 0
+        span = self._tracing.request(self.target.method, host, port or None, attempt)
+        headers[TRACEPARENT] = self._tracing.header_of(span)
+        return span
+
+    async def exchange_batch(self, caller: Caller, items: Sequence[Item], body: bytes, headers: dict[str, str]) -> Sent:
+        """Is like `exchange` for a batch. It goes on with the trace of its first sampled message, or else of its first message."""
+        run, first = items[0][0].run, message_of(items[0])
+        tracing = self._tracing
+        processing = tracing and tracing.process_batch(run, (message_of(one).headers for one in items), len(items))
+        if tracing is None or processing is None:
+            if TRACEPARENT in (own := first.headers):
+                headers.update(message_headers({name: own[name] for name in (TRACEPARENT, TRACESTATE) if name in own}))
+            return await self.exchange(caller, run.tenant, body, headers)
+
+        span, why = self._request_span(caller, first.attempt, headers), "cancelled"
+        if state := span.get_span_context().trace_state:
+            headers[TRACESTATE] = state.to_header()
+        try:
+            sent = await self.exchange(caller, run.tenant, body, headers)
+            self._describe(span, sent.exchange.answer, sent.guess)
+            why = "" if sent.guess.action is Action.ACK else sent.guess.action.value
+            return sent
+        finally:
+            span.end()
             processing.end(None, why)
 
     async def _request(self, run: Run, message: Message, headers: dict[str, str], span: Span | None = None) -> Outcome:

@@ -21,12 +21,12 @@ from spillway.client.dispatcher.probes import LIVE, READY, ProbeServer
 from spillway.client.dispatcher.proxy import Proxy
 from spillway.client.dispatcher.status import HOST, status_server
 from spillway.client.errors import InvalidArgument, SpillwayError
-from spillway.client.servers import event_loop, host_and_port
+from spillway.client.servers import event_loop, serve_pages
 from spillway.client.tracing import tracing
 from spillway.contract.telemetry import logs
 from spillway.contract.telemetry.endpoint import is_http
 from spillway.contract.telemetry.metrics import Family
-from spillway.contract.telemetry.scrape import PATH, PageServer, ScrapeServer
+from spillway.contract.telemetry.scrape import PATH, ScrapeServer
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.trace import TracerProvider
@@ -102,9 +102,9 @@ async def dispatch(connection: Connection, patterns: Sequence[str], name: str, g
             pushing = asyncio.create_task(push.run())
             stack.push_async_callback(_send_rest, provider, push, pushing)
         if probe_listen:
-            await _serve(stack, "probes", probe_listen, ProbeServer(dispatcher), READY)
+            await serve_pages(stack, "probes", probe_listen, ProbeServer(dispatcher), READY)
         if metrics_listen:
-            await _serve(stack, "metrics", metrics_listen, ScrapeServer(collected), PATH)
+            await serve_pages(stack, "metrics", metrics_listen, ScrapeServer(collected), PATH)
         if status_port is not None:
             port = await stack.enter_async_context(status_server(dispatcher.status, status_port))
             log.info("status on http://%s:%d/status", HOST, port)
@@ -119,14 +119,6 @@ async def dispatch(connection: Connection, patterns: Sequence[str], name: str, g
         finally:
             for number in (signal.SIGTERM, signal.SIGINT):
                 loop.remove_signal_handler(number)
-
-
-async def _serve(stack: AsyncExitStack, what: str, address: str, server: PageServer, path: str) -> None:
-    """Serves pages until the stack is left. Raises OSError if it cannot listen at the address."""
-    host, port = host_and_port(address)
-    port = await server.start(host, port)
-    stack.push_async_callback(server.stop)
-    log.info("%s on http://%s:%d%s", what, f"[{host}]" if ":" in host else host, port, path)
 
 
 async def _send_rest(provider: TracerProvider, push: MetricsPush, pushing: asyncio.Task[None]) -> None:

@@ -22,6 +22,7 @@ from spillway.client.web.refusals import Refusal, json_response
 from spillway.client.web.requests import token_of
 from spillway.client.web.senders import fault, sender_of
 from spillway.client.web.shares import Customer
+from spillway.client.web.traces import carry_trace
 from spillway.contract.limits import FRAME_BYTES_MAX
 from spillway.v1.simple_service_pb2 import SendRequest
 
@@ -80,6 +81,7 @@ class Hooks:
             if hook.sender == "slack" and field("type") == "url_verification":
                 return json_response({"challenge": field("challenge")})
             wanted = _request(hook, _headers(request), body, field)
+            carry_trace(request, wanted)
         if hook.secrets:
             response = await self._store_signed(hook, wanted)
         else:

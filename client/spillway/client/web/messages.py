@@ -11,6 +11,7 @@ from spillway.client.web.parse_time import Work
 from spillway.client.web.receiving import Receiving
 from spillway.client.web.refusals import invalid, json_response, of_item
 from spillway.client.web.requests import token_of
+from spillway.client.web.traces import carry_trace
 from spillway.contract.items import deciding
 from spillway.v1 import simple_service_pb2 as pb
 
@@ -28,12 +29,14 @@ class Messages:
             raise invalid("destination", "ends with '/'; leave that out, or write %2F if it belongs to the name")
         with work:
             wanted = records.of_raw(request.match_info["destination"], request.query, request.headers, body)
+            carry_trace(request, wanted)
         return answer_for_one(await self._joining.send(wanted, token_of(request)))
 
     async def send(self, request: web.Request, body: bytes, work: Work) -> web.Response:
         """Stores many messages."""
         with work:
             wanted = records.of_json(body, request.headers)
+            carry_trace(request, wanted)
         result = await self._joining.send(wanted, token_of(request))
         errors = _listed(result, len(wanted.records), wanted.list_errors)
         return json_response({"receipts": [_receipt(one) for one in result.receipts], "errors": errors})

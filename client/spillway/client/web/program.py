@@ -29,6 +29,7 @@ from spillway.client.web.application import STOP, application
 from spillway.client.web.connections import Connection, close_late, drain
 from spillway.client.web.hook_file import load_hooks
 from spillway.client.web.nodes import Nodes
+from spillway.client.web.telemetry import Telemetry
 from spillway.contract.listening import bound_host
 from spillway.contract.telemetry import logs
 
@@ -58,6 +59,13 @@ def parser() -> argparse.ArgumentParser:
                      help="a DNS name by which it is called, on loopback or with --allow-insecure; may be repeated")
     out.add_argument("--grace-seconds", type=_up_to(3600), default=GRACE_SECONDS,
                      help="on SIGTERM, how long to wait for requests under way (default: %(default)s)")
+    out.add_argument("--metrics-listen", metavar="HOST:PORT", default=os.environ.get("SPILLWAY_WEB_METRICS_LISTEN", ""),
+                     help="serve GET /metrics for Prometheus there (default: do not; variable SPILLWAY_WEB_METRICS_LISTEN)")
+    out.add_argument("--otlp-endpoint", metavar="URL", default=os.environ.get("SPILLWAY_OTLP_ENDPOINT", ""),
+                     help="collector for metrics and traces that takes OTLP over HTTP, such as http://host:4318 (default: none; variable"
+                          " SPILLWAY_OTLP_ENDPOINT)")
+    out.add_argument("--trace-sample-ratio", type=_up_to(1), metavar="RATIO", default=0.0,
+                     help="for how many of the requests without a trace it begins one, 0 to 1 (default: none)")
     out.add_argument("--log-format", choices=logs.FORMATS, default=os.environ.get("SPILLWAY_LOG_FORMAT", "text"),
                      help="json writes one object a line (default: %(default)s; variable SPILLWAY_LOG_FORMAT)")
     out.add_argument("--log-level", choices=("debug", "info", "warning", "error"), default="info", help="(default: %(default)s)")
@@ -87,22 +95,27 @@ async def serve(options: argparse.Namespace) -> None:
                                  tls_server_name=connection.tls_server_name or ""))
     own = Security(token=connection.token or "", token_file=connection.token_file or "")
     nodes = Nodes(connection.address, channels, needs_tokens=public)
-    made = application(nodes, load_hooks(options.hooks) if options.hooks else {}, own.token, None if public else options.host,
+    hooks = load_hooks(options.hooks) if options.hooks else {}
+    made = application(nodes, hooks, own.token, None if public else options.host,
                        options.allow_origin)
+    telemetry = Telemetry(nodes, hooks)
+    if options.metrics_listen or options.otlp_endpoint:
+        made.middlewares.append(telemetry.measure)
     runner = web.AppRunner(made, handler_cancellation=True, shutdown_timeout=CLOSE_SECONDS)
     await runner.setup()
     assert runner.server is not None
     watching, closing = asyncio.create_task(nodes.watch()), asyncio.create_task(close_late(runner.server))
     try:
-        listener = await asyncio.get_running_loop().create_server(partial(Connection, runner.server), bound_host(host, port), port,
-                                                                  ssl=tls, backlog=4096)
-        where = f"http{'s' if tls else ''}://{options.listen.rpartition(':')[0]}:{listener.sockets[0].getsockname()[1]}"
-        print(f"spillway: the console and the HTTP calls are at {where}", file=sys.stderr, flush=True)
-        await stopped.wait()
-        listener.close()
-        made[STOP]()
-        if cut := await drain(runner.server, options.grace_seconds):
-            log.warning("%d requests did not finish within --grace-seconds, and are cut off", cut)
+        async with telemetry.publishing(runner.server, options.metrics_listen, options.otlp_endpoint, options.trace_sample_ratio):
+            listener = await asyncio.get_running_loop().create_server(partial(Connection, runner.server), bound_host(host, port), port,
+                                                                      ssl=tls, backlog=4096)
+            where = f"http{'s' if tls else ''}://{options.listen.rpartition(':')[0]}:{listener.sockets[0].getsockname()[1]}"
+            print(f"spillway: the console and the HTTP calls are at {where}", file=sys.stderr, flush=True)
+            await stopped.wait()
+            listener.close()
+            made[STOP]()
+            if cut := await drain(runner.server, options.grace_seconds):
+                log.warning("%d requests did not finish within --grace-seconds, and are cut off", cut)
     finally:
         await runner.cleanup()
         watching.cancel()

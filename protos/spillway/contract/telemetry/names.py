@@ -6,6 +6,7 @@ from __future__ import annotations
 
 SCHEMA_URL = "https://opentelemetry.io/schemas/1.38.0"
 SCOPE = "spillway"
+LINKS_MAX = 128  # SDKs keep no more links of a span
 
 SYSTEM = "messaging.system"
 SYSTEM_NAME = "spillway"
@@ -22,6 +23,8 @@ ERROR_TYPE = "error.type"
 SERVER_ADDRESS = "server.address"
 SERVER_PORT = "server.port"
 METHOD = "http.request.method"
+ROUTE = "http.route"
+SCHEME = "url.scheme"
 STATUS = "http.response.status_code"
 # Our own names, where the conventions have none.
 TENANT = "spillway.tenant"

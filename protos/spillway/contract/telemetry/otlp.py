@@ -12,6 +12,7 @@ import asyncio
 import gzip
 import http.client
 import logging
+import math
 import os
 import queue
 import ssl
@@ -33,6 +34,8 @@ from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 from spillway.contract.telemetry import names, span_wire
 from spillway.contract.telemetry.metrics import COUNTER, Family, Histogram, Metric, Sample
 from spillway.contract.version import VERSION
+
+log = logging.getLogger(__name__)
 
 PUSH_SECONDS = 15.0
 EXPORT_SECONDS = 5.0  # for one request
@@ -99,12 +102,11 @@ class SpanSender:
         self._around = span_wire.envelope(attributes, names.SCOPE, VERSION, names.SCHEMA_URL)
         self._url = url(endpoint, "traces")
         self._headers = {"Content-Type": "application/x-protobuf", "User-Agent": f"spillway/{VERSION}", **_headers()}
-        self._gzip = os.environ.get("OTEL_EXPORTER_OTLP_COMPRESSION") == "gzip"
+        self._gzip = _variable("COMPRESSION").strip().lower() == "gzip"
         if self._gzip:
             self._headers["Content-Encoding"] = "gzip"
-        self._context = None
-        if endpoint.startswith("https:"):
-            self._context = ssl.create_default_context(cafile=os.environ.get("OTEL_EXPORTER_OTLP_CERTIFICATE"))
+        self._context: ssl.SSLContext | None = None
+        self._complained = False
         self._waiting: deque[bytes] = deque()
         self._stopping = threading.Event()
         self.lost = 0
@@ -134,18 +136,39 @@ class SpanSender:
                     self._send(span_wire.request(self._around, spans))
                 except (OSError, http.client.HTTPException):
                     self.lost += len(spans)
+                    self._context = None  # the files may have been renewed
 
     def _send(self, body: bytes) -> None:
         if self._gzip:
             body = gzip.compress(body, 1)
+        if self._context is None and self._url.lower().startswith("https:"):
+            self._context = self._tls()
         asked = urllib.request.Request(self._url, body, self._headers)  # noqa: S310 (the setting allows http and https only)
         with urllib.request.urlopen(asked, timeout=EXPORT_SECONDS, context=self._context) as answer:  # noqa: S310
             answer.read(ANSWER_BYTES_MAX)
 
+    def _tls(self) -> ssl.SSLContext:
+        try:
+            context = ssl.create_default_context(cafile=_variable("CERTIFICATE") or None)
+            if certificate := _variable("CLIENT_CERTIFICATE"):
+                context.load_cert_chain(certificate, _variable("CLIENT_KEY") or None, password="")
+        except OSError as error:
+            if not self._complained:
+                log.error("spans are lost: OTEL_EXPORTER_OTLP_CERTIFICATE, _CLIENT_CERTIFICATE and _CLIENT_KEY must name PEM files: %s",
+                          error)
+            self._complained = True
+            raise
+        return context
+
+
+def _variable(name: str) -> str:
+    """Returns one of OpenTelemetry's environment variables for spans. The one for traces wins over the one for all signals."""
+    return os.environ.get(f"OTEL_EXPORTER_OTLP_TRACES_{name}") or os.environ.get(f"OTEL_EXPORTER_OTLP_{name}", "")
+
 
 def _headers() -> dict[str, str]:
     """Returns the headers that OTEL_EXPORTER_OTLP_HEADERS adds to each request."""
-    pairs = (part.partition("=") for part in os.environ.get("OTEL_EXPORTER_OTLP_HEADERS", "").split(",") if "=" in part)
+    pairs = (part.partition("=") for part in _variable("HEADERS").split(",") if "=" in part)
     return {unquote(name.strip()): unquote(value.strip()) for name, _, value in pairs}
 
 
@@ -191,7 +214,7 @@ class MetricsPush:
 
 def metrics_data(families: Iterable[Family], who: Resource, started_ns: int, now_ns: int) -> sdk.MetricsData:
     """Converts families to OpenTelemetry's form. Counts are sums since the start."""
-    metrics = [sdk.Metric(_name(f.metric), f.metric.help, f.metric.unit, _points(f.metric, f.samples, started_ns, now_ns))
+    metrics = [sdk.Metric(_name(f.metric), f.metric.help, _unit(f.metric), _points(f.metric, f.samples, started_ns, now_ns))
                for f in families if f.samples]
     return sdk.MetricsData([sdk.ResourceMetrics(who, [sdk.ScopeMetrics(SCOPE, metrics, names.SCHEMA_URL)], names.SCHEMA_URL)])
 
@@ -199,6 +222,11 @@ def metrics_data(families: Iterable[Family], who: Resource, started_ns: int, now
 def _name(metric: Metric) -> str:
     """Returns the name in OpenTelemetry: without `_total`, which a Prometheus behind a collector adds again."""
     return metric.name.removesuffix("_total")
+
+
+def _unit(metric: Metric) -> str:
+    """Leaves out the unit 1, for which a Prometheus behind a collector adds `_ratio` to the name."""
+    return "" if metric.unit == "1" else metric.unit
 
 
 def _points(metric: Metric, samples: list[Sample], started_ns: int, now_ns: int) -> sdk.Sum | sdk.Gauge | sdk.Histogram:
@@ -210,9 +238,9 @@ def _points(metric: Metric, samples: list[Sample], started_ns: int, now_ns: int)
             counts = value.buckets(metric.powers)
             total = value.total / metric.per_second
             histograms.append(sdk.HistogramDataPoint(attributes, started_ns, now_ns, sum(counts), total, counts, metric.bounds,
-                                                     float("inf"), float("-inf")))
-        else:
-            numbers.append(sdk.NumberDataPoint(attributes, started_ns, now_ns, value))
+                                                     min=None, max=None))  # type: ignore[arg-type]  # optional in the protocol
+        elif math.isfinite(value):  # some backends drop a whole request for one such point, or if a series changes its type
+            numbers.append(sdk.NumberDataPoint(attributes, started_ns, now_ns, float(value) if metric.unit == "s" else value))
     if histograms:
         return sdk.Histogram(histograms, cumulative)
     return sdk.Sum(numbers, cumulative, True) if metric.kind == COUNTER else sdk.Gauge(numbers)

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 
 from spillway.contract.varint import varint
 
-INTERNAL = 1  # Span.kind
+INTERNAL, SERVER = 1, 2  # Span.kind
 _TIMES = struct.Struct("<BQBQ")  # start_time_unix_nano = 7, end_time_unix_nano = 8
 _times = _TIMES.pack
 _ROOT, _CHILD = struct.pack("<BBI", 0x85, 0x01, 0x101), struct.pack("<BBI", 0x85, 0x01, 0x301)  # flags = 16; sampled, parent elsewhere
@@ -43,9 +43,14 @@ class Attribute:
         return _sized(self._tag, self._key + _sized(b"\x12", b"\x18" + varint(value)))
 
 
-def named(name: str) -> bytes:
+def named(name: str, kind: int = INTERNAL) -> bytes:
     """Encodes the name and the kind of a span."""
-    return _sized(b"\x2a", name.encode()) + bytes((0x30, INTERNAL))
+    return _sized(b"\x2a", name.encode()) + bytes((0x30, kind))
+
+
+def link(trace_id: bytes, span_id: bytes) -> bytes:
+    """Encodes a link to another span. It may stand wherever an attribute may."""
+    return _sized(b"\x6a", b"\x0a\x10" + trace_id + b"\x12\x08" + span_id)
 
 
 def span(trace_id: bytes, span_id: bytes, parent_id: bytes, what: bytes, begin_ns: int, end_ns: int, failed: bool) -> bytes:

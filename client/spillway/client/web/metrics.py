@@ -1,0 +1,62 @@
+"""Defines every metric of `spillway web`, and counts requests in plain integers.
+
+Callers choose no label: a route is a pattern, and hooks come from the operator's file.
+"""
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping
+from itertools import islice
+
+from spillway.contract.telemetry import process
+from spillway.contract.telemetry.metrics import Family, Histogram, Metric, Sample, Value
+
+HOOKS_MAX = 256  # with series of their own
+OTHER_HOOKS = "(other)"  # no hook can have this name
+HUNG_UP = 499  # as in the logs of nginx
+
+REQUESTS = Metric("spillway_web_requests_total", "counter", "{request}",
+                  "Requests by the status of their response; 499 if the caller hung up.", "Do callers get errors?", ("route", "status"))
+SECONDS = Metric("spillway_web_request_seconds", "histogram", "s", "Requests, from their head to their response.",
+                 "How long do callers wait? `/v1/receive` waits on purpose.", ("route",), (0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 12, 14, 16), 1000)
+WEBHOOKS = Metric("spillway_web_webhooks_total", "counter", "{request}",
+                  "POST requests to hooks: accepted, unauthenticated (401), refused (other 4xx) or failed (5xx).",
+                  "Is a hook's secret wrong, or are its webhooks lost?", ("hook", "result"))
+IN_FLIGHT = Metric("spillway_web_in_flight", "gauge", "{request}", "Requests under way.", "Do requests pile up?")
+CONNECTIONS = Metric("spillway_web_connections", "gauge", "{connection}", "Open connections.", "How many callers are there?")
+REACHABLE = Metric("spillway_web_broker_reachable", "gauge", "1", "1 while a node takes its calls, else 0.", "Does it see the cluster?")
+SPANS = Metric("spillway_web_spans_total", "counter", "{span}",
+               "Spans that were made, dropped beyond the limit for a second, or lost as the collector did not take them.",
+               "Are traces whole?", ("result",))
+ALL = [REQUESTS, SECONDS, WEBHOOKS, IN_FLIGHT, CONNECTIONS, REACHABLE, SPANS, *process.ALL]
+_RESULTS = ("accepted", "unauthenticated", "refused", "failed")
+
+
+class Meter:
+    """Counts the requests of one server."""
+
+    def __init__(self, hooks: Iterable[str]) -> None:
+        self.in_flight = 0
+        self._requests: Counter[tuple[str, int]] = Counter()
+        self._milliseconds: defaultdict[str, Histogram] = defaultdict(Histogram)
+        self._hooks = {name: name if i < HOOKS_MAX else OTHER_HOOKS for i, name in enumerate(hooks)}
+        # They start at 0, or Prometheus would miss the first webhook that fails.
+        self._webhooks = {(label, result): 0 for label in islice(self._hooks.values(), HOOKS_MAX + 1) for result in _RESULTS}
+
+    def count(self, route: str, status: int, seconds: float, hook: str | None) -> None:
+        """Counts a request that has ended."""
+        self._requests[route, status] += 1
+        self._milliseconds[route].add(int(seconds * 1000))
+        if hook in self._hooks:
+            result = "accepted" if status < 400 else "unauthenticated" if status == 401 else "refused" if status < 500 else "failed"
+            self._webhooks[self._hooks[hook], result] += 1
+
+    def families(self, connections: int, reachable: bool, spans: Mapping[str, int]) -> list[Family]:
+        """Returns all metrics as they are now."""
+        single: dict[Metric, Value] = {IN_FLIGHT: self.in_flight, CONNECTIONS: connections, REACHABLE: int(reachable), **process.values()}
+        samples: dict[Metric, list[Sample]] = {
+            REQUESTS: [((route, str(status)), count) for (route, status), count in self._requests.items()],
+            SECONDS: [((route,), histogram) for route, histogram in self._milliseconds.items()],
+            WEBHOOKS: list(self._webhooks.items()), SPANS: [((result,), count) for result, count in spans.items()],
+            **{metric: [((), value)] for metric, value in single.items()}}
+        return [Family(metric, samples.get(metric, [])) for metric in ALL]

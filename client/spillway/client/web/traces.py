@@ -1,0 +1,102 @@
+"""Passes the trace of a request on to its messages, and makes a span for a sampled request."""
+from __future__ import annotations
+
+import os
+import random
+import time
+from collections.abc import Callable
+from contextvars import ContextVar
+
+from aiohttp import web
+from spillway.contract.limits import FRAME_BYTES_MAX, HTTP_HEADERS_BYTES_MAX
+from spillway.contract.telemetry import names
+from spillway.contract.telemetry.context import TRACEPARENT, TRACESTATE, of_headers, parse, state_of_headers
+from spillway.contract.telemetry.span_wire import SERVER, Attribute, link, named, span
+from spillway.v1.message_pb2 import Message
+from spillway.v1.simple_service_pb2 import SendRequest
+
+SPANS_PER_SECOND_MAX = 1000  # as for a node
+LINKS_PER_SECOND_MAX = 10_000  # each costs a few microseconds, and stays in memory while the collector is slow
+_SPAN: ContextVar[Span | None] = ContextVar("span", default=None)  # each request has a task of its own
+_METHODS = frozenset(("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"))
+_METHOD, _ROUTE, _SCHEME, _STATUS, _ERROR_TYPE, _COUNT = map(Attribute, (
+    names.METHOD, names.ROUTE, names.SCHEME, names.STATUS, names.ERROR_TYPE, names.BATCH_COUNT))
+
+
+class Span:
+    """Holds the span of a request under way."""
+
+    def __init__(self, trace_id: bytes, parent_id: bytes) -> None:
+        self.trace_id, self.parent_id, self.id = trace_id, parent_id, os.urandom(8)
+        self.begin_ns = time.time_ns()
+        self.messages = 0
+        self.others: set[str] = set()  # the traceparents that its messages brought along
+
+
+class Tracing:
+    """Makes the spans of one server. `emit` takes each, encoded, and must not block."""
+
+    def __init__(self, emit: Callable[[bytes], None], ratio: float, clock: Callable[[], float] = time.monotonic) -> None:
+        self._emit = emit
+        self._ratio = ratio
+        self._clock = clock
+        self._second = self._spans_left = self._links_left = -1
+        self.made = self.dropped = 0
+
+    def begin(self, request: web.Request) -> Span | None:
+        """Begins the span of a request, if its caller's trace is sampled, or it has none and chance decides so."""
+        parent = of_headers(request.headers)
+        if not (random.random() < self._ratio if parent is None else parent.sampled):  # noqa: S311 (only a sample)
+            return None
+        if (second := int(self._clock())) != self._second:
+            self._second, self._spans_left, self._links_left = second, SPANS_PER_SECOND_MAX, LINKS_PER_SECOND_MAX
+        if not self._spans_left:
+            self.dropped += 1
+            return None
+        self._spans_left -= 1
+        made = Span(os.urandom(16), b"") if parent is None else Span(parent.trace_id.to_bytes(16), parent.span_id.to_bytes(8))
+        _SPAN.set(made)
+        return made
+
+    def end(self, made: Span, request: web.Request, route: str, status: int) -> None:
+        """Sends a span."""
+        method = request.method if request.method in _METHODS else "_OTHER"
+        parts = [named(f"{method} {route}", SERVER), _METHOD.text(method), _ROUTE.text(route), _SCHEME.text(request.scheme),
+                 _STATUS.number(status)]
+        if status >= 500:
+            parts.append(_ERROR_TYPE.text(str(status)))
+        if made.messages:
+            parts.append(_COUNT.number(made.messages))
+        if len(made.others) <= self._links_left:
+            self._links_left -= len(made.others)
+            parts += [link(one.trace_id.to_bytes(16), one.span_id.to_bytes(8)) for one in map(parse, made.others) if one and one.sampled]
+        self.made += 1
+        self._emit(span(made.trace_id, made.id, made.parent_id, b"".join(parts), made.begin_ns, time.time_ns(), status >= 500))
+
+
+def carry_trace(request: web.Request, wanted: SendRequest) -> None:
+    """Gives the request's trace to each message that has none of its own, unless it would then be too large for the nodes."""
+    made, given = _SPAN.get(), request.headers.get(TRACEPARENT)
+    if made is not None:
+        made.messages = len(wanted.records)
+        trace = {TRACEPARENT: f"00-{made.trace_id.hex()}-{made.id.hex()}-01"}
+    elif given and parse(given):
+        trace = {TRACEPARENT: given}
+    else:
+        return
+
+    room = (FRAME_BYTES_MAX - wanted.ByteSize()) // max(1, len(wanted.records)) - 16  # lengths grow, too, and the call gets an ending
+    state = state_of_headers(request.headers)
+    choices = [{**trace, TRACESTATE: state}, trace] if state and state.isascii() else [trace]
+    extra = next((data for one in choices if len(data := Message(headers=one).SerializeToString()) <= room), b"")
+    for record in wanted.records:
+        message = record.message
+        if headers := message.headers:
+            own = headers.get(TRACEPARENT)
+            if own is not None and own != given:
+                if made is not None and len(made.others) < names.LINKS_MAX:
+                    made.others.add(own)
+                continue
+            if message.ByteSize() - len(message.payload) + len(extra) > HTTP_HEADERS_BYTES_MAX:
+                continue
+        message.MergeFromString(extra)
