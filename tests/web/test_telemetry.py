@@ -38,6 +38,8 @@ async def collector():
 def test_lists_keep_the_trace_of_their_request_without_a_collector(server):
     assert server.request("/v1/send", listed("kept"), HEADERS)[0] == 200
     assert [one["message"]["headers"] for one in server.take("kept", 3)] == [HEADERS, HEADERS | {"a": "b"}, OWN]
+    assert server.request("/segment/kept/acme/v1/batch", {"batch": [{"type": "page", "userId": "u"}] * 2}, HEADERS)[0] == 200
+    assert all(one["message"]["headers"].items() >= HEADERS.items() for one in server.take("kept", 2))
 
 
 @pytest.mark.parametrize(("message", "kept"), [

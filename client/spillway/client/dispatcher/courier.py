@@ -234,9 +234,9 @@ class Courier:
     async def exchange_batch(self, caller: Caller, items: Sequence[Item], body: bytes, headers: dict[str, str]) -> Sent:
         """Is like `exchange` for a batch. It goes on with the trace of its first sampled message, or else of its first message."""
         run, first = items[0][0].run, message_of(items[0])
-        tracing = self._tracing
-        processing = tracing and tracing.process_batch(run, (message_of(one).headers for one in items), len(items))
-        if tracing is None or processing is None:
+        each = (message_of(one).headers for one in items)
+        processing = None if self._tracing is None else self._tracing.process_batch(run, each, len(items))
+        if processing is None:
             if TRACEPARENT in (own := first.headers):
                 headers.update(message_headers({name: own[name] for name in (TRACEPARENT, TRACESTATE) if name in own}))
             return await self.exchange(caller, run.tenant, body, headers)

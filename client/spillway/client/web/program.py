@@ -96,8 +96,7 @@ async def serve(options: argparse.Namespace) -> None:
     own = Security(token=connection.token or "", token_file=connection.token_file or "")
     nodes = Nodes(connection.address, channels, needs_tokens=public)
     hooks = load_hooks(options.hooks) if options.hooks else {}
-    made = application(nodes, hooks, own.token, None if public else options.host,
-                       options.allow_origin)
+    made = application(nodes, hooks, own.token, None if public else options.host, options.allow_origin)
     telemetry = Telemetry(nodes, hooks)
     if options.metrics_listen or options.otlp_endpoint:
         made.middlewares.append(telemetry.measure)

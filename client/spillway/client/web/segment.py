@@ -17,6 +17,7 @@ from spillway.client.web.refusals import Refusal, invalid, json_response, of_ite
 from spillway.client.web.requests import checked_token, token_of
 from spillway.client.web.shares import Customer
 from spillway.client.web.tokens import Place, Tokens
+from spillway.client.web.traces import carry_trace
 from spillway.contract.items import deciding
 from spillway.contract.text import printable
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT
@@ -81,6 +82,7 @@ class Segment:
         place, count = await self._place(request, key), len(given.batch)
         with work.continued():
             wanted, positions, rejected = segment_events.records(given, *place, datetime.now(UTC))
+            carry_trace(request, wanted)
         del given  # it is larger than the body, and counts towards no share
 
         errors = (await self._joining.send(wanted, key)).errors if positions else []

@@ -238,7 +238,7 @@ def _points(metric: Metric, samples: list[Sample], started_ns: int, now_ns: int)
             counts = value.buckets(metric.powers)
             total = value.total / metric.per_second
             histograms.append(sdk.HistogramDataPoint(attributes, started_ns, now_ns, sum(counts), total, counts, metric.bounds,
-                                                     min=None, max=None))  # type: ignore[arg-type]  # optional in the protocol
+                                                     min=None, max=None))  # optional in the protocol
         elif math.isfinite(value):  # some backends drop a whole request for one such point, or if a series changes its type
             numbers.append(sdk.NumberDataPoint(attributes, started_ns, now_ns, float(value) if metric.unit == "s" else value))
     if histograms:
