@@ -133,6 +133,10 @@ class Refused(Exception):
 class Context:
     """Stands in for gRPC's context of a call."""
 
+    def invocation_metadata(self) -> tuple[tuple[str, Any], ...]:
+        """Returns the caller's metadata."""
+        return ()
+
     async def abort(self, code: Any, details: str = "", trailing_metadata: Any = ()) -> None:
         """Ends the call."""
         raise Refused(code, details)

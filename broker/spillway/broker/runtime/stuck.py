@@ -95,11 +95,11 @@ class Stuck:
         known = self._since.get(destination_of(prefix), {})
         return [prefix] * (prefix in known) if exact else [queue for queue in known if queue.startswith(prefix)]
 
-    def first(self, prefix: bytes, after: Place, limit: int) -> list[tuple[Place, bytes]]:
+    def first(self, prefix: bytes, after: Place, limit: int, wanted: Callable[[bytes], bool] | None = None) -> list[tuple[Place, bytes]]:
         """Returns up to `limit` stuck queues whose names begin with `prefix`, with their places, which are all behind `after`. Those that
-        have been stuck longest come first."""
+        have been stuck longest come first. `wanted` chooses among them."""
         found = [(since, queue) for queue, since in self._since.get(destination_of(prefix), {}).items()
-                 if since >= after[0] and queue.startswith(prefix)]
+                 if since >= after[0] and queue.startswith(prefix) and (wanted is None or wanted(queue))]
         # There may be tens of thousands of queues, and the node has others to serve: so places are made only for a few.
         later = nsmallest(limit, [since for since, _ in found if since > after[0]])
         last = later[-1] if len(later) == limit else 1 << 63

@@ -19,7 +19,7 @@ from spillway.broker.errors import PermissionDenied, TooMuch, Unauthenticated
 from spillway.broker.services.around import around
 from spillway.broker.services.audit import Audit, asked, gather, target_of
 from spillway.broker.services.lookups import Lookups
-from spillway.broker.services.own_tenants import for_own_tenants
+from spillway.broker.services.own_tenants import for_own_tenants, names_tenant
 from spillway.broker.services.principal import Authenticator, Principal, current, enter
 from spillway.broker.services.quotas import Quotas, enter_quota
 from spillway.broker.services.status import abort
@@ -47,10 +47,7 @@ Pair = tuple[str, str]  # destination, tenant; ANY: all of them
 
 
 def _tenant(request: Any) -> str:
-    field = request.DESCRIPTOR.fields_by_name.get("tenant")
-    if field is None or (field.has_presence and not request.HasField("tenant")):
-        return ANY
-    return str(request.tenant)
+    return str(request.tenant) if names_tenant(request) else ANY
 
 
 def _route(request: Any) -> Iterable[Pair]:
@@ -259,7 +256,7 @@ def check(method: str, request: Any, principal: Principal) -> None:
         if method == _ADMIN + "ListDestinationStats" and not grants.whole(ADMIN):  # an empty answer would look as if all were well
             raise PermissionDenied(f"{principal.name} has admin scopes for single tenants only, but counts are for whole destinations")
         return
-    if method in _BY_TENANT and grants.touches(request.destination, ADMIN) and _tenant(request) == ANY:
+    if method in _BY_TENANT and grants.touches(request.destination, ADMIN) and not names_tenant(request):
         return
     for destination, tenant in _PAIRS[method](request) if method in _PAIRS else ((ANY, ANY),):
         if not grants.allows(ADMIN, destination, tenant):

@@ -7,7 +7,7 @@ from typing import Any
 
 import grpc
 from spillway.broker.core import features
-from spillway.broker.core.rows import DeadRow, sequence_of
+from spillway.broker.core.rows import DEAD, DeadRow, sequence_of
 from spillway.broker.errors import NotFound, RequestError, TooMuch, Unavailable
 from spillway.broker.runtime.budgets import Budgets
 from spillway.broker.runtime.context import Context
@@ -19,6 +19,7 @@ from spillway.broker.services.names import check_name
 from spillway.broker.services.pages import PAGE_BYTES_MAX, page_size, shard_position, shard_token
 from spillway.broker.services.redrive import Redrive
 from spillway.broker.services.scopes import scope_of_request
+from spillway.broker.services.seen import Seen, seen_in
 from spillway.broker.services.shard_leaders import (
     CALL_SECONDS,
     LONG_CALL_SECONDS,
@@ -56,13 +57,14 @@ class DeadLetters:
             check_name("tenant", tenant, empty=True)
         size = page_size(request.page_size)
         shard, after = shard_position(request.page_token, self._shards.count)
-        response = await self._page(request, tenant, size, shard, after)
+        seen = seen_in(request.destination, context, self._shards.peer)
+        response = await self._page(request, tenant, seen, size, shard, after)
         while not response.dead_letters and response.next_page_token and not self._shards.peer:
             shard, after = shard_position(response.next_page_token, self._shards.count)
-            response = await self._page(request, tenant, size, shard, after)
+            response = await self._page(request, tenant, seen, size, shard, after)
         return response
 
-    async def _page(self, request: pb.ListDeadLettersRequest, tenant: str | None, size: int, shard: int,
+    async def _page(self, request: pb.ListDeadLettersRequest, tenant: str | None, seen: Seen, size: int, shard: int,
                     after: bytes) -> pb.ListDeadLettersResponse:
         """Returns one page of one shard, from its leader. It may be empty. Raises Unavailable."""
         leader = await self._shards.find(shard)
@@ -70,27 +72,25 @@ class DeadLetters:
             forwarded = pb.ListDeadLettersRequest()
             forwarded.CopyFrom(request)
             forwarded.page_token = shard_token(shard, after)
-            page: pb.ListDeadLettersResponse = await self._shards.at(leader, "ListDeadLetters", forwarded, timeout=CALL_SECONDS)
+            page: pb.ListDeadLettersResponse = await self._shards.at(leader, "ListDeadLetters", forwarded, timeout=CALL_SECONDS,
+                                                                     metadata=seen.metadata)
             return page
 
-        response = pb.ListDeadLettersResponse()
+        response = pb.ListDeadLettersResponse(next_page_token=shard_token(shard + 1) if shard < self._shards.count else "")
         bytes_left = PAGE_BYTES_MAX
-        more = True
-        while more and len(response.dead_letters) < size and bytes_left > 0:
-            found = await self._read(self._shards.shards[shard], request.destination, tenant, after, AT_ONCE)
-            more = len(found) == AT_ONCE
+        start: bytes | None = after
+        while start is not None:
+            found = await self._read(self._shards.shards[shard], request.destination, tenant, start, AT_ONCE)
             for key, row in found:
+                if not seen.has(row.queue):
+                    continue
                 if len(response.dead_letters) == size or bytes_left <= 0:
-                    more = True
-                    break
+                    response.next_page_token = shard_token(shard, after)
+                    return response
                 response.dead_letters.append(_dead_letter(shard, key, row))
                 bytes_left -= len(row.body)
                 after = key
-
-        if more:
-            response.next_page_token = shard_token(shard, after)
-        elif shard < self._shards.count:
-            response.next_page_token = shard_token(shard + 1)
+            start = _following(*found[-1], seen) if len(found) == AT_ONCE else None
         return response
 
     async def PurgeDeadLetters(self, request: pb.PurgeDeadLettersRequest, context: Any) -> pb.PurgeDeadLettersResponse:
@@ -276,6 +276,14 @@ class DeadLetters:
                     yield back
         async for back in redrive.finish():
             yield back
+
+
+def _following(key: bytes, row: DeadRow, seen: Seen) -> bytes | None:
+    """Returns the key after which a list goes on; None if nothing more may be seen."""
+    if seen.has(row.queue):
+        return key
+    name = seen.next_from(row.queue)
+    return None if name is None else DEAD + name
 
 
 def _dead_letter(shard: int, key: bytes, row: DeadRow) -> pb.DeadLetter:

@@ -18,6 +18,7 @@ from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.names import check_reason, duration_ms
 from spillway.broker.services.pages import no_token, page_size, take_page, token, token_bytes
 from spillway.broker.services.scopes import gate_of
+from spillway.broker.services.seen import seen_in
 from spillway.broker.services.shard_leaders import CALL_SECONDS, SHARDS_METADATA, ShardLeaders, metadata_of
 from spillway.v1 import admin_service_pb2 as pb
 
@@ -98,6 +99,7 @@ class OperatedGates:
         await self._leader.check_scope(request.destination)
         size = page_size(request.page_size)
         after = _key_of_token(request.page_token)
+        seen = seen_in(request.destination, context, self._shards.peer)
         found: dict[Key, pb.Gate] = {}
         ends: list[Key] = []
         for gate in self._closed_by_failures(request.destination):
@@ -106,14 +108,19 @@ class OperatedGates:
             for gate in self._operators_gates(request.destination):
                 _merge(found, gate)
             pages: list[pb.ListGatesResponse] = await asyncio.gather(*(
-                self._shards.at(node, "ListGates", request, timeout=CALL_SECONDS) for node in self._shards.others()))
+                self._shards.at(node, "ListGates", request, timeout=CALL_SECONDS, metadata=seen.metadata)
+                for node in self._shards.others()))
             for page in pages:
                 for gate in page.gates:
                     _merge(found, gate)
                 if page.next_page_token:  # that node has more behind these, so this page must not go further
                     ends.append(_key(page.gates[-1]))
-        keys = sorted(key for key in found if (after is None or key > after) and all(key <= end for end in ends))
+        keys = sorted(key for key, gate in found.items() if (after is None or key > after) and all(key <= end for end in ends)
+                      and (not gate.HasField("tenant") or gate.tenant in seen))
         gates, more = take_page(keys, size, found.__getitem__)
+        if ends and not gates:  # only an older node, which does not know `seen`, sends a page of others' gates
+            request.page_token = _token_of(found[min(ends)])
+            return await self.ListGates(request, context)
         return pb.ListGatesResponse(gates=gates, next_page_token=_token_of(gates[-1]) if more or ends else "")
 
     def _closed_by_failures(self, destination: str) -> list[pb.Gate]:

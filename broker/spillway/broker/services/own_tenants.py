@@ -1,4 +1,7 @@
-"""Limits lists to the entries that a caller may see if its token covers only some tenants of a destination."""
+"""Limits lists to the entries that a caller may see if its token covers only some tenants of a destination.
+
+The lists leave others out themselves (`seen`), but nodes of older versions do not. So their entries are checked once more here.
+"""
 from __future__ import annotations
 
 import asyncio
@@ -19,7 +22,7 @@ def for_own_tenants(handler: Any) -> Any:
 
     async def answer(request: Any, context: Any) -> Any:
         grants = current().grants
-        if grants is None or _names_tenant(request) or grants.allows(ADMIN, request.destination):
+        if grants is None or names_tenant(request) or grants.allows(ADMIN, request.destination):
             return await inner(request, context)
         tenants = grants.tenants(request.destination)
         if len(tenants) == 1 and "*" not in (only := next(iter(tenants))) and "tenant" in request.DESCRIPTOR.fields_by_name:
@@ -40,8 +43,10 @@ def for_own_tenants(handler: Any) -> Any:
     return grpc.unary_unary_rpc_method_handler(answer, handler.request_deserializer, handler.response_serializer)
 
 
-def _names_tenant(request: Any) -> bool:
-    return "tenant" in request.DESCRIPTOR.fields_by_name and request.HasField("tenant")
+def names_tenant(request: Any) -> bool:
+    """Returns whether a request is about one tenant. That may be called "*"."""
+    field = request.DESCRIPTOR.fields_by_name.get("tenant")
+    return field is not None and (not field.has_presence or request.HasField("tenant"))
 
 
 def _is_whole(item: Any) -> bool:

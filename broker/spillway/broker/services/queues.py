@@ -13,6 +13,7 @@ from spillway.broker.services.messages import PEEK_PARTS_MAX
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.pages import no_token, page_size, token, token_bytes
 from spillway.broker.services.scopes import parts_of
+from spillway.broker.services.seen import Seen, seen_in
 from spillway.broker.services.shard_leaders import ShardLeaders
 from spillway.contract.hashing import PART, queue_key
 from spillway.v1 import admin_service_pb2 as pb
@@ -36,10 +37,11 @@ class Queues:
         await self._leader.check_scope(request.destination, request.tenant if request.HasField("tenant") else None)
         size = page_size(request.page_size)
         after = _place_of_token(request.page_token)
+        seen = seen_in(request.destination, context, self._shards.peer)
         found: list[pb.WaitingQueue] = []
         for runtime in self._shards.shards.led():
-            found += await self._listed(runtime, request, after, size + 1)  # one more tells whether there are others
-        elsewhere, more = await self._shards.list_elsewhere("ListQueues", request, response, LIST_SECONDS)
+            found += await self._listed(runtime, request, seen, after, size + 1)  # one more tells whether there are others
+        elsewhere, more = await self._shards.list_elsewhere("ListQueues", request, response, LIST_SECONDS, seen)
         found += elsewhere
         found.sort(key=lambda one: _place(request, one))
         response.queues.extend(found[:size])
@@ -48,11 +50,12 @@ class Queues:
             response.next_page_token = token(since.to_bytes(8, "big") + name)
         return response
 
-    async def _listed(self, runtime: ShardRuntime, request: pb.ListQueuesRequest, after: Place, size: int) -> list[pb.WaitingQueue]:
+    async def _listed(self, runtime: ShardRuntime, request: pb.ListQueuesRequest, seen: Seen, after: Place,
+                      size: int) -> list[pb.WaitingQueue]:
         """Returns the first `size` queues of a shard after a place. Returns fewer only if there are no more, though some may become empty
         meanwhile."""
         found: list[pb.WaitingQueue] = []
-        while len(found) < size and (places := await self._places(runtime, request, after, size - len(found))):
+        while len(found) < size and (places := await self._places(runtime, request, seen, after, size - len(found))):
             for i in range(0, len(places), SCAN_PAGE):
                 async with self._shards.page():
                     if runtime.leading:
@@ -60,7 +63,7 @@ class Queues:
             after = places[-1]
         return found
 
-    async def _places(self, runtime: ShardRuntime, request: pb.ListQueuesRequest, after: Place, size: int) -> list[Place]:
+    async def _places(self, runtime: ShardRuntime, request: pb.ListQueuesRequest, seen: Seen, after: Place, size: int) -> list[Place]:
         """Returns up to `size` places after a given one, in the order of the request."""
         prefix = request.destination.encode() + b"\0" + (request.tenant.encode() + b"\0" if request.HasField("tenant") else b"")
         by_age = request.longest_waiting_first
@@ -71,13 +74,16 @@ class Queues:
                 page: dict[bytes, bytes] = {}  # name -> name of the first part
                 for name in runtime.state.queue_names(prefix, start, SCAN_PAGE) if runtime.leading else ():
                     page.setdefault(name.partition(PART)[0], name)
-                places = ((runtime.state.head_ms(first) if by_age else 0, whole) for whole, first in page.items())
+                places = ((runtime.state.head_ms(first) if by_age else 0, whole) for whole, first in page.items() if seen.has(whole))
                 found += [place for place in places if not by_age or place > after]
                 found.sort()
                 del found[size:]
             if not page:
                 break
-            start = next(reversed(page)) + _AFTER_PARTS
+            last = next(reversed(page))
+            if (following := last + _AFTER_PARTS if seen.has(last) else seen.next_from(last)) is None:
+                break
+            start = following
         return found
 
 

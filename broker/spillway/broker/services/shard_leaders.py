@@ -15,6 +15,7 @@ from spillway.broker.runtime.leaders import Leaders
 from spillway.broker.runtime.links import Links
 from spillway.broker.runtime.shard import ShardRuntime
 from spillway.broker.runtime.shards import Shards
+from spillway.broker.services.seen import Seen
 
 CALL_SECONDS = 5.0
 LONG_CALL_SECONDS = 3600.0  # a purge of a million queues takes its time
@@ -138,7 +139,7 @@ class ShardLeaders:
                     raise
             await asyncio.sleep(RETRY_SECONDS)
 
-    async def list_elsewhere(self, method: str, request: Any, response: Any, timeout: float) -> tuple[list[Any], bool]:
+    async def list_elsewhere(self, method: str, request: Any, response: Any, timeout: float, seen: Seen) -> tuple[list[Any], bool]:
         """Returns the queues that other leaders list on a page, and whether they have more. Adds the shards that did not answer to the
         response."""
         found: list[Any] = []
@@ -147,7 +148,8 @@ class ShardLeaders:
             return found, more
         response.shards_missing.extend(self.leaderless())
         leaders = self.others()
-        answers = await asyncio.gather(*(self.at(node, method, request, timeout=timeout) for node in leaders), return_exceptions=True)
+        answers = await asyncio.gather(*(self.at(node, method, request, timeout=timeout, metadata=seen.metadata) for node in leaders),
+                                       return_exceptions=True)
         for leader, answer in zip(leaders, answers, strict=True):
             if isinstance(answer, type(response)):
                 found += answer.queues

@@ -24,6 +24,7 @@ from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.names import check_reason, duration_ms
 from spillway.broker.services.pages import no_token, page_size, token, token_bytes
 from spillway.broker.services.scopes import gate_of, prefixes_of, scope_of_request
+from spillway.broker.services.seen import Seen, seen_in
 from spillway.broker.services.shard_leaders import CALL_SECONDS, ShardLeaders
 from spillway.contract.hashing import PART, queue_key
 from spillway.contract.limits import REASON_BYTES_MAX
@@ -52,12 +53,13 @@ class StuckQueues:
         await self._leader.check_scope(request.destination, request.tenant if request.HasField("tenant") else None)
         size = page_size(request.page_size)
         after = _place_of_token(request.page_token)
+        seen = seen_in(request.destination, context, self._shards.peer)
         found: list[pb.StuckQueue] = []
         for runtime in self._shards.shards.led():
             async with self._shards.page():
                 if runtime.leading:
-                    found += _listed(runtime, request, after, size + 1)  # one more tells whether there are others
-        elsewhere, more = await self._shards.list_elsewhere("ListStuckQueues", request, response, CALL_SECONDS)
+                    found += _listed(runtime, request, seen, after, size + 1)  # one more tells whether there are others
+        elsewhere, more = await self._shards.list_elsewhere("ListStuckQueues", request, response, CALL_SECONDS, seen)
         found += elsewhere
         found.sort(key=lambda one: _place(request.destination, one))
         response.queues.extend(found[:size])
@@ -182,12 +184,12 @@ async def _names(runtime: ShardRuntime, request: Any) -> AsyncIterator[list[byte
             start = names[-1] + b"\0"
 
 
-def _listed(runtime: ShardRuntime, request: pb.ListStuckQueuesRequest, after: Place, size: int) -> list[pb.StuckQueue]:
+def _listed(runtime: ShardRuntime, request: pb.ListStuckQueuesRequest, seen: Seen, after: Place, size: int) -> list[pb.StuckQueue]:
     """Returns up to `size` stuck queues of a shard after a place."""
     state = runtime.state
     found: list[pb.StuckQueue] = []
     prefix = request.destination.encode() + b"\0" + (request.tenant.encode() + b"\0" if request.HasField("tenant") else b"")
-    while len(found) < size and (places := runtime.stuck.first(prefix, after, size - len(found))):
+    while len(found) < size and (places := runtime.stuck.first(prefix, after, size - len(found), None if seen.all else seen.has)):
         for after, name in places:
             queue = state.open(name)
             if queue is None or not queue.attempts:
