@@ -520,6 +520,8 @@ class ShardRuntime:
                 gates.count_failure(rules.closes(name), self.led_since_ms if ended is None else ended.since_ms)
             if ended is not None:
                 scheduler.settled(ended, now, rules.destination_failed)
+                if outcome == e.EXPIRED:
+                    scheduler.expired(ended, now)
                 if ended.probe and outcome == e.ACK:
                     gates.probe_succeeded(ended)
 

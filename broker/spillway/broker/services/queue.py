@@ -356,6 +356,7 @@ class QueueService:
                 wanted = "demand" if on_demand else "credit"
                 if request.WhichOneof("request") != wanted:
                     raise RequestError(wanted, "must be in every request after the first of this Lease stream")
+                consumer.silent_until = 0
                 if on_demand:
                     _check_demand(request.demand)
                     self._on_demand.ask(sink, request.demand)

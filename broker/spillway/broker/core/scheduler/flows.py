@@ -221,7 +221,8 @@ class BundleDemand(NamedTuple):
 class Consumer:
     """Takes leases while it has credit. It is an open Lease stream or, on demand, one destination of such a stream."""
 
-    __slots__ = ("active", "bundle", "bytes", "held", "lease_ms", "messages", "name", "run_messages_max", "session", "sink", "subscription")
+    __slots__ = ("active", "bundle", "bytes", "expired", "held", "lease_ms", "messages", "name", "run_messages_max", "session",
+                 "silent_until", "sink", "subscription")
 
     def __init__(self, name: str, run_messages_max: int = 0, lease_ms: int = 0, session: str = "") -> None:
         self.name = name  # for people
@@ -234,7 +235,13 @@ class Consumer:
         self.bytes = 0
         self.active = False  # is in its subscription's round
         self.held = 0  # leases of this node's shards that are out
+        self.expired: set[bytes] | None = None  # queues whose lease it has let expire, until they are picked again
+        self.silent_until = 0  # it has let a lease expire and said nothing since, so others go first until this ms
         self.subscription: Subscription | None = None
+
+    def shuns(self, queue: bytes, now_ms: int) -> bool:
+        """Returns whether another consumer should rather get a queue."""
+        return self.expired is not None and (now_ms < self.silent_until or queue in self.expired)
 
     def __repr__(self) -> str:
         return f"<Consumer {self.name!r}: credit {self.messages} messages, {self.bytes} bytes>"

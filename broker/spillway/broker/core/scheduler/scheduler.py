@@ -83,6 +83,8 @@ FAILING_MS = 10_000
 CROWDED_MS = 1000  # after which a failing tenant is looked at again, if no lease of the others ends
 OLDEST_EVERY = 3  # one probe in this many is the queue that has waited longest, or a quota that lets only probes pass would starve it
 TENANT_CONCURRENCY_MAX = 512  # with "auto", in each process; so a few endpoints that begin to hang cannot take a whole dispatcher
+EXPIRED_MAX = 4096  # queues that are remembered for one consumer
+SILENT_MS = 45_000  # by then, keepalive has ended the stream of a consumer that is suspended
 PRESSURE = 1 / 3  # of a failed lease, which does not say whether its receiver was overloaded
 
 
@@ -155,7 +157,23 @@ class Scheduler(Demands):
 
         for entry in restrained:
             heappush(heap, entry)
+        if found is not None and consumer.expired is not None:
+            self._prefer_another(found, now_ms)
         return found
+
+    def _prefer_another(self, pick: Pick, now_ms: int) -> None:
+        """Gives a pick to the next consumer with credit if its own has let that queue's lease expire, or may be suspended."""
+        consumer, round_ = pick.consumer, pick.subscription.round
+        if consumer.shuns(pick.queue, now_ms):
+            for i, other in enumerate(round_):
+                if other.messages > 0 and other.bytes > 0 and not other.shuns(pick.queue, now_ms):
+                    pick.consumer = other
+                    round_.rotate(-i)
+                    break
+        if consumer.expired is not None:
+            consumer.expired.discard(pick.queue)
+            if not consumer.expired and now_ms >= consumer.silent_until:
+                consumer.expired = None
 
     def _pick_tenant(self, destination: Destination, subscription: Subscription, ceiling: int, total: int) -> Tenant | None:
         """Returns the tenant of a destination that goes next. `total` is the subscription's credit, `ceiling` how much of it a tenant may
@@ -325,6 +343,16 @@ class Scheduler(Demands):
             if tenant.gate == HALF_OPEN:
                 tenant.gate = after(tenant.gate, Event.PROBE_SENT)
                 tenant.prober = pick
+
+    def expired(self, pick: Pick, now_ms: int) -> None:
+        """Notes that a consumer has let a lease expire. Call `settled`, too."""
+        consumer, subscription = pick.consumer, pick.subscription
+        if consumer.expired is None or len(consumer.expired) >= EXPIRED_MAX:
+            consumer.expired = set()
+        consumer.expired.add(pick.queue)
+        consumer.silent_until = now_ms + SILENT_MS
+        if self.subscriptions.get(subscription.patterns) is subscription:
+            self.put_last(subscription)
 
     def settled(self, pick: Pick, now_ms: int, failed: bool | None = False) -> None:
         """Ends the lease of a charged pick, and corrects the estimate by what it really cost. `failed` says whether its destination
