@@ -241,7 +241,7 @@ def test_the_audit_log_tells_who_made_changed_and_read_what(node: Node) -> None:
     hook.http.url = "https://example.com/new"
     node.admin.UpdateDestination(admin.UpdateDestinationRequest(destination=hook), **everything)
     changed = node.audited("UpdateDestination")
-    assert changed["target"] == "name=crm-hook" and changed["changed"] == ["http.url: https://example.com/ -> https://example.com/new"]
+    assert changed["target"] == "name=crm-hook" and changed["changed"] == ["http.url: https://example.com -> https://example.com/…"]
     node.admin.PurgeMessages(admin.PurgeMessagesRequest(destination="crm-hook", validate_only=True), **everything)
     assert node.audited("PurgeMessages").items() >= {"validate_only": True, "messages": 0}.items()
     token = node.tokens["`admin crm`"]

@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import fcntl
 import json
+import logging
 import os
 import shutil
+import stat
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -22,6 +24,8 @@ from spillway.broker.config import NodeConfig
 from spillway.broker.core import features
 from spillway.broker.errors import DataDirError
 from spillway.contract.limits import SHARDS_MAX
+
+log = logging.getLogger(__name__)
 
 FILE = "node.json"
 RESTORING = "restoring"  # locked while a restore is at work
@@ -34,7 +38,7 @@ def claim(config: NodeConfig) -> Path:
     file = path / FILE
     mine = _settings(config)
     try:
-        path.mkdir(parents=True, exist_ok=True)
+        make_private(path)
         if not file.exists():
             if (path / RESTORING).exists():
                 raise DataDirError(f"data_dir {path} is half of a restore that did not finish; run `spillway restore` again, or empty the "
@@ -82,7 +86,7 @@ def restoring(config: NodeConfig) -> Iterator[Restoring]:
     DataDirError with the remedy if there is something in it."""
     path = Path(config.data_dir)
     try:
-        path.mkdir(parents=True, exist_ok=True)
+        make_private(path)
         _check_restorable(path)
         marker = (path / RESTORING).open("wb")
     except OSError as e:
@@ -110,6 +114,18 @@ def restoring(config: NodeConfig) -> Iterator[Restoring]:
             sync_folder(path.absolute().parent)
         except OSError as e:
             raise DataDirError(f"data_dir {path} cannot be written: {e.strerror}") from None
+
+
+def make_private(path: Path) -> None:
+    """Creates a directory, and keeps other users out of it, as it has secrets and payloads. One that exists keeps the rights of its group,
+    which a volume may depend on."""
+    path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    mode = stat.S_IMODE(path.stat().st_mode)
+    if mode & stat.S_IRWXO and (not any(path.iterdir()) or (path / FILE).exists()):  # any other directory is about to be refused
+        try:
+            path.chmod(mode & ~stat.S_IRWXO)
+        except OSError as error:
+            log.warning("other users of this machine can read data_dir %s (%s): as its owner, run chmod o= on it", path, error.strerror)
 
 
 def _check_restorable(path: Path) -> None:

@@ -40,7 +40,7 @@ def locked(config: NodeConfig) -> Iterator[None]:
     """Keeps other nodes out of the data directory, also while its stores are closed. Raises DataDirError."""
     path = Path(config.data_dir)
     try:
-        path.mkdir(parents=True, exist_ok=True)
+        datadir.make_private(path)
         folder = os.open(path, os.O_RDONLY)
     except OSError as error:
         raise DataDirError(f"data_dir {path} cannot be used: {error.strerror}") from None

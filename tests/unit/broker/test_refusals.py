@@ -111,7 +111,7 @@ def test_what_was_changed_is_told_without_secrets() -> None:
     said = differences(before, after)
     assert set(said) == {
         "policy.weight: 1.0 -> 2.0", "policy.limit.leases_max: default -> 5", "policy.lease_duration: default -> 90 s",
-        "http.url: https://h/a -> https://h:8443/b", "http.headers.Authorization: changed", "http.headers.X: removed",
+        "http.url: https://h/… -> https://h:8443/…", "http.headers.Authorization: changed", "http.headers.X: removed",
         "http.headers.Y: set", "http.signing_secrets[0]: changed"}
     assert differences(before, before) == []
     assert "policy.weight: default -> 2.0" in differences(pb.Destination(), after)

@@ -9,7 +9,8 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 
 TEXT_CHARACTERS_MAX = 100
-_SECRET = ("http.headers.", "http.signing_secrets", "http.oauth2.client_secret", "http.oauth2.parameters.", "http.tls.")
+_SECRET = ("http.headers.", "http.signing_secrets", "http.oauth2.client_secret", "http.oauth2.parameters.", "http.tls.",
+           "http.batch.wrapper")
 _LEFT_OUT = ("etag", "name", "source")
 
 
@@ -63,8 +64,8 @@ def _text(path: str, value: Any) -> str:
         return "default"
     if isinstance(value, Duration):
         return f"{value.ToMilliseconds() / 1000:g} s"
-    if path in ("http.url", "http.oauth2.token_url"):  # both a login and a query may be secret
+    if path in ("http.url", "http.oauth2.token_url"):  # credentials, path and query may each be the secret
         found = urlsplit(str(value))
-        value = f"{found.scheme}://{found.hostname}{f':{found.port}' if found.port else ''}{found.path}"
+        value = f"{found.scheme}://{found.netloc.rpartition('@')[2]}{'/…' if found.path.strip('/') or found.query else ''}"
     text = str(value)
     return text if len(text) <= TEXT_CHARACTERS_MAX else text[:TEXT_CHARACTERS_MAX - 1] + "…"
