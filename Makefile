@@ -11,7 +11,7 @@ TESTS := $(LONG) $(filter-out $(LONG) tests/__pycache__,$(patsubst %/,%,$(wildca
 COMPILED := $(addprefix tests/,torture/test_torture.py delivery $(patsubst %,integration/test_%.py,snapshots policies metrics tracing wrong_input) \
   simulation $(patsubst %,properties/test_%.py,shard order scheduler_model) fuzz scenarios unit/core unit/broker unit/cluster/raft tidy/test_tidy.py)
 
-.PHONY: help run native wheel demo test test-native test-newest lock sim sim-raft seeds torture delivery fuzz lint released protos cli-page settings-page policies screenshots bench plots clean venv dev
+.PHONY: help kube run native wheel demo test test-native test-newest lock sim sim-raft seeds torture delivery fuzz lint released protos cli-page settings-page policies screenshots bench plots clean venv dev
 
 help:  ## list these commands
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 15
@@ -37,6 +37,10 @@ demo: venv  ## send 20,000 events through three nodes to nine moody HTTP receive
 
 test: dev  ## run all tests (ARGS="-k name" to choose)
 	@$(PY) -m pytest -n auto --dist loadgroup $(TESTS) $(ARGS)
+
+kube:  ## install a Kubernetes API server in build/kube, for the tests of the chart (needs micromamba)
+	@test -x build/kube/bin/kube-apiserver || micromamba create --quiet --yes --prefix $(CURDIR)/build/kube --channel conda-forge \
+	  kubernetes-server=1.34.3 etcd=3.4.16
 
 test-native: dev native  ## run the tests of nodes with the compiled modules (COMPILED=tests for all tests, with the image)
 	@SPILLWAY_NATIVE=1 $(PY) -m pytest -n auto --dist loadgroup -m "not interpreted" $(COMPILED) $(ARGS)

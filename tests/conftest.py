@@ -9,6 +9,7 @@ import importlib
 import io
 import os
 import signal
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -52,6 +53,28 @@ def pytest_collection_finish() -> None:
     """Keeps the garbage collector from walking over thousands of tests and their modules again and again."""
     gc.collect()
     gc.freeze()
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--no-skips", action="store_true", help="fail if a test is skipped")
+
+
+def _skips(config: pytest.Config) -> Counter[str]:
+    """Counts the skipped tests by their reason, which says how to get what they need."""
+    reporter = config.pluginmanager.get_plugin("terminalreporter")
+    return Counter(report.longrepr[2].removeprefix("Skipped: ") for report in reporter.stats.get("skipped", ())) if reporter else Counter()
+
+
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    if session.config.getoption("no_skips") and _skips(session.config) and session.exitstatus == pytest.ExitCode.OK:
+        session.exitstatus = pytest.ExitCode.TESTS_FAILED
+
+
+def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
+    if skips := _skips(config):
+        terminalreporter.section("skipped, which --no-skips forbids" if config.getoption("no_skips") else "skipped, and how to get it")
+        for why, count in skips.most_common():
+            terminalreporter.line(f"{count:4} {'test' if count == 1 else 'tests'}: {why}")
 
 
 @pytest.fixture(scope="session", autouse=True)

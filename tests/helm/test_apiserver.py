@@ -1,7 +1,7 @@
 """Installs and upgrades the chart with Helm on a real API server, as only that can say what it accepts.
 
-There are no controllers, so no pods run (tests/pods runs them). The tests need the programs `etcd` and `kube-apiserver` in the directory
-that SPILLWAY_KUBE_BIN names. tests/README.md says how to build them.
+There are no controllers, so no pods run (tests/pods runs them). The tests need the programs `etcd` and `kube-apiserver`: from
+`make kube`, or in the directory that SPILLWAY_KUBE_BIN names.
 """
 from __future__ import annotations
 
@@ -27,12 +27,14 @@ from demo.ports import free_ports
 from tests.helm.chart import PATH, Values, complete, find, render
 from tests.helm.test_chart import CASES, CUSTOM
 
-BIN = Path(os.environ.get("SPILLWAY_KUBE_BIN", ""))
+BIN = Path(os.environ.get("SPILLWAY_KUBE_BIN") or Path(__file__).parents[2] / "build/kube/bin")
+INSTALLED = (BIN / "kube-apiserver").is_file()
 TOKEN = "for-tests"
 SECONDS_MAX = 120.0
 NAMESPACE = "queues"
 
-pytestmark = pytest.mark.skipif(not (BIN / "kube-apiserver").is_file(), reason="SPILLWAY_KUBE_BIN names no directory with kube-apiserver")
+pytestmark = [pytest.mark.xdist_group("apiserver"),
+              pytest.mark.skipif(not INSTALLED, reason="there is no Kubernetes API server: make kube, which needs micromamba")]
 
 
 class Api:
@@ -109,7 +111,7 @@ def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Api]:
         made.close()
 
 
-@pytest.mark.parametrize("case", [case for case in CASES if not BIN.name or not CUSTOM & {one["kind"] for one in render(CASES[case])}])
+@pytest.mark.parametrize("case", [case for case in CASES if not INSTALLED or not CUSTOM & {one["kind"] for one in render(CASES[case])}])
 def test_everything_is_taken(api: Api, case: str) -> None:
     """The API server accepts every object of the chart, and every pod that its controllers would create, in a namespace for restricted
     pods."""

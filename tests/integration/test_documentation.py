@@ -36,7 +36,7 @@ def test_the_quickstart(tmp_path: Path) -> None:
 def test_a_page_says_what_happens(tmp_path: Path, page: str, commands: int, programs: list[str]) -> None:
     """The page's commands print what it says, and its programs pass mypy."""
     if page == "http.md" and not shutil.which("curl"):
-        pytest.skip("curl is not installed")
+        pytest.skip("curl is not installed: apt-get install curl")
     assert Page(ROOT / "docs" / page, tmp_path, ENVIRONMENT).run() == commands
     if programs:
         checked = subprocess.run([sys.executable, "-m", "mypy", "--strict", *(str(tmp_path / program) for program in programs)], cwd=ROOT,

@@ -76,7 +76,7 @@ def express_app(directory: Path) -> list[str]:
     """Installs the versions of Express that the lock file pins. Returns the command that starts the receiver."""
     node, npm = shutil.which("node"), shutil.which("npm")
     if node is None or npm is None:
-        pytest.skip("node and npm are not installed: Express is not tried")
+        pytest.skip("node and npm are not installed: apt-get install npm")
     for name in ("package.json", "package-lock.json", "express_app.js"):
         shutil.copy(APPS / name, directory)
     run = partial(subprocess.run, cwd=directory, capture_output=True, text=True, timeout=120, check=False)

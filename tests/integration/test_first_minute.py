@@ -15,7 +15,7 @@ from demo.ports import free_ports
 from tests.web.server import Server, until
 
 
-@pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed")
+@pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed: apt-get install curl")
 def test_curl_alone_sends_receives_and_settles_and_the_console_ends_with_the_node(tmp_path):
     server, (port, peer_port) = Server(), free_ports(2)
     commands = re.search(r"^```\n(curl .*?)^```", (ROOT / "README.md").read_text(), re.MULTILINE | re.DOTALL)[1]

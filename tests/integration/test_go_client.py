@@ -30,7 +30,7 @@ def go(*argv: str, cwd: Path) -> None:
 def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Compiles the client in a copy of the Go example's module, so that both use the same versions and share Go's caches."""
     if shutil.which("go") is None:
-        pytest.skip("go is not installed")
+        pytest.skip("go is not installed: see go.dev/doc/install")
     copy = tmp_path_factory.mktemp("go-client")
     for folder in ("protos", "examples/go"):
         shutil.copytree(ROOT / folder, copy / folder)

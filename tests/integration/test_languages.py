@@ -15,6 +15,7 @@ from spillway.client import sync
 
 pytestmark = pytest.mark.xdist_group("go-client")  # so that Go compiles gRPC only once
 
+HOW_TO_GET = {"go": "see go.dev/doc/install", "npm": "apt-get install npm", "mvn": "apt-get install maven"}
 OFFLINE = re.compile("dial tcp|ENOTFOUND|EAI_AGAIN|Unknown host|Temporary failure in name resolution")
 ENVIRONMENT = {"CGO_ENABLED": "0", "MAVEN_OPTS": f"{os.environ.get('MAVEN_OPTS', '')} -XX:TieredStopAtLevel=1", "NPM_CONFIG_AUDIT": "false",
                "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
@@ -37,7 +38,7 @@ def test_one_command_generates_builds_and_runs(address, tmp_path, language, tool
     command, loop = next((found[i - 1].text, one) for i, one in enumerate(found) if one.language == language)
     assert loop.text in (ROOT / "docs" / loop.argument).read_text() and len(loop.text.splitlines()) <= 20
     if not shutil.which(tool):
-        pytest.skip(f"{tool} is not installed")
+        pytest.skip(f"{tool} is not installed: {HOW_TO_GET[tool]}")
     checkout(tmp_path)
     done = subprocess.run(command.replace("127.0.0.1:7070", address), shell=True, cwd=tmp_path / "examples" / language, text=True,
                           env=os.environ | ENVIRONMENT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=280)

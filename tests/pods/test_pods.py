@@ -34,7 +34,7 @@ def image(tmp_path_factory: pytest.TempPathFactory) -> Image:
     """Builds the image."""
     directory = tmp_path_factory.mktemp("image")
     if why := missing(directory / "try"):
-        pytest.skip(f"there can be no containers here: {why}")
+        pytest.skip(f"there can be no containers here: {why}; run the tests as root on Linux")
     return build(ROOT / "Dockerfile", directory)
 
 

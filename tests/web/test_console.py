@@ -15,7 +15,8 @@ from demo.ports import free_ports
 from tests.web.server import SECONDS_MAX, is_settled, running, until
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
-pytestmark = [pytest.mark.xdist_group("web-console"), pytest.mark.skipif(not CHROMIUM, reason="chromium is not installed")]
+pytestmark = [pytest.mark.xdist_group("web-console"),
+              pytest.mark.skipif(not CHROMIUM, reason="chromium is not installed: apt-get install chromium")]
 
 ROOT = Path(__file__).resolve().parents[2]
 MARKUP = "<img src=x onerror=alert(1)>\"'&amp;#?/%"
