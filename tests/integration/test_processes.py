@@ -17,6 +17,7 @@ from demo import signals
 from demo.ports import free_ports
 from tests.integration.certificates import SecureCluster
 from tests.integration.plain_client import lease, produce, record, settle
+from tests.integration.stops import stop_times
 from tests.integration.traffic import pids, settled, traffic, until
 
 
@@ -92,6 +93,10 @@ async def test_a_process_that_dies_is_started_again_without_the_others(cluster) 
     shutil.rmtree(node.data_dir / "process-3")
     node.start()
     assert await asyncio.to_thread(node.wait) == 3 and "process-3/log is missing or empty" in node.text()
+
+
+async def test_a_node_under_load_ends_on_sigterm(tmp_path: Path) -> None:
+    assert len(await stop_times(tmp_path, 3)) == 3
 
 
 async def test_nodes_with_different_numbers_of_processes(cluster) -> None:

@@ -10,6 +10,7 @@ import time
 import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
+from spillway.broker import descriptors
 from spillway.broker.config import NodeConfig, members_of, meta_founders
 from spillway.broker.core import features
 from spillway.broker.datadir import claim, format_of, raise_format
@@ -91,7 +92,7 @@ class App:
         """Is set when the process is to stop."""
         self.removed = False
         """Whether the cluster has removed this node."""
-        self._following: asyncio.Task[None] | None = None  # set first, as `close` reads it whenever something below fails
+        self._watching: list[asyncio.Task[None]] = []  # set first, as `close` reads it whenever something below fails
         members = members_of(config)
         self.tls, self.peer_tls = clients_tls(config), peers_tls(config)
         self._admin_file = AdminFile(config.admin_token_file) if config.admin_token_file else None
@@ -157,7 +158,7 @@ class App:
         self._sessions = Sessions(authenticator, time.time)
         node.meta.tokens_changed = self._sessions.recheck
 
-        self.server = grpc.aio.server(options=CLIENT_OPTIONS, interceptors=[
+        self.server = grpc.aio.server(options=[*CLIENT_OPTIONS, descriptors.at_most(descriptors.client_connections_max())], interceptors=[
             Admission(node.freshness, config.auth == "tokens"),
             Authenticate(authenticator, self._sessions, quotas, audit), ParseErrors(), Authorize(audit)])
         named = [PeerNames(node.members)] if self.peer_tls else []
@@ -272,7 +273,7 @@ class App:
         if clients:
             _bind("listen", address_of(self.config.listen, self.process.number), self.server, self.tls)
         _bind("peer_listen", address_of(self.config.peer_listen, self.process.number), self.peer_server, self.peer_tls)
-        self._following = asyncio.get_running_loop().create_task(self._follow_files())
+        self._watching = [asyncio.create_task(work) for work in (self._follow_files(), descriptors.watch())]
 
         if self.telemetry is not None:
             certificates = {"clients": self.tls, "nodes": self.peer_tls}
@@ -363,8 +364,8 @@ class App:
 
     def close(self) -> None:
         """Releases the stores."""
-        if self._following is not None:
-            self._following.cancel()
+        for task in self._watching:
+            task.cancel()
         self.store.close()
         self.journal.close()
 

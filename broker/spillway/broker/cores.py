@@ -2,27 +2,33 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 from spillway.broker.config import NodeConfig
 from spillway.contract.processes import PROCESSES_MAX
 
+PROCESS_BYTES = 512 << 20  # of a memory limit for each process, as in the chart
 
-def processes_of(config: NodeConfig) -> int:
+
+def processes_of(config: NodeConfig, root: Path = Path("/")) -> int:
     """Returns the number that the setting `processes` stands for."""
-    return config.processes if isinstance(config.processes, int) else min(cores(), PROCESSES_MAX)
+    if isinstance(config.processes, int):
+        return config.processes
+    limits = _limits(root, "memory", ("memory.limit_in_bytes",), ("memory.max",))
+    return max(1, min([cores(root), PROCESSES_MAX, *(size // PROCESS_BYTES for size, *_ in limits)]))
 
 
 def cores(root: Path = Path("/")) -> int:
     """Returns how many whole cores this process may use: those that it may run on, within the quotas of its control groups."""
     allowed = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    return max(1, min([allowed, *_quotas(root)]))
+    quotas = _limits(root, "cpu", ("cpu.cfs_quota_us", "cpu.cfs_period_us"), ("cpu.max",))
+    return max(1, min([allowed, *(found[0] // found[-1] for found in quotas)]))
 
 
-def _quotas(root: Path) -> Iterator[int]:
-    """Yields the quotas of this process's control group and of those above it, in both versions of cgroups."""
+def _limits(root: Path, controller: str, files_v1: Sequence[str], files_v2: Sequence[str]) -> Iterator[list[int]]:
+    """Yields the numbers in some files of this process's control group, and of each above it that sets a limit."""
     try:
         lines = (root / "proc/self/cgroup").read_text().splitlines()
     except OSError:
@@ -30,12 +36,12 @@ def _quotas(root: Path) -> Iterator[int]:
 
     for line in lines:
         _, controllers, path = line.split(":", 2)
-        if controllers and "cpu" not in controllers.split(","):
+        if controllers and controller not in controllers.split(","):
             continue
-        mount, files = ("cpu", ("cpu.cfs_quota_us", "cpu.cfs_period_us")) if controllers else ("", ("cpu.max",))
+        mount, files = (controller, files_v1) if controllers else ("", files_v2)
         own = PurePosixPath(path.lstrip("/"))
         for group in (own, *own.parents):
-            with suppress(OSError, ValueError):  # the group is outside the container, or its quota is "max"
-                quota, period = map(int, " ".join((root / "sys/fs/cgroup" / mount / group / name).read_text() for name in files).split())
-                if quota > 0:
-                    yield quota // period
+            with suppress(OSError, ValueError):  # the group is outside the container, or its limit is "max"
+                text = " ".join((root / "sys/fs/cgroup" / mount / group / name).read_text() for name in files)
+                if (numbers := list(map(int, text.split()))) and min(numbers) > 0:
+                    yield numbers

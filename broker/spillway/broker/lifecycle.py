@@ -9,6 +9,7 @@ import asyncio
 import logging
 import signal
 import sys
+import threading
 from collections.abc import Callable, Coroutine
 from contextlib import nullcontext
 from functools import partial
@@ -26,6 +27,8 @@ from spillway.broker.probes import LIVENESS, NodeProbes, Probes, ProbeServer
 from spillway.broker.shard_count import with_shards
 from spillway.broker.supervisor import STOPS, Job, Supervisor
 from spillway.cluster.errors import StorageFailed, StoreRefused
+from spillway.cluster.raft.host import end_process
+from spillway.contract.cancelling import cancel_all
 from spillway.contract.processes import ONLY, Process, address_of, process_id
 
 try:
@@ -37,6 +40,7 @@ log = logging.getLogger(__name__)
 
 LEVEL_SECONDS = 10.0  # how long a node that is otherwise ready waits for its cluster to reach the level for processes
 POLL_SECONDS = 0.05
+STOP_SECONDS_MAX = 20.0  # then a process ends as if it were killed, which loses nothing; the chart leaves it this long
 
 
 def run_alone(config: NodeConfig, shards_named: bool) -> int:
@@ -172,8 +176,7 @@ async def _run(app: App, probes: Probes, meanwhile: Callable[[], Coroutine[Any, 
     starting, stopping = loop.create_task(app.start(clients)), loop.create_task(app.ending.wait())
     await asyncio.wait((starting, stopping), return_when=asyncio.FIRST_COMPLETED)
     if not starting.done():  # it still waits for a cluster to let it in
-        starting.cancel()
-        await asyncio.wait((starting,))
+        await cancel_all([starting])
         app.close()
         return True
     starting.result()
@@ -182,7 +185,12 @@ async def _run(app: App, probes: Probes, meanwhile: Callable[[], Coroutine[Any, 
     await asyncio.wait((working, stopping), return_when=asyncio.FIRST_COMPLETED)
     app.node.shards.stopping = True
     probes.beat(app)
+    overdue = threading.Timer(STOP_SECONDS_MAX, end_process, [TimeoutError(f"stopping has taken {STOP_SECONDS_MAX:g} s")])
+    overdue.daemon = True
+    if app.ending.is_set():
+        overdue.start()
     await app.stop()
+    overdue.cancel()
     for task in (watching, working, stopping):
         task.cancel()
     return app.ending.is_set()

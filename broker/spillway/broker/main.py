@@ -3,16 +3,15 @@ from __future__ import annotations
 
 import gc
 import logging
-import resource
 import sys
 import tempfile
-from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 from spillway.broker import WHY_INTERPRETED
 from spillway.broker.config import NodeConfig, complete, given, load, parser, settings
 from spillway.broker.cores import processes_of
+from spillway.broker.descriptors import allow_files
 from spillway.broker.errors import BrokerError
 from spillway.broker.exit_codes import EXIT_CONFIG, EXIT_DATA
 from spillway.broker.native_log import ask_for_reasons, sort_out
@@ -22,19 +21,7 @@ from spillway.contract.backup import BackupInvalid, read_manifest
 from spillway.contract.telemetry import logs
 
 log = logging.getLogger(__name__)
-FILES_MIN = 4096  # enough for two databases with a thousand files each, and for client connections
 DEV_SHARDS = 4  # enough to see that there are several
-
-
-def allow_files() -> None:
-    """Raises the limit of open files as far as the system allows: client connections must not use up what the stores need."""
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(ValueError, OSError):  # some systems have a second limit, which is lower
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != resource.RLIM_INFINITY and soft < FILES_MIN:
-        log.warning("only %d files may be open, connections included: raise the limit to %d or more (ulimit -n, or LimitNOFILE of systemd)",
-                    soft, FILES_MIN)
 
 
 def serve(argv: list[str]) -> int:

@@ -31,6 +31,7 @@ from typing import Protocol
 import grpc
 from grpc_health.v1 import health_pb2
 from spillway.broker.config import split_address
+from spillway.broker.descriptors import at_most, probe_connections_max
 from spillway.broker.errors import ConfigError
 from spillway.broker.ports import check_free
 
@@ -153,7 +154,7 @@ class ProbeServer:
         check_free("probe_listen", address)
         self._probes = probes
         self._threads = ThreadPoolExecutor(THREADS, "probe")
-        self._server = grpc.server(self._threads, options=OPTIONS, maximum_concurrent_rpcs=16)
+        self._server = grpc.server(self._threads, options=[*OPTIONS, at_most(probe_connections_max())], maximum_concurrent_rpcs=16)
         check = grpc.unary_unary_rpc_method_handler(self._check, health_pb2.HealthCheckRequest.FromString,
                                                     health_pb2.HealthCheckResponse.SerializeToString)
         self._server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, {"Check": check}),))

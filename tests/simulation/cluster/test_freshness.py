@@ -8,7 +8,7 @@ from typing import Any
 
 import grpc
 import pytest
-from spillway.broker.core.features import PROCESSES
+from spillway.broker.core.features import LEVEL_MAX, PROCESSES
 from spillway.broker.runtime.freshness import GONE_SECONDS, LEADERLESS, LEADERLESS_SECONDS, SILENT, SILENT_SECONDS, STARTING
 from spillway.cluster.raft.host import RaftHost
 from spillway.contract.processes import address_of
@@ -199,3 +199,20 @@ def test_a_node_that_starts_shows_no_old_directory() -> None:
         scene.later(0.1, scene.nodes["n2"].start)
         assert [[one.name for one in (await call).destinations] for call in calls] == [["a", "b"], ["a", "b"]]
     Scene(script, 3).run()
+
+
+@pytest.mark.parametrize("nodes", [1, 3, 5])
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_a_new_cluster_serves_only_at_its_own_feature_level(nodes: int, seed: int) -> None:
+    """Below it, two producers of one name would be taken for one."""
+    class Founding(World):
+        def _run(self) -> None:
+            def all_serve() -> bool:
+                serving = [node for node in self.nodes.values() if not node.node.freshness.doubt.why]
+                assert all(node.level == LEVEL_MAX for node in serving)
+                return len(serving) == nodes
+
+            for node in self.nodes.values():
+                node.start()
+            assert self._run_until(30, all_serve)
+    Founding(seed, Options(nodes=nodes, shards=2, producers=0, consumers=0)).run()

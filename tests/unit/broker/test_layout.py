@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from spillway.broker import datadir, layout
 from spillway.broker.config import NodeConfig, check_ports, load
-from spillway.broker.cores import cores
+from spillway.broker.cores import cores, processes_of
 from spillway.broker.errors import ConfigError, DataDirError
 from spillway.broker.shard_count import with_shards
 from spillway.cluster.errors import StorageFailed, StoreRefused
@@ -110,6 +110,34 @@ def test_auto_takes_the_cores_that_the_control_groups_allow(tmp_path: Path, monk
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     assert cores(tmp_path) == wanted
+
+
+@pytest.mark.parametrize(("group", "files", "wanted"), [
+    ("0::/", {"memory.max": "max"}, 16), ("0::/a/b", {"a/b/memory.max": "max", "a/memory.max": f"{1 << 30}\n"}, 2),
+    ("0::/", {"memory.max": f"{100 << 20}"}, 1), ("0::/", {"memory.max": f"{4 << 30}", "cpu.max": "300000 100000"}, 3),
+    ("4:memory:/outside", {"memory/memory.limit_in_bytes": f"{2 << 30}"}, 4),
+    ("4:memory:/", {"memory/memory.limit_in_bytes": "9223372036854771712"}, 16)])
+def test_auto_keeps_to_the_memory_limit(tmp_path: Path, monkeypatch, group: str, files: dict, wanted: int) -> None:
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: range(16))
+    for name, text in {"proc/self/cgroup": group, **{f"sys/fs/cgroup/{name}": text for name, text in files.items()}}.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert processes_of(NodeConfig(processes="auto"), tmp_path) == wanted
+    assert processes_of(NodeConfig(processes=9), tmp_path) == 9
+
+
+@pytest.mark.parametrize(("before", "files", "after"), [(None, [], 0o700), (0o755, [], 0o750), (0o775, ["node.json"], 0o770),
+                                                        (0o755, ["notes.txt"], 0o755)])
+def test_other_users_cannot_enter_a_data_directory(tmp_path: Path, before, files, after) -> None:
+    """A directory that is not a node's, and is refused, stays as it is."""
+    path = tmp_path / "data"
+    if before is not None:
+        path.mkdir()
+        path.chmod(before)
+        for name in files:
+            (path / name).touch()
+    with layout.locked(NodeConfig(data_dir=str(path))):
+        assert path.stat().st_mode & 0o777 == after
 
 
 @pytest.mark.parametrize("value", ["0", "65", "-1", "1.5", "all", ""])

@@ -48,7 +48,8 @@ class Balance:
         asking: asyncio.Task[None] | None = None
         try:
             while True:
-                await self._lull.pause(STEP_SECONDS / 5 if self._placement.admitting else STEP_SECONDS)
+                hurried = self._placement.admitting or (self._shards.outdated and self._levels.rising())  # clients wait for that
+                await self._lull.pause(STEP_SECONDS / 5 if hurried else STEP_SECONDS)
                 await self.step()
                 if asking is not None and asking.done():
                     asking.result()  # an unexpected error is a bug, and ends the node
@@ -66,6 +67,8 @@ class Balance:
         now = self._clock.monotonic()
         self._presence.look(now)
         self._members.follow()
+        if self._meta.leading and not self._shards.stopping:
+            await self._part("raise the feature level", self._levels.raise_level())
         if self._shards.stopping or self._shards.outdated:
             return
         revision, looked_at = self._looked
@@ -74,7 +77,6 @@ class Balance:
             self._placement.make_replicas()
             self._placement.lead_groups(now)
         if self._meta.leading:
-            await self._part("raise the feature level", self._levels.raise_level())
             await self._part("place shards", self._placement.settle(now))
         else:
             self._placement.freed = set()  # a new set: an answer still on its way goes to the old one, and never counts for the next term

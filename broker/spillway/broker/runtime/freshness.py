@@ -10,6 +10,9 @@
 While new calls are held, open streams go on, so a slow election or a busy first process fails no call. A node without the meta group's
 leader goes on granting: there may be none anywhere, and shards work without one. It steps aside after ELECTION_SECONDS already, and shards
 are handed only to processes that do not. So they stay where they are if all nodes lack the leader.
+
+A new cluster is founded at the lowest feature level, and raises that at once. Until then a process has not caught up: it would store
+records by older rules, or refuse what its version offers.
 """
 from __future__ import annotations
 
@@ -19,6 +22,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from spillway.broker.runtime.context import Context
+from spillway.broker.runtime.levels import Levels
 from spillway.broker.runtime.members import Members
 from spillway.broker.runtime.shards import Shards
 from spillway.cluster.raft.host import IDLE_SECONDS, RaftHost
@@ -31,6 +35,7 @@ SILENT_SECONDS = 2.0  # other nodes give up on a silent process after 1.5 s, so 
 GONE_SECONDS = 4.0  # a process that died is back sooner, and changes of leader would only disturb
 ELECTION_SECONDS = 2.5  # longer than an election that succeeds at once
 LEADERLESS_SECONDS = 5.0  # longer than one with a split vote, and as long as calls wait for any other leader
+RISING_SECONDS = 3.0  # for which a process that starts waits for a higher feature level; a node that is away holds that back for longer
 
 STARTING = "this node has not caught up with the meta group since it started; ask another node"
 LEADERLESS = "this node has no contact with the meta group's leader, so it cannot tell whether a token is revoked; ask another node"
@@ -64,8 +69,9 @@ def doubt_of(caught_up: bool, leaderless_seconds: float, silent_seconds: float) 
 class Freshness:
     """Watches where the directory comes from: the meta group's leader, and in all but the first process, that process."""
 
-    def __init__(self, context: Context, host: RaftHost, members: Members, shards: Shards) -> None:
+    def __init__(self, context: Context, host: RaftHost, members: Members, shards: Shards, levels: Levels) -> None:
         self._context = context
+        self._levels = levels
         self._host = host
         self._members = members
         self._shards = shards
@@ -78,7 +84,7 @@ class Freshness:
         """Called when `doubt` has changed."""
         self.on_look: Callable[[], None] = lambda: None
         """Called regularly, about once a second in an idle process."""
-        self._leaderless_seconds = self._silent_seconds = 0.0
+        self._leaderless_seconds = self._silent_seconds = self._led_seconds = 0.0
         self._looked_at = self._heard_at = context.clock.monotonic()
 
     def start(self) -> None:
@@ -89,7 +95,7 @@ class Freshness:
     async def run(self) -> None:
         """Looks again and again."""
         while True:
-            if self.led and self._silent_seconds <= IDLE_SECONDS + LOOK_SECONDS:
+            if self.led and self._caught_up and self._silent_seconds <= IDLE_SECONDS + LOOK_SECONDS:
                 await self._context.lull.pause(LOOK_SECONDS)
             else:
                 await asyncio.sleep(LOOK_SECONDS if self._caught_up or self.doubt.hands_over else START_LOOK_SECONDS)
@@ -111,6 +117,7 @@ class Freshness:
             turns = host.turned is not None and now - host.turned < SILENT_SECONDS  # a disk that hangs stops turns, and not the loop
             self.led = turns and host.is_led(META_GROUP) and (self.led or host.groups[META_GROUP].caught_up)
 
+        self._led_seconds += passed * self.led
         # A node that is alone misses nothing: without it, nothing changes.
         if len(self._members) > 1 or not self._caught_up:
             self._leaderless_seconds += passed
@@ -124,7 +131,8 @@ class Freshness:
 
     def _decide(self) -> None:
         if self.led:
-            self._leaderless_seconds, self._caught_up = 0.0, True
+            self._leaderless_seconds = 0.0
+            self._caught_up = self._caught_up or self._led_seconds >= RISING_SECONDS or not self._levels.rising()
         doubt = doubt_of(self._caught_up, self._leaderless_seconds, self._silent_seconds)
         if doubt == self.doubt:
             return

@@ -63,6 +63,11 @@ class Levels:
         """Returns whether this node or a connected one cannot work at a level."""
         return any(levels is not None and levels.high < level for levels in self._of_nodes().values())
 
+    def rising(self) -> bool:
+        """Returns whether the cluster's level is about to be raised, as far as this node can tell."""
+        level = self._meta.directory.level
+        return not self._meta.feature(self.own.high) and not self.held_below(level + 1)
+
     def require(self, level: int, what: str) -> None:
         """Checks that the cluster has reached a level. Raises Unavailable, which names the nodes that hold it back.
 

@@ -53,6 +53,7 @@ from spillway.cluster.raft.host import RaftHost
 from spillway.cluster.state_store import StateStore
 from spillway.cluster.transport.tls import TlsFiles
 from spillway.contract.backup import META_GROUP
+from spillway.contract.cancelling import cancel_all
 from spillway.contract.processes import node_of
 
 
@@ -118,7 +119,7 @@ class Node:
 
         # The cluster
         self.status = NodeStatus(config, own_levels, meta, host, self.disk, self.load, links, members)
-        self.freshness = Freshness(context, host, members, shards)
+        self.freshness = Freshness(context, host, members, shards, self.levels)
         self.siblings = Siblings(config.shards, meta, host, members, leaders, links, self.topology, self.crowding, self.freshness)
         presence = Presence(config.node_id, host, config.replace_after_seconds)
         self.placement = Placement(context, founded, meta, host, members, presence, shards, self.status,
@@ -191,9 +192,7 @@ class Node:
 
     async def stop(self) -> None:
         """Saves everything. Call it when the host has stopped."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
         for shard in self.shards.values():
             shard.ages.clear()
             self.checkpoints.save(shard)

@@ -205,7 +205,8 @@ async def _has_come_to(runtime: ShardRuntime, sequence: int) -> bool:
     if sequence >> SEQUENCE_SHIFT <= runtime.applied:
         return True
     try:
-        await asyncio.wait_for(runtime.barrier(), BARRIER_SECONDS)
+        async with asyncio.timeout(BARRIER_SECONDS):
+            await runtime.barrier()
     except TimeoutError:
         raise Unavailable(f"shard {runtime.number}: a majority of its replicas does not answer") from None
     return sequence >> SEQUENCE_SHIFT <= runtime.applied

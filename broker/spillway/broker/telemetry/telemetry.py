@@ -13,6 +13,7 @@ from spillway.broker.runtime.context import Context
 from spillway.broker.runtime.links import Links
 from spillway.broker.runtime.members import Members
 from spillway.broker.telemetry.collect import Collector
+from spillway.contract.cancelling import cancel_all
 from spillway.contract.telemetry.metrics import sample_lines
 from spillway.contract.telemetry.scrape import PATH, Fields, ScrapeServer, Seen
 from spillway.peer.v1.process_service_pb2 import ScrapeRequest
@@ -91,9 +92,7 @@ class Telemetry:
 
     async def stop(self) -> None:
         """Stops all of it. Sends what is left, but takes only a short while for that."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
         if self._server is not None:
             await self._server.stop()
         if self._push is not None:

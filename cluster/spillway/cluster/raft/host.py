@@ -43,6 +43,7 @@ from spillway.cluster.raft.pulse import BUSY_SECONDS, FAR_SECONDS_MAX, Pulse
 from spillway.cluster.raft.seam import Timing, drive
 from spillway.cluster.snapshots import Position, moment_of
 from spillway.cluster.transport.base import Handlers, PeerHello, PeerTransport, process_in
+from spillway.contract.cancelling import cancel_all
 from spillway.contract.processes import ONLY, Process, node_of, process_id
 from spillway.peer.v1.raft_pb2 import RaftFrame
 
@@ -837,7 +838,4 @@ class RaftHost:
         self._stopping = True
         if self._event is not None:
             self._event.set()
-        tasks = list(self._tasks.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(self._tasks.values())

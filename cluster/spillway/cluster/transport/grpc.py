@@ -22,6 +22,7 @@ from spillway.cluster.snapshots import Position
 from spillway.cluster.transport.base import Handlers, process_in
 from spillway.cluster.transport.patience import Patience
 from spillway.cluster.transport.tls import TlsFiles, TlsInvalid, certified_names, speaks_tls
+from spillway.contract.cancelling import cancel_all
 from spillway.contract.processes import ONLY, PROCESSES_MAX, Process, address_of, node_of, process_id
 from spillway.peer.v1 import peer_service_pb2_grpc
 from spillway.peer.v1.peer_service_pb2 import (
@@ -212,7 +213,7 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
             connection.close()
         for channel in list(self._channels.values()):
             await channel.close()
-        await asyncio.gather(*self._dialing, *self._tasks, return_exceptions=True)
+        await cancel_all([*self._dialing, *self._tasks])
 
     def channel(self, peer: str) -> grpc.aio.Channel:
         """Returns a channel to a peer; a new one if the last has broken. Raises KeyError if the peer has left the cluster."""
