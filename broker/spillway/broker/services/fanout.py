@@ -11,6 +11,7 @@ from spillway.broker.core.covered import named
 from spillway.broker.core.directory import Directory, Route, Target
 from spillway.broker.core.filters import Filter, FilterError, compile_filter
 from spillway.broker.core.outbox import Choice, CopyTo
+from spillway.broker.core.policy import Policy
 from spillway.v1.message_pb2 import Message
 
 COPIES_MAX = 1024  # copies of one message
@@ -90,7 +91,8 @@ def dedup_ms_of(directory: Directory, source: str) -> int:
         name = front.pop()
         route = directory.routes.get(name)
         if route is None:
-            longest = max(longest, directory.destinations[name].policy.dedup_ms)
+            known = directory.destinations.get(name)
+            longest = max(longest, (known.policy if known else Policy()).dedup_ms)
         elif route.dedup_ms:
             longest = max(longest, route.dedup_ms)
         else:
