@@ -71,6 +71,8 @@ CLUSTER: list[tuple[str, list[Panel]]] = [
          quantiles("spillway_web_request_seconds", f'{WEB}, route!="/v1/receive"', "route")),
         ("Webhooks", "Does a hook refuse its sender?", "reqps",
          [rate("spillway_web_webhooks_total", WEB, "hook, result", "{{hook}} {{result}}")]),
+        ("Rejected Segment events", "Are events left out of accepted batches?", "ops",
+         [rate("spillway_web_events_rejected_total", WEB, "instance")]),
         ("Requests under way", "Do requests pile up, or has a server lost the cluster?", "none",
          [(f"spillway_web_in_flight{{{WEB}}}", "{{instance}}"),
           (f"spillway_web_broker_reachable{{{WEB}}} == 0", "{{instance}} reaches no node")]),

@@ -16,6 +16,7 @@ from spillway.client import InvalidArgument
 from spillway.client.web.cors import Cors
 from spillway.client.web.segment import TYPES
 
+from demo.ports import free_ports
 from tests.web.server import SECONDS_MAX, running, serving
 from tests.web.test_console import CHROMIUM
 
@@ -132,7 +133,7 @@ def test_without_tokens_the_write_key_names_the_destination(tmp_path):
         assert [server.request("/v1/t", {"writeKey": key})[0] for key in ("", "spw_of_another_cluster")] == [400, 400]
 
 
-def test_odd_events_neither_refuse_their_batch_nor_vanish_unseen(server):
+def test_odd_events_are_listed_and_do_not_refuse_their_batch(server):
     server.call("CreateDestination", destination={"name": "odd", "policy": {"tenant_retention": {"bytes_max": 20_000}}})
     values = ["fine 😀", float("nan"), "cut \ud83d", "NaN"]
     too_large = [{"value": "x" * (1 << 20)}, *[{"value": "x" * 30_000}] * 20]
@@ -140,7 +141,15 @@ def test_odd_events_neither_refuse_their_batch_nor_vanish_unseen(server):
     assert (status, [one["index"] for one in answer.get("rejected", ())]) == (200, list(range(22))), answer
     assert "payload_bytes_max" in answer["rejected"][1]["message"]
     assert [json.loads(one["message"]["text"])["value"] for one in server.take("odd", 4)] == ["fine 😀", None, "cut \ufffd", "NaN"]
-    assert "22; the latest for destination 'odd', tenant 'acme': is not a JSON object" in server.log.read_text()
+
+
+def test_the_operator_hears_of_rejected_events(server):
+    listen = f"127.0.0.1:{free_ports(1)[0]}"
+    with serving(server.nodes, "--metrics-listen", listen) as measured, closing(HTTPConnection(listen, timeout=SECONDS_MAX)) as connection:
+        assert measured.request("/v1/b", {"batch": [None, {}, 7]}, token=key_for(server, "heard"))[0] == 200
+        connection.request("GET", "/metrics")
+        assert b"\nspillway_web_events_rejected_total 2\n" in connection.getresponse().read()
+    assert "2; the latest for destination 'heard', tenant 'acme': is not a JSON object" in measured.log.read_text()
 
 
 def test_a_batch_over_a_budget_is_to_be_repeated_though_it_has_an_odd_event(server):

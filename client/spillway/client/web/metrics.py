@@ -22,13 +22,16 @@ SECONDS = Metric("spillway_web_request_seconds", "histogram", "s", "Requests, fr
 WEBHOOKS = Metric("spillway_web_webhooks_total", "counter", "{request}",
                   "POST requests to hooks: accepted, unauthenticated (401), refused (other 4xx) or failed (5xx).",
                   "Is a hook's secret wrong, or are its webhooks lost?", ("hook", "result"))
+REJECTED = Metric("spillway_web_events_rejected_total", "counter", "{event}",
+                  "Events that were left out of an accepted Segment batch, because they can never be stored.",
+                  "Are events lost although their sender got a 200? The log says whose, and why.")
 IN_FLIGHT = Metric("spillway_web_in_flight", "gauge", "{request}", "Requests under way.", "Do requests pile up?")
 CONNECTIONS = Metric("spillway_web_connections", "gauge", "{connection}", "Open connections.", "How many callers are there?")
 REACHABLE = Metric("spillway_web_broker_reachable", "gauge", "1", "1 while a node takes its calls, else 0.", "Does it see the cluster?")
 SPANS = Metric("spillway_web_spans_total", "counter", "{span}",
                "Spans that were made, dropped beyond the limit for a second, or lost as the collector did not take them.",
                "Are traces whole?", ("result",))
-ALL = [REQUESTS, SECONDS, WEBHOOKS, IN_FLIGHT, CONNECTIONS, REACHABLE, SPANS, *process.ALL]
+ALL = [REQUESTS, SECONDS, WEBHOOKS, REJECTED, IN_FLIGHT, CONNECTIONS, REACHABLE, SPANS, *process.ALL]
 _RESULTS = ("accepted", "unauthenticated", "refused", "failed")
 
 
@@ -36,7 +39,7 @@ class Meter:
     """Counts the requests of one server."""
 
     def __init__(self, hooks: Iterable[str]) -> None:
-        self.in_flight = 0
+        self.in_flight = self.rejected = 0
         self._requests: Counter[tuple[str, int]] = Counter()
         self._milliseconds: defaultdict[str, Histogram] = defaultdict(Histogram)
         self._hooks = {name: name if i < HOOKS_MAX else OTHER_HOOKS for i, name in enumerate(hooks)}
@@ -53,7 +56,8 @@ class Meter:
 
     def families(self, connections: int, reachable: bool, spans: Mapping[str, int]) -> list[Family]:
         """Returns all metrics as they are now."""
-        single: dict[Metric, Value] = {IN_FLIGHT: self.in_flight, CONNECTIONS: connections, REACHABLE: int(reachable), **process.values()}
+        single: dict[Metric, Value] = {
+            REJECTED: self.rejected, IN_FLIGHT: self.in_flight, CONNECTIONS: connections, REACHABLE: int(reachable), **process.values()}
         samples: dict[Metric, list[Sample]] = {
             REQUESTS: [((route, str(status)), count) for (route, status), count in self._requests.items()],
             SECONDS: [((route,), histogram) for route, histogram in self._milliseconds.items()],

@@ -133,8 +133,8 @@ def of_raw(destination: str, query: Mapping[str, str], headers: Mapping[str, str
         elif name not in QUERY:
             raise invalid(name, f"is not a parameter; there are: {', '.join(QUERY)}, header.NAME")
     for name in _KEPT_HEADERS:
-        if (value := headers.get(name)) is not None and (value != _FORM or _FIRST_FIELD.match(body)):
-            record.message.headers.setdefault(name, header_text(value))
+        if name in headers and (headers[name] != _FORM or _FIRST_FIELD.match(body)):
+            record.message.headers.setdefault(name, header_text(headers[name]))
     return request
 
 

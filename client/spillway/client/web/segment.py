@@ -29,6 +29,7 @@ TYPES = ("track", "identify", "page", "screen", "group", "alias")
 CALLS = {"batch": "", "b": "", "import": "", **{call: one for one in TYPES for call in (one, one[0])}}
 PREFIXES = ("", "/segment/{destination:[^/]+}/{tenant:[^/]+}")
 CALL_PATH, SETTINGS_PATH = f"/v1/{{call:(?:{'|'.join(CALLS)})/?}}", "/v1/projects/{key:.+}/settings"
+REJECTED_HEADER = "Spillway-Rejected"  # how many events of an accepted batch were left out
 LOG_SECONDS = 10.0  # between warnings about rejected events
 
 _WRITE_KEY = re.compile(rb'"writeKey"\s*+:\s*+"([!#-~]{0,7000})"')
@@ -100,7 +101,8 @@ class Segment:
         self._warn(place, len(rejected), why := rejected[first := min(rejected)])
         if len(rejected) == count:
             raise invalid(_field(request, first), why)
-        return json_response({"success": True, "rejected": [{"index": i, "message": rejected[i]} for i in sorted(rejected)]})
+        return json_response({"success": True, "rejected": [{"index": i, "message": rejected[i]} for i in sorted(rejected)]},
+                             headers={REJECTED_HEADER: str(len(rejected))})
 
     async def settings(self, request: web.Request) -> web.Response:
         """Answers what the libraries for browsers and apps ask Segment's CDN before they start: where to send."""

@@ -81,8 +81,8 @@ def records(given: Batch, destination: str, tenant: str, now: datetime) -> Recor
     add, clock = made.request.records.add, _Clock(now, given.sent_at)
     shared = [(name, value, _fields(value)) for name, value in (("context", given.context), ("integrations", given.integrations))
               if bytes(value) not in _NOTHING]
-    event: dict[str, Any]
-    for i, event in enumerate(given.batch):
+    events: list[dict[str, Any]] = given.batch  # they get values that are not Raw
+    for i, event in enumerate(events):
         if event is _NO_OBJECT:
             made.rejected[i] = "is not a JSON object"
             continue

@@ -15,6 +15,7 @@ from spillway.client.errors import InvalidArgument
 from spillway.client.servers import serve_pages
 from spillway.client.web.metrics import HUNG_UP, Meter
 from spillway.client.web.nodes import Nodes
+from spillway.client.web.segment import REJECTED_HEADER
 from spillway.client.web.traces import Tracing
 from spillway.contract.telemetry.endpoint import is_http
 from spillway.contract.telemetry.metrics import Family
@@ -44,6 +45,7 @@ class Telemetry:
         try:
             response = await handler(request)
             status = response.status
+            meter.rejected += int(response.headers.get(REJECTED_HEADER, 0))
             return response
         except (asyncio.CancelledError, ConnectionError):
             status = HUNG_UP
