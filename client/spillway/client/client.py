@@ -82,11 +82,18 @@ class Client:
         closes them in the right order."""
         if self._watch is None or self._channels is None:
             return
-        await asyncio.gather(*(part.close() for part in self._parts))
         watch, channels = self._watch, self._channels
-        self._watch = self._router = self._channels = None
-        await watch.close()
-        await channels.close()
+        try:
+            await asyncio.gather(*(part.close() for part in self._parts))
+        except asyncio.CancelledError:  # it may have come before some parts began to close
+            await asyncio.gather(*(part.close(flush=False) if isinstance(part, Producer) else part.close() for part in self._parts))
+            raise
+        finally:
+            self._watch = self._router = self._channels = None
+            try:
+                await watch.close()
+            finally:
+                await channels.close()
 
     async def wait_ready(self, timeout: float | None = None) -> Topology:
         """Waits until every shard has a leader. Raises Unavailable after `timeout` seconds, PermissionDenied if a node refuses this

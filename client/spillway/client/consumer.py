@@ -504,22 +504,25 @@ class Consumer:
         self._wake(len(self._waiters))
 
         streams = [*self._streams.values(), *([self._forwarded] if self._forwarded is not None else [])]
-        await asyncio.gather(*(stream.close() for stream in streams), *self._closing_streams, return_exceptions=True)
-        if not self.failed:  # nodes in `_moved` were still to be subscribed to again
-            await asyncio.gather(*(stream.report() for stream in streams if not stream.complete or stream.node in self._moved))
-        if self._extend_timer is not None:
-            self._extend_timer.cancel()
-
-        self._holdings.unstarted.clear()
-        for run in list(self._holdings.live):
-            if not run.ended:
-                run.release()
         try:
+            await asyncio.gather(*(stream.close() for stream in streams), *self._closing_streams, return_exceptions=True)
+            if not self.failed:  # nodes in `_moved` were still to be subscribed to again
+                await asyncio.gather(*(stream.report() for stream in streams if not stream.complete or stream.node in self._moved))
+            if self._extend_timer is not None:
+                self._extend_timer.cancel()
+
+            self._holdings.unstarted.clear()
+            for run in list(self._holdings.live):
+                if not run.ended:
+                    run.release()
             async with asyncio.timeout(self._close_timeout):
                 await self._settler.drained()
         except TimeoutError:
             log.warning("%r closed with %d settlements uncertain", self, self._settler.unfinished)
-        finally:
+        finally:  # also if it is cancelled: then no task stays behind, and the leases expire
+            for running in (*(stream.task for stream in streams), self._extend_timer):
+                if running is not None:
+                    running.cancel()
             await self._settler.close()
 
 

@@ -504,13 +504,15 @@ class Producer:
                     track.timer.cancel()
 
             streams = list(self._streams.values())
-            await asyncio.gather(*(stream.close() for stream in streams))
-            for stream in streams:
-                for batch in stream.in_flight:
-                    for track, entries in batch.parts:
-                        track.broken(entries)
-            for track in self._tracks.values():
-                track.fail_all(_closed_error)
+            try:
+                await asyncio.gather(*(stream.close() for stream in streams))
+            finally:  # also if it is cancelled, or sends would wait for ever
+                for stream in streams:
+                    for batch in stream.in_flight:
+                        for track, entries in batch.parts:
+                            track.broken(entries)
+                for track in self._tracks.values():
+                    track.fail_all(_closed_error)
 
     # Inner: accepting
 

@@ -240,8 +240,12 @@ class Settler:
         if self._timer is not None:
             self._timer.cancel()
         streams = list(self._streams.values())
-        await asyncio.gather(*(stream.close() for stream in streams))
+        try:
+            await asyncio.gather(*(stream.close() for stream in streams))
+        finally:  # also if it is cancelled, or those who wait for an outcome would wait for ever
+            self._fail_rest(streams)
 
+    def _fail_rest(self, streams: list[_Stream]) -> None:
         left = list(self._retry)
         for stream in streams:
             left += [one for batch in stream.in_flight for one in batch.settlements]

@@ -91,10 +91,10 @@ class BatchStream(Generic[B]):
         """Makes the stream check whether there is something to send."""
         self._work.set()
 
-    async def close(self) -> None:
-        """Ends the stream. What is in flight stays unanswered."""
+    def close(self) -> asyncio.Future[Any]:
+        """Ends the stream, even if the caller is cancelled while it awaits the result. What is in flight stays unanswered."""
         self._task.cancel()
-        await asyncio.gather(self._task, return_exceptions=True)
+        return asyncio.gather(self._task, return_exceptions=True)
 
     # Inner
 

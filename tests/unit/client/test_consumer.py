@@ -353,6 +353,27 @@ async def test_closing_gives_back_what_was_not_handled() -> None:
         assert [x async for x in consumer.runs()] == [] and [x async for x in consumer] == []
 
 
+@pytest.mark.parametrize("turns", [1, 2, 3, 5, 8])
+async def test_a_close_that_is_cancelled_leaves_no_task(turns: int) -> None:
+    """Whenever the cancellation comes, it reaches the caller, and the client's streams and its topology watch end."""
+    def own_tasks() -> list[str]:
+        codes = [task.get_coro().cr_code for task in asyncio.all_tasks() if hasattr(task.get_coro(), "cr_code")]  # type: ignore[union-attr]
+        return [code.co_qualname for code in codes if "/spillway/client/" in code.co_filename]
+
+    async with serving() as (_cluster, client):
+        await client.producer().send("d", b"1")
+        message = await client.consumer("d").next_message(5)
+        assert message is not None and own_tasks()
+        await message.ack()
+        closing = asyncio.create_task(client.close())
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        closing.cancel()
+        await asyncio.wait([closing])
+        assert closing.cancelled()
+        await until(lambda: not own_tasks())
+
+
 async def test_iterating_ends_when_another_task_closes() -> None:
     """Waiting iterators end quietly."""
     async with serving() as (_cluster, client):
