@@ -172,7 +172,7 @@ async def test_a_customer_breaks_its_endpoint_mends_it_and_asks_for_a_replay(nod
     await admin.update_tenants(name, [tenant("good", receiver.url), tenant("broken", f"http://127.0.0.1:{free_ports(1)[0]}/")])
     await send(client, [Record(name, f"{key} {n}".encode(), "broken", key) for key in keys for n in range(3)])
     failed = (await eventually(lambda: admin.attempts(name, "broken")))[0]
-    assert (failed.status, failed.outcome) == (None, "down") and "ConnectionRefused" in failed.answer
+    assert (failed.status, failed.outcome) == (None, "down") and "connection refused" in failed.answer
     assert {gate.tenant async for gate in admin.list_gates(name)} == {"broken"}
 
     await send(client, [Record(name, b"{}", "good", id="evt-1")])

@@ -155,6 +155,7 @@ def destination_to_pb(destination: Destination | str) -> pb.Destination:
         out.http.content_type = http.content_type
         out.http.method = "" if http.method == "POST" else http.method
         out.http.url_per_tenant = http.url_per_tenant
+        out.http.withhold_from_tenants.extend(http.withhold_from_tenants)
         if http.batch is not None:
             out.http.batch.CopyFrom(_batch_to_pb("destination.http.batch", http.batch))
         for status, outcome in http.statuses.items():
@@ -211,7 +212,7 @@ def destination_from_pb(found: pb.Destination, warnings: Iterable[str] = ()) -> 
             own.headers, own.signing_secrets, found.http.allow_private_addresses, found.http.redirects_max or None,
             {status: names.get(outcome, str(outcome)) for status, outcome in sorted(found.http.statuses.items())},
             found.http.content_type, found.http.method or "POST", own.oauth2, own.tls, own.secrets, _batch_from_pb(found.http),
-            found.http.url_per_tenant)
+            found.http.url_per_tenant, tuple(found.http.withhold_from_tenants))
     return Destination(found.name, _policy_from_pb("DeliveryPolicy", found.policy), http, found.etag, tuple(warnings))
 
 

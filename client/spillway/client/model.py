@@ -82,6 +82,7 @@ class HttpTarget:
     secrets: Mapping[str, str] = field(default_factory=dict, hash=False)
     batch: Batch | None = None
     url_per_tenant: bool = False  # only tenants have URLs, and `concurrency_max` counts for each
+    withhold_from_tenants: tuple[str, ...] = ()  # what tenants' own URLs do not get from here: "credentials", "private_addresses"
 
 
 @dataclass(frozen=True, slots=True)

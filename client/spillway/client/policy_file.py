@@ -210,6 +210,7 @@ _ENDPOINT: dict[str, Parse] = {
 _HTTP: dict[str, Parse] = {
     **_ENDPOINT, "timeout": _duration, "concurrency_max": _concurrency, "allow_private_addresses": _flag, "redirects_max": _whole,
     "statuses": _statuses, "content_type": _text, "method": lambda path, value: _text(path, value).upper(), "url_per_tenant": _flag,
+    "withhold_from_tenants": _texts,
     "batch": _struct(Batch, {"messages_max": _whole, "bytes_max": _size, "wait": _duration, "lines": _flag, "wrapper": _text,
                              "envelope": _flag, "partial": _flag, "failed": _text, "failed_item": _text})}
 _DESTINATION: dict[str, Parse] = {"name": _text, "http": _http, **_policy_keys("DeliveryPolicy")}

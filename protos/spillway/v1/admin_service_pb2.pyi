@@ -854,6 +854,7 @@ class HttpTarget(_message.Message):
     BATCH_FIELD_NUMBER: _builtins.int
     URL_PER_TENANT_FIELD_NUMBER: _builtins.int
     CONCURRENCY_AUTO_FIELD_NUMBER: _builtins.int
+    WITHHOLD_FROM_TENANTS_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """The URL that messages are sent to: http:// or https://, up to 2048 bytes. Empty with
     `url_per_tenant`.
@@ -927,6 +928,14 @@ class HttpTarget(_message.Message):
     def batch(self) -> _http_pb2.Batch:
         """Sends many messages in a request, if set."""
 
+    @_builtins.property
+    def withhold_from_tenants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What a tenant's own URL and token URL do not get from the destination. "credentials": its
+        `headers`, `oauth2`, `tls`, and the references in `secrets`. "private_addresses": its
+        `allow_private_addresses`. UNAVAILABLE while a node of the cluster is older than 0.5.0.
+        Dispatchers before 0.5.0 ignore it.
+        """
+
     def __init__(
         self,
         *,
@@ -946,10 +955,11 @@ class HttpTarget(_message.Message):
         batch: _http_pb2.Batch | None = ...,
         url_per_tenant: _builtins.bool = ...,
         concurrency_auto: _builtins.bool = ...,
+        withhold_from_tenants: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "oauth2", b"oauth2", "timeout", b"timeout", "tls", b"tls"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_private_addresses", b"allow_private_addresses", "batch", b"batch", "concurrency_auto", b"concurrency_auto", "concurrency_max", b"concurrency_max", "content_type", b"content_type", "headers", b"headers", "method", b"method", "oauth2", b"oauth2", "redirects_max", b"redirects_max", "secrets", b"secrets", "signing_secrets", b"signing_secrets", "statuses", b"statuses", "timeout", b"timeout", "tls", b"tls", "url", b"url", "url_per_tenant", b"url_per_tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_private_addresses", b"allow_private_addresses", "batch", b"batch", "concurrency_auto", b"concurrency_auto", "concurrency_max", b"concurrency_max", "content_type", b"content_type", "headers", b"headers", "method", b"method", "oauth2", b"oauth2", "redirects_max", b"redirects_max", "secrets", b"secrets", "signing_secrets", b"signing_secrets", "statuses", b"statuses", "timeout", b"timeout", "tls", b"tls", "url", b"url", "url_per_tenant", b"url_per_tenant", "withhold_from_tenants", b"withhold_from_tenants"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3406,7 +3416,7 @@ class TenantChange(_message.Message):
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What was stored but will not work, and what to do about it; for people."""
+        """What was stored but will not work or is a risk, and what to do about it; for people."""
 
     def __init__(
         self,

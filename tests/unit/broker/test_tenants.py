@@ -6,7 +6,7 @@ from demand_stream import Stream
 from node_world import Problem, Refused, payloads
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.http_pb2 import Endpoint
-from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, ProduceRecord
+from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_RETRY, ProduceRecord
 
 OWN = {"url": "https://own.example/"}
 SECRET = "whsec_" + "A" * 32
@@ -185,3 +185,65 @@ async def test_a_tenant_has_its_own_budget(leader):
     with pytest.raises(Problem, match="tenant 't'"):
         await leader.put("d", third, third)
     await leader.put("d", *[third] * 5, tenant="u")
+
+
+LENDING = {"url": "https://all.example/", "headers": {"X-Key": "hush"}, "allow_private_addresses": True,
+           "oauth2": {"token_url": "https://all.example/token", "client_id": "me", "client_secret": "hush"}}
+
+
+async def updated(world, **http):
+    return list((await world.admin("UpdateDestination", pb.UpdateDestinationRequest(destination={"name": "d", "http": http}))).warnings)
+
+
+async def test_a_tenants_url_that_gets_what_is_the_destinations_is_warned_of_in_either_order(leader):
+    assert not await updated(leader, **LENDING)
+    assert not (await leader.set_tenant(http={"headers": {"X-Own": "1"}})).warnings
+    for credentials, private in ((await leader.set_tenant(http=OWN)).warnings, await updated(leader, **LENDING)):
+        assert "credentials (header X-Key, OAuth token)" in credentials and "private addresses" in private and "hush" not in credentials
+    own_login = {**OWN, "headers": {"x-key": "1", "Authorization": "2"}}
+    assert len((await leader.set_tenant(http=own_login)).warnings) == 1
+
+    assert not await updated(leader, **LENDING, withhold_from_tenants=["private_addresses", "credentials"])
+    assert not (await leader.set_tenant(http=OWN)).warnings
+    assert "nothing will be delivered" in (await leader.set_tenant(http={"url": "http://127.0.0.1/"})).warnings[0]
+    with pytest.raises(Refused, match="withhold_from_tenants: 'all' is not 'credentials' or"):
+        await updated(leader, **LENDING, withhold_from_tenants=["all"])
+
+
+async def test_withholding_waits_for_older_nodes(leader, monkeypatch):
+    monkeypatch.setattr(leader.node.meta, "feature", lambda level: level <= 4)
+    with pytest.raises(Refused, match="this needs 5"):
+        await updated(leader, **OWN, withhold_from_tenants=["credentials"])
+
+
+async def test_an_update_that_removes_signing_secrets_says_so(leader):
+    await leader.set_tenant(http={**OWN, "signing_secrets": [SECRET]})
+    assert "requests are not signed" in (await leader.set_tenant(http=OWN)).warnings[0]
+    assert not await updated(leader, **OWN, signing_secrets=[SECRET])
+    assert "requests are not signed" in (await updated(leader, **OWN))[0]
+
+
+async def test_a_key_in_the_text_of_a_certificate_is_taken_and_not_listed(leader):
+    certificate, key = (f"-----BEGIN {label}-----\nQUFB\n-----END {label}-----" for label in ("CERTIFICATE", "EC PRIVATE KEY"))
+    await leader.set_tenant(http={"tls": {"certificate": key + certificate}})
+    assert (await listed(leader))[0].http.tls.certificate == certificate
+    with pytest.raises(Refused, match="needs both"):
+        await leader.set_tenant(http={"tls": {"certificate": certificate}})
+
+
+async def soon_delivered(world, consumer):
+    return [payload for _ in range(10) for payload in payloads(await world.drain(consumer))]
+
+
+async def test_a_mended_url_ends_the_backoffs_of_its_tenant(leader):
+    for tenant in "tu":
+        await leader.set_tenant(tenant, http=OWN)
+        for key in "ab":
+            await leader.put("d", tenant.encode(), tenant=tenant, key=key)
+    consumer = leader.consumer(100)
+    for run in await leader.take(consumer):
+        leader.settle(run, OUTCOME_RETRY, delay={"seconds": 600})
+    await leader.set_tenant(http=OWN, policy={"weight": 2})
+    assert not await soon_delivered(leader, consumer)
+    await leader.set_tenant(http={"url": "https://mended.example/"})
+    assert await soon_delivered(leader, consumer) == [b"t", b"t"]

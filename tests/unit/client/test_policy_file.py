@@ -107,7 +107,7 @@ def test_the_example_has_every_key_of_a_policy() -> None:
     """The example has all keys that every version knows, and no others."""
     billing = tomllib.loads(EXAMPLE)["destination"][0]
     assert {field.name for field in FIELDS["DeliveryPolicy"] if field.level == 1} | {"name", "http"} == set(billing)
-    elsewhere = {"method", "oauth2", "tls", "secrets", "batch", "url_per_tenant"}  # these have examples on pages of their own
+    elsewhere = {"method", "oauth2", "tls", "secrets", "batch", "url_per_tenant", "withhold_from_tenants"}  # on pages of their own
     assert set(billing["http"]) | elsewhere == {f.name for f in dataclasses.fields(HttpTarget)}
 
 

@@ -226,7 +226,7 @@ async def test_refused_connection_parks(receiver: Receiver) -> None:
         broker.put("a", *numbers(3))
         async with dispatching(broker) as dispatcher:
             await broker.until(lambda: bool(broker.settlements))
-            assert broker.settlements == [("t", "down", None, "no connection: ConnectionRefusedError")]
+            assert broker.settlements == [("t", "down", None, "no connection: connection refused; check host and port")]
             assert broker.left("a") == 3
             broker.configure(target(receiver, "a"))
             await spin(lambda: urls(dispatcher).get("a") == receiver.url("/a"))
@@ -420,6 +420,18 @@ async def test_stop_is_bounded(receiver: Receiver) -> None:
         dispatcher.stop()
     assert broker.settlements[0] == ("t", "release")
     assert broker.left("a") == 2
+
+
+async def test_a_cancelled_dispatcher_leaves_no_request_behind(receiver: Receiver) -> None:
+    """Cancellation gives up the requests under way, gives their messages back, and reaches the caller."""
+    receiver.handlers["/a"] = receiver.hang
+    broker = FakeBroker(target(receiver, "a", timeout=300.0))
+    broker.put("a", *numbers(2))
+    running = asyncio.create_task(Dispatcher(broker).run())
+    await receiver.until(lambda: len(receiver.requests) == 1)
+    running.cancel()
+    await asyncio.wait([running])
+    assert running.cancelled() and broker.settlements[0] == ("t", "release") and not broker.out("a")
 
 
 async def test_targets_come_change_and_go(receiver: Receiver) -> None:
@@ -757,7 +769,7 @@ async def test_circuit(receiver: Receiver, caplog: pytest.LogCaptureFixture) -> 
         one = shown(dispatcher, "a")
         assert (one["circuit"], one["failures_in_a_row"], one["last_status"], one["down"], one["failed"], one["in_flight"]) == (
             "open", 1, None, 1, 1, 0)
-        assert one["last_error"] == "no connection: ConnectionRefusedError" and one["last_error_time"] is not None
+        assert one["last_error"] == "no connection: connection refused; check host and port" and one["last_error_time"] is not None
 
         async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             for _ in range(2):
@@ -782,7 +794,8 @@ async def test_circuit(receiver: Receiver, caplog: pytest.LogCaptureFixture) -> 
         server.close()
     changes = [r.getMessage() for r in caplog.records if "circuit=" in r.getMessage()]
     assert changes == [
-        "destination=a state=down was=new circuit=open failures_in_a_row=1 until=backoff: no connection: ConnectionRefusedError",
+        "destination=a state=down was=new circuit=open failures_in_a_row=1 until=backoff: "
+        "no connection: connection refused; check host and port",
         "destination=a state=delivering was=down circuit=closed failures_in_a_row=0 until=-"]
 
 

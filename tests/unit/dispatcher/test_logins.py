@@ -2,6 +2,8 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
+import json
 import ssl
 from base64 import b64decode, b64encode
 from contextlib import asynccontextmanager, suppress
@@ -20,7 +22,7 @@ from spillway.client.dispatcher.callers import SECRETS_SECONDS, Caller, Callers,
 from spillway.client.dispatcher.courier import Courier
 from spillway.client.dispatcher.network import HttpNetwork
 from spillway.client.dispatcher.oauth import AGAIN_SECONDS, Tokens
-from spillway.client.dispatcher.outcome import DELIVERED
+from spillway.client.dispatcher.outcome import DELIVERED, decide
 from spillway.client.dispatcher.outside import Outside
 from spillway.client.dispatcher.proxy import Proxy
 from spillway.client.spans import Tracing
@@ -38,6 +40,8 @@ class Api:
         self.shared = Shared(Outside(HttpNetwork(connections), lambda: self.now), folder, Tokens(lambda: self.now))
         self.logins, self.requests, self.revoked, self.made = [], [], set(), []
         self.refusal = None
+        self.revoked_status = 401
+        self.basic = None  # the only Authorization header that gets a token
         self.echoed = ()  # names of the headers that answers repeat
         self.runner = web.ServerRunner(web.Server(self._handle))
 
@@ -48,13 +52,15 @@ class Api:
     async def _handle(self, request):
         if request.path.startswith("/token"):
             self.logins.append((request.headers.get("Authorization"), dict(await request.post())))
+            if self.basic not in (None, self.logins[-1][0]):
+                return web.json_response({"error": "invalid_client"}, status=401)
             return web.Response(**self.refusal) if self.refusal else web.json_response({
                 "access_token": f"token-{len(self.logins)}", "expires_in": "100"})
         await request.read()
         self.requests.append(request)
         if self.echoed:
             return web.Response(text=" ".join(request.headers[name] for name in self.echoed))
-        return web.Response(status=401 if request.headers.get("Authorization") in self.revoked else 204)
+        return web.Response(status=self.revoked_status if request.headers.get("Authorization") in self.revoked else 204)
 
     def caller(self, target=None, own=None, **fields):
         self.made.append(Callers(target or local(self.url, **fields), self.shared))
@@ -291,3 +297,89 @@ async def test_http_goes_through_the_proxy_and_private_addresses_stay_forbidden(
         assert (await post(api.caller(public(api.url)))).failure is Failure.FORBIDDEN and not heads
         assert (await post(api.caller())).status == 204
     assert heads[0].startswith(f"POST {api.url}/ ".encode())
+
+
+async def test_a_403_gets_a_new_token(api):
+    caller, api.revoked_status = api.with_login(), 403
+    await post(caller)
+    for count in (1, 2):
+        api.revoked.add(f"Bearer token-{count}")
+        assert [one.status for one in await asyncio.gather(*(post(caller) for _ in range(4)))] == [204] * 4
+        assert len(api.logins) == count + 1
+
+
+async def test_a_403_that_no_token_mends_costs_few_tokens_and_nobody_theirs(api):
+    caller, api.revoked_status = api.with_login(), 403
+    api.revoked.update(f"Bearer token-{count}" for count in range(100))
+    for api.now in range(60):
+        assert (await post(caller)).status == 403
+    assert len(api.logins) == 7
+    api.now, api.refusal = 70, {"status": 500}
+    assert (await post(caller)).status == 403 and len(api.logins) == 8
+    api.revoked.clear()
+    assert (await post(caller)).status == 204
+
+
+@pytest.mark.parametrize("login", ["my+id:very%3Asecret", "my id:very:secret"])
+async def test_a_token_server_may_want_the_secret_escaped_or_not(api, login):
+    caller, api.basic = api.with_login(), f"Basic {b64encode(login.encode()).decode()}"
+    assert (await post(caller)).status == 204
+    api.now, tried = 90, len(api.logins)
+    assert (await post(caller)).status == 204 and [one for one, _ in api.logins[tried:]] == [api.basic]
+
+
+@pytest.mark.parametrize(("expires_in", "tokens"), [(0, 2), ("0", 2), (1.5, 2), (None, 1), (-1, 1), ("", 1)])
+async def test_a_token_response_as_servers_write_it(api, expires_in, tokens):
+    body = json.dumps({"access_token": "t", "expires_in": expires_in}).encode("utf-8-sig")
+    caller, api.refusal = api.with_login(), {"body": gzip.compress(body), "headers": {"Content-Encoding": "gzip"}}
+    for api.now in (0, 0.5, 2):
+        assert (await post(caller)).status == 204
+    assert len(api.logins) == tokens
+
+
+async def test_a_token_server_is_left_alone_for_as_long_as_it_asks(api):
+    caller, api.refusal = api.with_login(), {"status": 429, "headers": {"Retry-After": "600"}}
+    assert (await post(caller)).detail == "token URL, which asked to wait 600 s: HTTP 429"
+    api.now, api.refusal = 599, None
+    assert (await post(caller)).failure is Failure.LOGIN and len(api.logins) == 1
+    api.now = 600
+    assert (await post(caller)).status == 204
+
+
+async def test_no_secret_by_reference_and_no_decoded_password_is_shown(api, tmp_path):
+    (tmp_path / "id").write_text("hush/hush")
+    api.refusal = {"status": 401, "text": r"no hush/hush, hush\/hush or hush%2Fhush"}
+    login, secrets = OAuth2(f"{api.url}/token", "${id}", "secret"), {"id": "file:id"}
+    assert (await post(api.caller(oauth2=login, secrets=secrets))).detail == "token URL: HTTP 401: no ***, *** or ***"
+    api.now, api.refusal = AGAIN_SECONDS, None
+    assert (await post(api.caller(oauth2=login, secrets=secrets))).status == 204
+    api.echoed = ("X-Client",)
+    answer = await api.caller(oauth2=login, secrets=secrets).post(b"", {**MESSAGE, "X-Client": "hush/hush"})
+    assert answer.excerpt(answer.body) == "***"
+
+    api.refusal = {"status": 401, "text": "pa55 is wrong"}
+    basic = (("Authorization", f"Basic {b64encode(b'me:pa55').decode()}"),)
+    assert (await post(api.caller(local(f"{api.url}/token", headers=basic)))).text == "*** is wrong"
+
+
+async def test_credentials_can_be_withheld_from_a_tenants_url(api, tmp_path):
+    url, tls = await with_certificates(api)
+    (tmp_path / "key").write_text("hush")
+    fields = {"headers": (("X-Key", "${key}"),), "secrets": {"key": "file:key"}, "oauth2": OAuth2(f"{api.url}/token", "id"), "tls": tls,
+              "signing_secrets": ("whsec_" + "A" * 32,), "withheld": frozenset(["credentials"])}
+    for own in ({"url": f"{api.url}/mine"}, {"headers": {"X-Own": "1"}}):
+        await post(api.caller(own=own, **fields))
+    assert (api.seen(), api.seen("X-Key")) == ([None, "Bearer token-1"], [None, "hush"]) and all(api.seen("webhook-signature"))
+    for own in ({"url": url}, {"oauth2": {"token_url": f"{url}/token", "client_id": "mine"}},
+                {"url": api.url, "headers": {"X": "${it}"}, "secrets": {"it": "file:key"}}):
+        assert (await post(api.caller(own=own, **fields))).failure is not None
+    assert (len(api.requests), len(api.logins)) == (2, 1)
+
+
+async def test_private_addresses_can_be_withheld_from_a_tenants_urls(api):
+    """The destination's idle connection to the same server must not serve the tenant either."""
+    callers = api.caller(withheld=frozenset(["private_addresses"])).callers
+    assert (await post(callers.of("shared", b""))).status == 204
+    for own in ({"url": f"{api.url}/mine"}, {"oauth2": {"token_url": f"{api.url}/token", "client_id": "mine"}}):
+        assert "address not allowed" in decide(await post(callers.of("t", Endpoint(**own).SerializeToString())), 0).reason
+    assert (len(api.requests), api.logins) == (1, [])

@@ -1,6 +1,9 @@
 """A dispatcher makes no more requests at a time than its container has memory for."""
 from __future__ import annotations
 
+import subprocess
+import sys
+
 import pytest
 from spillway.client.dispatcher.network import connections_in_memory
 
@@ -9,3 +12,14 @@ from spillway.client.dispatcher.network import connections_in_memory
 def test_connections_follow_the_memory_limit(tmp_path, limit, connections):
     (tmp_path / "memory.max").write_text(limit)
     assert connections_in_memory([tmp_path / "missing", tmp_path / "memory.max"]) == connections
+
+
+def test_a_look_up_that_hangs_does_not_keep_the_process_from_ending():
+    program = """
+import threading
+from spillway.client.dispatcher.network import open_network
+network = open_network(None, None)
+network._threads.submit(threading.Event().wait)
+assert network._threads.submit(int, "7").result() == 7
+network.close()"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)

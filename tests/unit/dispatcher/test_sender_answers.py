@@ -67,11 +67,17 @@ async def test_status_decides(answer: bytes, status: int) -> None:
 
 @pytest.mark.parametrize("answer", [
     b"", b"HTTP/1.1 ", b"HTTP/1.1 2000 OK\r\n\r\n", b"HTTP/1.1 099 No\r\n\r\n", b"HTTP/1.1 OK\r\n\r\n", b"SSH-2.0-OpenSSH_9.6\r\n",
-    b"HTTP/1.1 100 Continue\r\n\r\n", b"\x15\x03\x01\x00\x02\x02", b"x" * 1_000_000])
+    b"HTTP/1.1 100 Continue\r\n\r\n", b"x" * 1_000_000])
 async def test_no_answer(answer: bytes) -> None:
     """Without a status there is no answer."""
     got = await answered(answer)
     assert (got.status, got.failure) == (0, Failure.BROKEN)
+
+
+async def test_http_to_a_port_with_tls() -> None:
+    """A TLS alert says that the receiver has not read the request."""
+    got = await answered(b"\x15\x03\x01\x00\x02\x02")
+    assert got.failure is Failure.CONNECT and "with https" in got.detail
 
 
 async def test_headers() -> None:
@@ -120,7 +126,7 @@ async def test_text_of_a_success() -> None:
 
 
 async def test_packed_text() -> None:
-    """A compressed body is not unpacked, because nobody asked for compression."""
+    """A compressed body that cannot be unpacked is not shown."""
     assert (await answered(b"HTTP/1.1 400 No\r\nContent-Encoding: gzip\r\n\r\nxyz")).text == ""
 
 

@@ -26,7 +26,8 @@ LEVELS = {
                       "HTTP targets: the meta group's command 12, and rows of destinations of version 3; destinations are deleted: its "
                       "command 13; ids of producers come with their origin; nodes of several processes, more than 14 nodes, and "
                       "pooled reports; settings and attempts of tenants, kept messages, batches, logins and the bulk lane"),
-    5: Level("0.5.0", "HTTP targets that find their own concurrency; kept messages are shared between tenants; the limit of a "
+    5: Level("0.5.0", "HTTP targets that find their own concurrency, or withhold credentials from tenants; "
+                      "kept messages are shared between tenants; the limit of a "
                       "tenant is divided by its own demand; nodes forward requests in parcels; dedup windows of routes"),
 }
 LEVEL_MIN, LEVEL_MAX = 1, 5  # at which this version can work
@@ -45,6 +46,7 @@ KEPT_SHARES = 5  # entries of shards of version 4, and the rows of kept messages
 TENANT_LIMITS = 5  # reports of the demand of single tenants
 SINGLE_LETTERS = 4  # older leaders would purge or redrive all dead letters instead of one
 AUTO_CONCURRENCY = 5  # of HTTP targets
+WITHHOLDING = 5  # of credentials and private addresses, from tenants' own URLs
 ROUTE_DEDUP = 5  # the meta group's command 14, and rows of routes of version 2
 PARCELS = 5  # ForwardService
 

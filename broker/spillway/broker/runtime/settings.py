@@ -18,6 +18,7 @@ from spillway.broker.core.rows import decode_settings
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.settings import Settings, SettingsSource, Tenancy
 from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.backoffs import end_backoffs
 from spillway.broker.runtime.context import Context
 from spillway.broker.runtime.gates import Gates
 from spillway.broker.runtime.leaders import Leaders
@@ -60,6 +61,7 @@ class KnownSettings(SettingsSource):
         self._links = links
         self._copies: dict[int, _Copy] = {}
         self._news = asyncio.Event()
+        self._mended: set[bytes] = set()  # tenants with a new endpoint, whose backoffs are still to be ended
 
     def tenancy(self, destination: bytes) -> Tenancy:
         """See SettingsSource."""
@@ -109,6 +111,9 @@ class KnownSettings(SettingsSource):
                         await self._news.wait()
                 self._news.clear()
                 self._tidy()
+                if self._mended:
+                    calls.create_task(end_backoffs(self._context, self._shards, self._mended))
+                    self._mended = set()
                 for leader, copies in self._due().items():
                     for copy in copies.values():
                         copy.asking = True
@@ -159,8 +164,15 @@ class KnownSettings(SettingsSource):
             if new != old:
                 self._scheduler.settings_changed(scope)
                 self._shards.take_turn()
-            if old is not None and new.endpoint != old.endpoint and scope in self._gates.failed:
-                self._gates.open(scope)  # the failures were those of the old endpoint
+            if old is not None and new.endpoint != old.endpoint:  # failures were those of the old endpoint
+                if scope in self._gates.failed:
+                    self._gates.open(scope)
+                if self._shards.delayed(scope):
+                    self._mended.add(scope)
+                    self._news.set()
+
+    def _has_work(self, scope: bytes) -> bool:
+        return self._scheduler.known_tenant(scope) is not None or self._shards.delayed(scope) > 0
 
     def _tidy(self) -> None:
         """Forgets the tenants without work of one shard, if that is due. All shards at once could take long."""
@@ -168,9 +180,8 @@ class KnownSettings(SettingsSource):
         for number, copy in self._copies.items():
             if now - copy.tidied_at > FORGET_SECONDS and not copy.asking:
                 copy.tidied_at = now
-                busy = self._scheduler.known_tenant
-                copy.known = {scope: settings for scope, settings in copy.known.items() if scope in copy.used or busy(scope) is not None}
-                copy.wanted = {scope: None for scope in copy.wanted if scope in copy.used or busy(scope) is not None}
+                copy.known = {scope: settings for scope, settings in copy.known.items() if scope in copy.used or self._has_work(scope)}
+                copy.wanted = {scope: None for scope in copy.wanted if scope in copy.used or self._has_work(scope)}
                 copy.used = set()
                 if not copy.known and not copy.wanted:
                     del self._copies[number]

@@ -9,6 +9,7 @@ from itertools import islice
 from typing import Any
 
 from spillway.broker.core import directory as d
+from spillway.broker.core import features
 from spillway.broker.core.access import ADMIN
 from spillway.broker.core.policy import Policy
 from spillway.broker.errors import BrokerError, RequestError, Unavailable
@@ -71,6 +72,8 @@ class Catalogue:
         """Returns the destination that a request asks for. Raises RequestError, or Unavailable during an upgrade."""
         wanted = parse_destination(said, self._payload_bytes_max)
         self._meta.check_level(wanted)
+        if said.http.withhold_from_tenants:
+            self._meta.require(features.WITHHOLDING)
         return wanted
 
     def _replacement(self, request: pb.UpdateDestinationRequest) -> tuple[d.Destination, int]:
@@ -194,7 +197,8 @@ class Catalogue:
 def _updated(before: d.Destination | None, stored: d.Destination, several: bool = False) -> pb.UpdateDestinationResponse:
     out = destination_proto(stored)
     _note_change(before, out, several)
-    return pb.UpdateDestinationResponse(destination=out, warnings=warnings("destination.http", stored.http))
+    said = warnings("destination.http", stored.http, stored.traits, before.http if before is not None else None)
+    return pb.UpdateDestinationResponse(destination=out, warnings=said)
 
 
 def _note_change(before: d.Destination | None, after: pb.Destination, several: bool = False) -> None:

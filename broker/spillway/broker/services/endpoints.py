@@ -7,6 +7,7 @@ from urllib.parse import urlsplit
 
 from spillway.broker.errors import RequestError
 from spillway.broker.services.values import entry
+from spillway.contract import pem
 from spillway.contract.addresses import special_host
 from spillway.contract.limits import HTTP_HEADERS_BYTES_MAX
 from spillway.contract.secrets import NAME, REFERENCE, REFERENCE_FORMS, SIGNING_FORMS, signing_key, used_in
@@ -46,21 +47,28 @@ def hide_secrets(http: Endpoint | HttpTarget) -> None:
         http.oauth2.client_secret = ""
     if http.HasField("tls"):
         http.tls.key = ""
+        http.tls.certificate, http.tls.ca = pem.without_keys(http.tls.certificate), pem.without_keys(http.tls.ca)
 
 
-def unreachable(field: str, url: str, allow_private_addresses: bool) -> list[str]:
-    """Returns a warning if a URL is valid, but will not be called."""
-    host = None if allow_private_addresses else urlsplit(url).hostname
+def unreachable(field: str, url: str, allow_private_addresses: bool, withheld: bool = False) -> list[str]:
+    """Returns a warning if a URL is valid, but will not be called. `withheld`: it is a tenant's, and does not get that permission."""
+    host = None if allow_private_addresses and not withheld else urlsplit(url).hostname
     if host is None or (kind := special_host(host)) is None:
         return []
-    return [f"{field}: nothing will be delivered: {host} is {kind}, and such addresses are called only with "
-            "allow_private_addresses (--allow-private)"]
+    why = ("the destination's withhold_from_tenants has private_addresses" if withheld else
+           "such addresses are called only with allow_private_addresses (--allow-private)")
+    return [f"{field}: nothing will be delivered: {host} is {kind}, and {why}"]
 
 
 def unresolved(field: str, texts: Iterable[str]) -> list[str]:
     """Returns a warning if the texts of a target without `secrets` seem to refer to one."""
     return [f"{field}: has no entry for ${{{name}}}, so that is sent as it is; add one if it is a secret"
             for name in used_in(" ".join(texts))[:1]]
+
+
+def no_longer_signed(field: str, now: str) -> str:
+    """Returns the warning for a change that removes all signing secrets. `now` says how requests are signed after it."""
+    return f"{field}: removed, so requests are {now}; an update replaces all settings, so to keep the secrets, send them with it"
 
 
 def _check_url(field: str, url: str) -> bool:
@@ -163,11 +171,12 @@ def _check_tls(field: str, http: Endpoint | HttpTarget) -> None:
     tls = http.tls
     if tls.ByteSize() > TLS_BYTES_MAX:
         raise RequestError(field, f"has {tls.ByteSize()} bytes; at most {TLS_BYTES_MAX}: refer to files with `secrets`")
-    if bool(tls.certificate) != bool(tls.key):
-        raise RequestError(field, "needs both certificate and key, or neither")
-    for name, label in (("certificate", "CERTIFICATE"), ("key", "PRIVATE KEY"), ("ca", "CERTIFICATE")):
+    may_have_key = f"{pem.KEY}-----" in tls.certificate or _refers(tls.certificate, http)
+    if bool(tls.certificate) != bool(tls.key or may_have_key):
+        raise RequestError(field, "needs both certificate and key, or neither; the key may be in the text of the certificate")
+    for name, label in (("certificate", pem.CERTIFICATE), ("key", pem.KEY), ("ca", pem.CERTIFICATE)):
         text = getattr(tls, name)
         if text and f"{label}-----" not in text and not _refers(text, http):
             raise RequestError(f"{field}.{name}", f"is not PEM text with a {label.lower()}; to use a file, refer to it with `secrets`")
-    if "ENCRYPTED" in tls.key:
-        raise RequestError(f"{field}.key", "has a password; remove it with `openssl pkey`")
+    if pem.has_password(tls.key or tls.certificate):
+        raise RequestError(f"{field}.{'key' if tls.key else 'certificate'}", "has a password; remove it with `openssl pkey`")

@@ -6,11 +6,14 @@ import re
 from collections.abc import Mapping
 
 from spillway.broker.core import directory as d
+from spillway.broker.core.settings import URLS
 from spillway.broker.errors import RequestError
-from spillway.broker.services.endpoints import check_endpoint, hide_secrets, unreachable, unresolved
+from spillway.broker.services.endpoints import check_endpoint, hide_secrets, no_longer_signed, unreachable, unresolved
 from spillway.broker.services.http_batch import parse_batch
+from spillway.broker.services.inheritance import destination_warnings
 from spillway.broker.services.values import count, duration, entry
 from spillway.contract.limits import CONCURRENCY, CONCURRENCY_MAX
+from spillway.contract.withholding import WITHHELD
 from spillway.v1 import admin_service_pb2 as pb
 
 CONTENT_TYPE_BYTES_MAX = 255
@@ -46,13 +49,18 @@ def http_proto(http: d.HttpTarget, secrets: bool) -> pb.HttpTarget:
     return message
 
 
-def warnings(field: str, http: d.HttpTarget | None) -> list[str]:
-    """Returns warnings about a target that is accepted but is unlikely to work, with what to do."""
+def warnings(field: str, http: d.HttpTarget | None, traits: int = 0, before: d.HttpTarget | None = None) -> list[str]:
+    """Returns warnings about a target that is accepted but is unlikely to work or is a risk, with what to do. `traits` are those of its
+    destination, and `before` is the target that it replaces."""
     if http is None:
         return []
     found = unreachable(f"{field}.url", http.url, http.allow_private_addresses)
     if not pb.HttpTarget.FromString(http.delivery).secrets:
         found += unresolved(f"{field}.secrets", (http.url, *http.headers.values()))
+    if http.url_per_tenant or traits & URLS:
+        found += destination_warnings(field, http_proto(http, secrets=False))
+    if before is not None and before.signing_secrets and not http.signing_secrets:
+        found.append(no_longer_signed(f"{field}.signing_secrets", "not signed"))
     return found
 
 
@@ -69,7 +77,11 @@ def _parse_delivery(field: str, http: pb.HttpTarget) -> bytes:
     """Returns the fields that only dispatchers use, serialized. Raises RequestError."""
     if http.method not in ("", "POST", "PUT", "PATCH"):
         raise RequestError(f"{field}.method", f"{http.method[:20]!r} is not POST, PUT or PATCH")
+    for one in http.withhold_from_tenants:
+        if one not in WITHHELD:
+            raise RequestError(f"{field}.withhold_from_tenants", f"{one[:40]!r} is not {' or '.join(map(repr, WITHHELD))}")
     return pb.HttpTarget(
+        withhold_from_tenants=sorted(set(http.withhold_from_tenants)),
         method="" if http.method == "POST" else http.method, secrets=http.secrets,
         oauth2=http.oauth2 if http.HasField("oauth2") else None, tls=http.tls if http.HasField("tls") else None,
         batch=parse_batch(f"{field}.batch", http.batch) if http.HasField("batch") else None).SerializeToString(deterministic=True)

@@ -14,7 +14,9 @@ from spillway.broker.errors import RequestError
 from spillway.broker.runtime.settings import KnownSettings
 from spillway.broker.services.audit import note
 from spillway.broker.services.differences import differences
-from spillway.broker.services.endpoints import hide_secrets, unreachable
+from spillway.broker.services.endpoints import hide_secrets, no_longer_signed, unreachable
+from spillway.broker.services.http_target import http_proto
+from spillway.broker.services.inheritance import tenant_warnings
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.names import check_name
 from spillway.broker.services.pages import PAGE_BYTES_MAX, page_size, shard_position, shard_token
@@ -22,6 +24,7 @@ from spillway.broker.services.shard_leaders import CALL_SECONDS, ShardLeaders
 from spillway.broker.services.tenant_rows import parse_tenant, tenant_proto
 from spillway.contract.hashing import shard_of_tenant
 from spillway.contract.limits import TENANTS_PER_REQUEST_MAX
+from spillway.contract.withholding import PRIVATE_ADDRESSES
 from spillway.peer.v1.settings_service_pb2 import AddTraitsRequest
 from spillway.v1 import admin_service_pb2 as pb
 
@@ -47,11 +50,12 @@ class Tenants:
         if not request.validate_only:
             await self._add_traits(destination, traits)
         changes: dict[int, pb.TenantChange] = {}
+        http = None if destination.http is None else http_proto(destination.http, secrets=True)
 
         async def here(shard: int, positions: list[int]) -> None:
             olds = await self._store(shard, [PutSettings(scopes[i], rows[i]) for i in positions], request.validate_only)
             for i, old in zip(positions, olds, strict=True):
-                changes[i] = _change(tenants[i], old, rows[i], destination)
+                changes[i] = _change(tenants[i], old, rows[i], http)
                 if len(changes) % AT_ONCE == 0:
                     await asyncio.sleep(0)
 
@@ -198,12 +202,19 @@ async def _parsed(tenants: list[pb.Tenant], destination: Destination) -> tuple[l
     return rows, traits
 
 
-def _change(tenant: pb.Tenant, old: bytes, new: bytes, destination: Destination) -> pb.TenantChange:
+def _change(tenant: pb.Tenant, old: bytes, new: bytes, http: pb.HttpTarget | None) -> pb.TenantChange:
+    """Describes what an update does to a tenant. `http` is its destination's."""
     change = pb.TenantChange(created=not old)
     if old != new:  # an empty limit differs from an unset one, but in no single field
-        change.differences.extend(differences(tenant_proto(tenant.name, old), tenant) or (["policy: changed"] if old else []))
-    if (http := destination.http) is not None:
-        change.warnings.extend(unreachable("http.url", tenant.http.url, http.allow_private_addresses))
+        before = tenant_proto(tenant.name, old)
+        change.differences.extend(differences(before, tenant) or (["policy: changed"] if old else []))
+        if before.http.signing_secrets and not tenant.http.signing_secrets:
+            now = "signed with the destination's" if http is not None and http.signing_secrets else "not signed"
+            change.warnings.append(no_longer_signed("http.signing_secrets", now))
+    if http is not None:
+        withheld = PRIVATE_ADDRESSES in http.withhold_from_tenants
+        change.warnings.extend(unreachable("http.url", tenant.http.url, http.allow_private_addresses, withheld))
+        change.warnings.extend(tenant_warnings(http, tenant.http))
         if http.url_per_tenant and not tenant.http.url:
             change.warnings.append("http.url: nothing will be delivered until the tenant has one")
     return change

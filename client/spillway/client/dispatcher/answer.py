@@ -34,9 +34,9 @@ class Answer(NamedTuple):
     status: int  # 0 for a failure. If redirects were followed, it is that of the last request
     headers: Mapping[str, str] = _NO_HEADERS  # finds headers by name, in any case
     failure: Failure | None = None  # why there is no status; if there is one, this does not count
-    detail: str = ""  # for people: the name of the error, or what was not allowed
+    detail: str = ""  # for people: the cause of the failure, or why the body cannot be read
     text: str = ""  # for people: how the answer's body begins; empty for a success
-    body: bytes = b""  # as far as it was read
+    body: bytes = b""  # as far as it was read; unpacked, unless `detail` says why not
     complete: bool = True  # whether nothing of the body is missing
     excerpt: Callable[[bytes], str] = _plain_excerpt  # returns the first words of a part of the body, without the request's secrets
     # Returns a context that charges the receiver for the CPU time of its body, beyond the given seconds.

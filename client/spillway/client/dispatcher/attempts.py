@@ -60,7 +60,7 @@ class AttemptLog:
             return
         answer, start, seconds = exchange
         said = None
-        if answer.body and not failed and not answer.body.startswith(b"\x1f\x8b"):  # which is gzip
+        if answer.body and not failed and not answer.detail:
             said = answer.excerpt, answer.body[:HELD_BYTES], message.payload[:HELD_BYTES]
         last = self._waiting.setdefault((run.destination, run.tenant, bool(failed)), [])
         last.append(_Attempt(start, seconds, answer.status, outcome, said, run.key, message.id, run.shard, message.sequence, messages,

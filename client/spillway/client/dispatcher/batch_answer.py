@@ -41,7 +41,7 @@ def refusals_in(answer: Answer, settings: Batch, count: int, ids: Callable[[], l
     try:
         body = msgspec.json.decode(answer.body.removeprefix(b"\xef\xbb\xbf"))
     except (ValueError, RecursionError):
-        raise Unreadable("the answer is not JSON, or not complete") from None
+        raise Unreadable(answer.detail or "the answer is not JSON, or not complete") from None
 
     entries = _listed(settings, body, answer.status, count) if expression else _results(body, count)
     places: dict[str, list[int]] = {}

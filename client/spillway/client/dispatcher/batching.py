@@ -49,7 +49,7 @@ class Batching:
         if courier.withholds(runs):
             return
         caller = self._callers.of(runs[0].tenant, runs[0].endpoint)
-        batches, bundle = Batches(runs, self._settings), runs
+        batches = Batches(runs, self._settings)
         shortest = min(runs, key=lambda run: run.seconds_left())
         until = self._outside.monotonic() + 2 * SLICE_SECONDS  # with room for requests that take longer than usual
         try:
@@ -68,8 +68,8 @@ class Batching:
                     runs = [one.run for one in batches.progress]
                     shortest = min(runs, key=lambda run: run.seconds_left())
         except asyncio.CancelledError:
-            if not courier.stopping and not any(run.ended for run in bundle):  # the lost lease may be one that was settled early
-                raise
+            self._settle(batches.progress)
+            raise
         except SpillwayError:
             pass  # a lease could not be extended
 

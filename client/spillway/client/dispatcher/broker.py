@@ -102,4 +102,5 @@ def _target(destination: Destination) -> Target | None:
         redirects_max=http.redirects_max or 0,
         rules=rules_of(http.statuses),
         content_type=http.content_type,
-        method=http.method, oauth2=http.oauth2, tls=http.tls, secrets=http.secrets, batch=http.batch, url_per_tenant=http.url_per_tenant)
+        method=http.method, oauth2=http.oauth2, tls=http.tls, secrets=http.secrets, batch=http.batch, url_per_tenant=http.url_per_tenant,
+        withheld=frozenset(http.withhold_from_tenants))

@@ -11,7 +11,8 @@ import os
 import socket
 import ssl
 import tempfile
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import cache, lru_cache
 from pathlib import Path
 
@@ -21,9 +22,14 @@ from spillway.client.dispatcher.connection import Connection
 from spillway.client.dispatcher.endpoint import Origin
 from spillway.client.dispatcher.resolver import Address
 from spillway.client.endpoints import Certificates
+from spillway.contract import pem
 
 NEXT_ADDRESS_SECONDS = 0.25  # until the next address is tried beside the first (RFC 8305)
 CONTEXTS_MAX = 1024
+# OpenSSL's own choice, which curl uses. Python's leaves out RSA key exchange and SHA-1 MACs, and older appliances have nothing else.
+CIPHERS = "DEFAULT:!3DES:!RC4:!PSK:!SRP"
+_UNUSABLE = dict.fromkeys(("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"),
+                          "tls.key does not belong to the first certificate of tls.certificate; put the client's own before its CAs")
 AGAIN_SECONDS = 0.1  # until a machine that had no free file or port tries again
 # These are not the endpoint's fault, and pass soon. Ports run out where receivers close each connection, as a used port rests for a minute.
 _OWN_LACK = frozenset((errno.EMFILE, errno.ENFILE, errno.EADDRNOTAVAIL))
@@ -36,28 +42,69 @@ AddressCheck = Callable[[str, int], None]
 @cache
 def tls_context() -> ssl.SSLContext:
     """Makes the TLS settings: receivers need a certificate that the system trusts."""
-    context = ssl.create_default_context()
-    context.set_alpn_protocols(["http/1.1"])
+    context = _untrusting_context()
+    context.load_default_certs()
     return context
 
 
 @lru_cache(CONTEXTS_MAX)
 def tls_context_with(certificates: Certificates) -> ssl.SSLContext:
-    """Makes TLS settings with a client certificate, or other authorities. Raises ValueError."""
-    try:
-        # A folder of authorities is read as needed. Their file would take 20 ms and a megabyte for each tenant.
-        folder = None if certificates.ca or "SSL_CERT_FILE" in os.environ else ssl.get_default_verify_paths().capath
-        context = ssl.create_default_context(cadata=certificates.ca or None, capath=folder if folder and _is_indexed(folder) else None)
-        context.set_alpn_protocols(["http/1.1"])
-        if certificates.certificate:
-            # OpenSSL reads keys only from files. This one is in memory if the system can do that.
-            with os.fdopen(os.memfd_create("key"), "w+") if hasattr(os, "memfd_create") else tempfile.TemporaryFile("w+") as file:
-                file.write(f"{certificates.key}\n{certificates.certificate}\n")
-                file.seek(0)
-                context.load_cert_chain(f"/dev/fd/{file.fileno()}", password="")
-    except (OSError, ValueError, TypeError) as error:
-        raise ValueError(f"the certificates of tls cannot be used: {getattr(error, 'reason', None) or 'they are not valid PEM'}") from None
+    """Makes TLS settings with a client certificate, or other CAs. Raises ValueError."""
+    context = _untrusting_context()
+    if certificates.ca:
+        with _as_file("tls.ca", _blocks("tls.ca", certificates.ca, pem.CERTIFICATE)) as path:
+            context.load_verify_locations(path)
+    else:
+        _trust_system(context)
+
+    if certificates.certificate:
+        name, text = ("tls.key", certificates.key) if certificates.key else ("tls.certificate", certificates.certificate)
+        if pem.has_password(text):
+            raise ValueError(f"{name} has a key with a password; remove the password with `openssl pkey`")
+        both = _blocks(name, text, pem.KEY) + _blocks("tls.certificate", certificates.certificate, pem.CERTIFICATE)
+        with _as_file("tls.certificate or tls.key", both) as path:
+            context.load_cert_chain(path, password="")
     return context
+
+
+def _untrusting_context() -> ssl.SSLContext:
+    """Makes settings that get through where curl does, whatever the version of Python."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA is enough, and so is the receiver's own certificate
+    context.post_handshake_auth = True  # servers that want a client certificate for some paths ask for it after the request
+    context.set_ciphers(CIPHERS)
+    context.set_alpn_protocols(["http/1.1"])
+    return context
+
+
+def _trust_system(context: ssl.SSLContext) -> None:
+    """Trusts what `tls_context` does. Folders of CAs are read as needed. Their file would take 20 ms and a megabyte for each tenant."""
+    folder = ssl.get_default_verify_paths().openssl_capath
+    if "SSL_CERT_FILE" in os.environ or not _is_indexed(folder):
+        context.load_default_certs()
+        return
+    for one in filter(None, (os.environ.get("SSL_CERT_DIR"), folder)):
+        context.load_verify_locations(capath=one)
+
+
+def _blocks(field: str, text: str, kind: str) -> str:
+    if found := pem.blocks(text, kind):
+        return found
+    raise ValueError(f"{field} has no {kind.lower()} in PEM form")
+
+
+@contextmanager
+def _as_file(field: str, text: str) -> Iterator[str]:
+    """Yields a path for OpenSSL, which reads keys only from files. The file is in memory if the system can do that. Raises ValueError."""
+    try:
+        with os.fdopen(os.memfd_create("pem"), "w+b") if hasattr(os, "memfd_create") else tempfile.TemporaryFile() as file:
+            file.write(text.encode())
+            file.seek(0)
+            yield f"/dev/fd/{file.fileno()}"
+    except ssl.SSLError as error:
+        raise ValueError(_UNUSABLE.get(error.reason, f"{field} is damaged, or too weak")) from None
+    except OSError as error:
+        raise ValueError(f"{field} cannot be loaded: {error.strerror}") from None
 
 
 @cache

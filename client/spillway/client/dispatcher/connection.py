@@ -94,6 +94,11 @@ class Connection(asyncio.BufferedProtocol):
         """Whether a request can be sent, as far as is known on this side."""
         return self._transport is not None and not self._transport.is_closing()
 
+    @property
+    def began_tls(self) -> bool:
+        """Whether it got as far as the TLS handshake."""
+        return self._tls is not None
+
     async def handshake(self, context: ssl.SSLContext) -> None:
         """Does the TLS handshake. Raises OSError."""
         self._answered = asyncio.get_running_loop().create_future()
@@ -139,7 +144,8 @@ class Connection(asyncio.BufferedProtocol):
                 self.share.release(self._reserved)
                 self._reserved = 0
             # If the answer came before the whole request was sent, the rest must not be taken for the next request.
-            if end is not End.COMPLETE or not response.reusable or self._last_look or transport.get_write_buffer_size():
+            if (end is not End.COMPLETE or not response.reusable or self._last_look or transport.get_write_buffer_size()
+                    or (self._tls is not None and self._tls.unsent)):
                 self.close()
         return end
 
@@ -214,7 +220,7 @@ class Connection(asyncio.BufferedProtocol):
                 self._response = None
                 self._end(End.COMPLETE)
         if tls is not None and tls.ended:
-            self.error = tls.error
+            self.error = self.error or tls.error
             self.close()
 
     def _end(self, end: End) -> None:

@@ -145,7 +145,7 @@ class Courier:
     async def deliver(self, run: Run) -> None:
         """Sends a run's messages until one fails, all are delivered or the slice is used up; then settles them.
 
-        If it is cancelled while `stopping`, or after the lease was lost, it gives up the request under way and returns.
+        If it is cancelled, it gives up the request under way, and settles what came before.
         """
         delivered = 0
         outcome = DELIVERED
@@ -173,9 +173,8 @@ class Courier:
                 delivered += 1
 
         except asyncio.CancelledError:
-            if not self.stopping and not run.ended:
-                raise
-            outcome = RELEASED  # nobody knows whether the receiver has the message, so it comes again
+            self.settle(run, delivered, RELEASED)  # nobody knows whether the receiver has the message, so it comes again
+            raise
         except SpillwayError:
             outcome = RELEASED  # the lease could not be extended; without one, nothing is sent
 

@@ -69,7 +69,8 @@ class Dispatcher:
 
         outside = self._outside = outside or Outside(open_network(address_check, proxy))
         requests_max = min(requests_max, outside.network.requests_max)
-        self.destinations = Destinations(broker, Shared(outside, secrets_dir, Tokens(outside.monotonic)), self._limit, tracing)
+        tokens = Tokens(outside.monotonic, outside.wall)
+        self.destinations = Destinations(broker, Shared(outside, secrets_dir, tokens), self._limit, tracing)
         self._stand_in = StandIn(broker, matcher(patterns), self.destinations, self.deliver)
         self._reporter = Reporter(self.destinations, outside, summary_seconds)
 
@@ -109,14 +110,19 @@ class Dispatcher:
         self._stop.set()
 
     async def run(self) -> None:
-        """Delivers until `stop`; then finishes what is under way, and gives back the rest."""
+        """Delivers until `stop`; then finishes what is under way, and gives back the rest. If it is cancelled, there is no grace."""
         reporting = asyncio.create_task(self._report_attempts())
         try:
             while not self.stopping:
                 async with self._broker.lease(self._patterns, self, LEASE_SECONDS) as leases:
                     self._leases = leases
-                    await self._watch(leases)
-                    await self._finish()  # before the leases are left: settlements need them
+                    try:
+                        await self._watch(leases)
+                        await self._finish(self._grace_seconds)  # before the leases are left: settlements need them
+                    except asyncio.CancelledError:
+                        self.stop()
+                        await self._finish(0.0)
+                        raise
                 self._leases = None
             with suppress(TimeoutError):
                 async with asyncio.timeout(LAST_REPORT_SECONDS):
@@ -160,13 +166,15 @@ class Dispatcher:
         except TimeoutError:
             pass
 
-    async def _finish(self) -> None:
+    async def _finish(self, grace_seconds: float) -> None:
         """Begins no more requests, waits for those under way, and gives them up after the grace."""
         for _, courier in self.destinations.couriers():
             courier.stopping = True
+        if self.stopping:
+            self._stand_in.stop_soon()  # or it would lease and give back all the while, and wait for its settlements after the others'
         try:
             if self._runs:
-                await asyncio.wait(list(self._runs.values()), timeout=self._grace_seconds)
+                await asyncio.wait(list(self._runs.values()), timeout=grace_seconds)
             for task in self._runs.values():
                 task.cancel()
             if self._runs:
@@ -302,6 +310,10 @@ class Dispatcher:
     def _use_stand_in(self, wanted: bool) -> None:
         """Starts or stops the stand-in. While it runs, all leases come through it, and none is asked for."""
         if wanted != self._stand_in.running:
-            self._stand_in.start() if wanted else self._stand_in.stop_soon()
+            if wanted:
+                self._stand_in.start()
+            else:
+                log.info("all nodes lease on demand")
+                self._stand_in.stop_soon()
             for destination in self.destinations.active.values():
                 self._limit(destination)

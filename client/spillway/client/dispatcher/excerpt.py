@@ -5,11 +5,14 @@ also repeat the request, so the request's credentials are blotted out.
 """
 from __future__ import annotations
 
+import json
 import re
+from base64 import b64decode
 from collections.abc import Iterable
+from contextlib import suppress
 from html import unescape
 from itertools import islice
-from urllib.parse import unquote
+from urllib.parse import quote, quote_plus, unquote
 
 CHARACTERS_MAX = 200
 LOOKED_AT_BYTES = 8192  # of the body that are searched: pages have much before their text
@@ -26,10 +29,26 @@ def pieces(secrets: Iterable[str]) -> frozenset[str]:
     """Returns the pieces by which secrets are recognised, escaped or not, wherever they are cut."""
     out: set[str] = set()
     for secret in secrets:
-        for word in {*secret.split(), *unquote(secret).split()}:
+        for word in {word for plain in (secret, *_login_in(secret)) for form in _forms(plain) for word in form.split()}:
             if len(word) >= SECRET_CHARACTERS_MIN and word.lower() not in _SCHEMES:
                 out.update(word[at:at + PIECE_CHARACTERS] for at in range(max(len(word) - PIECE_CHARACTERS, 0) + 1))
     return frozenset(out)
+
+
+def _login_in(value: str) -> tuple[str, ...]:
+    """Returns the login in the value of a Basic header: whole, the user, and the password."""
+    if value[:6].lower() == "basic ":
+        with suppress(ValueError):
+            login = b64decode(value[6:].strip() + "==").decode("utf-8", "replace")
+            return login, *login.split(":", 1)
+    return ()
+
+
+def _forms(secret: str) -> set[str]:
+    """Returns a secret as it is, and as URLs and JSON write it."""
+    in_json = json.dumps(secret)[1:-1]
+    return {secret, unquote(secret), quote(secret, errors="replace"), quote_plus(secret, errors="replace"),
+            in_json, in_json.replace("/", "\\/")}
 
 
 def excerpt(body: bytes, hidden: frozenset[str]) -> str:

@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from concurrent.futures import Executor, ThreadPoolExecutor
+from concurrent.futures import Executor
 from contextlib import suppress
 from pathlib import Path
 from weakref import WeakValueDictionary
@@ -13,6 +13,7 @@ from spillway.client.dispatcher.proxy import Proxy
 from spillway.client.dispatcher.resolver import THREADS, Resolver
 from spillway.client.dispatcher.sender import Sender
 from spillway.client.dispatcher.source import Target
+from spillway.client.dispatcher.threads import DaemonThreads
 from spillway.contract.version import VERSION
 
 CONNECTION_BYTES = 128 << 10  # of a container's memory limit, for a request with TLS and its part of payloads and responses
@@ -43,11 +44,11 @@ class HttpNetwork:
     def close(self) -> None:
         """See Network."""
         if self._threads is not None:
-            self._threads.shutdown(wait=False, cancel_futures=True)
+            self._threads.shutdown(wait=False)
 
 
 class HttpSenders:
-    """Fulfils `Senders`. Those to the same server, with the same certificates, share their idle connections."""
+    """Fulfils `Senders`. Those to the same server, with the same certificates and rule about addresses, share their idle connections."""
 
     def __init__(self, network: HttpNetwork) -> None:
         self._network = network
@@ -56,7 +57,7 @@ class HttpSenders:
     def of(self, target: Target) -> Sender:
         """See Senders."""
         sender = Sender(target, self._network.connections, USER_AGENT, self._network.address_check)
-        sender.idle_pool = self._pools.setdefault((sender.endpoint.origin, target.tls), sender.idle_pool)
+        sender.idle_pool = self._pools.setdefault((sender.endpoint.origin, target.tls, target.allow_private_addresses), sender.idle_pool)
         return sender
 
     def close(self) -> None:
@@ -75,6 +76,6 @@ def connections_in_memory(limits: Iterable[Path] = MEMORY_LIMITS) -> int:
 
 def open_network(address_check: AddressCheck | None, proxy: Proxy | None) -> HttpNetwork:
     """Returns a network with as many connections as this process may have."""
-    threads = ThreadPoolExecutor(THREADS, "resolve")
+    threads = DaemonThreads(THREADS, "resolve")
     limit = min(raise_file_limit(), connections_in_memory())
     return HttpNetwork(Connections(limit, Resolver(threads), proxy=proxy), address_check, threads)

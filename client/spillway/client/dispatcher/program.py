@@ -93,6 +93,10 @@ async def dispatch(connection: Connection, patterns: Sequence[str], name: str, g
     async with AsyncExitStack() as stack, connect(connection, tracer_provider=provider) as client:
         dispatcher = Dispatcher(ClientBroker(client, name), patterns, grace_seconds,
                                 tracing=None if provider is None else tracing(provider), proxy=proxy, secrets_dir=secrets_dir)
+        loop = asyncio.get_running_loop()
+        for number in (signal.SIGTERM, signal.SIGINT):  # until the very end, so that a second signal cuts nothing short
+            loop.add_signal_handler(number, dispatcher.stop)
+            stack.callback(loop.remove_signal_handler, number)
 
         async def collected() -> list[Family]:
             return await collect(dispatcher.destinations, dispatcher.reachable)
@@ -109,16 +113,9 @@ async def dispatch(connection: Connection, patterns: Sequence[str], name: str, g
             port = await stack.enter_async_context(status_server(dispatcher.status, status_port))
             log.info("status on http://%s:%d/status", HOST, port)
 
-        loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, dispatcher.stop)
         log.info("delivers from %s to %s", ", ".join(connection.address),
                  ", ".join(patterns) if any(one != "*" for one in patterns) else "every destination that has a URL")
-        try:
-            await dispatcher.run()
-        finally:
-            for number in (signal.SIGTERM, signal.SIGINT):
-                loop.remove_signal_handler(number)
+        await dispatcher.run()
 
 
 async def _send_rest(provider: TracerProvider, push: MetricsPush, pushing: asyncio.Task[None]) -> None:
@@ -137,6 +134,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     if options.secrets_dir is not None and not options.secrets_dir.is_dir():
         log.error("--secrets-dir: %s is not a folder", options.secrets_dir)
         return EXIT_USAGE
+    if (ca_file := os.environ.get("SSL_CERT_FILE")) and not os.access(ca_file, os.R_OK):
+        log.warning("SSL_CERT_FILE: %s cannot be read, so its CAs are not trusted", ca_file)  # OpenSSL says nothing
     try:
         connection = from_arguments(options)
     except ContextError as error:

@@ -14,15 +14,23 @@ from typing import NamedTuple
 HEAD_BYTES_MAX = 256 << 10  # of status line and headers; what comes after is not read
 BODY_BYTES_MAX = 64 << 10  # as it comes over the connection; to read a longer one costs more than a new connection
 STATUS_BYTES_MAX = 64  # a status that has not come by then will not come
+FRAME_BYTES = 9  # of the header of a frame, by which HTTP/2 is recognised
 CHUNK_LINE_BYTES_MAX = 4096
 # Each of these takes time of the event loop that all receivers share, however few bytes it has.
 INTERIM_MAX = 64  # 1xx heads before the answer; enough for a 102 every ten seconds of the longest timeout
 CHUNK_LINES_MAX = 8192  # two for each chunk, and trailers; enough for a few chunks for each message of the largest batch
+LISTED_MAX = 16  # headers that say where the body ends, and values in each
 KNOWN_MAX, KNOWN_BYTES_MAX = 256, 1024  # how many heads are remembered, and how long they may be
 
 _STATUS = re.compile(rb"\s*HTTP/(\d(?:\.\d)?) +([1-9]\d\d)(?=[ \r\n])")
 _HEAD_END = re.compile(rb"\n\r?\n")
 _LENGTH_FIELD, _CODING_FIELD = b"\ncontent-length:", b"\ntransfer-encoding:"
+_CONTENT_CODING_FIELD = b"\ncontent-encoding:"
+_FOLD = re.compile(rb"\r?\n[ \t]+")  # a header goes on in the next line (RFC 9112, 5.2)
+_VALUE = re.compile(rb"[^\n]*(?:\n[ \t][^\n]*){0,8}")
+_FRAMING = re.compile(rb"\n(content-length|transfer-encoding|content-encoding)[ \t]*:([^\n]*)")
+# Servers also write such things as "utf-8" and "none" there, which change nothing.
+_COMPRESSIONS = {b"gzip": "gzip", b"x-gzip": "gzip", b"deflate": "deflate", b"br": "br", b"zstd": "zstd", b"compress": "compress"}
 _LENGTH = re.compile(rb"[0-9]{1,15}")
 _CHUNK_SIZE = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t]*(?:;.*)?", re.DOTALL)
 _WITHOUT_BODY = frozenset((204, 304))
@@ -51,7 +59,9 @@ class Headers(Mapping[str, str]):
         at = self._lower.find(field)
         if at < 0:
             raise KeyError(name)
-        return self._head[at + len(field):].partition(b"\n")[0].decode("utf-8", "surrogateescape").strip()
+        value = _VALUE.match(self._head, at + len(field))
+        assert value is not None, "it may be empty"
+        return _FOLD.sub(b" ", value[0]).decode("utf-8", "surrogateescape").strip()
 
     def __iter__(self) -> Iterator[str]:
         lines = self._head.lower().decode("utf-8", "surrogateescape").split("\n")[1:]
@@ -64,14 +74,15 @@ class Headers(Mapping[str, str]):
 class Response:
     """Reads one answer while it arrives."""
 
-    __slots__ = ("_begin", "_body", "_body_left", "_body_max", "_chunks", "_in_head", "_interim", "_received", "begun", "head",
-                 "keep_alive", "reusable", "status")
+    __slots__ = ("_begin", "_body", "_body_left", "_body_max", "_chunks", "_in_head", "_interim", "_received", "begun", "codings",
+                 "head", "keep_alive", "reusable", "status")
 
     def __init__(self, body_bytes_max: int = BODY_BYTES_MAX) -> None:
         self._body_max = body_bytes_max
         self.begun = False  # whether anything has arrived
         self.status = 0  # 0 until it is known
         self.head = b""  # status line and headers, once they are complete
+        self.codings: tuple[str, ...] = ()  # with which the body was compressed, in that order
         self.keep_alive: bytes | None = None  # the Keep-Alive header, in lower case
         self.reusable = False  # once the answer is complete: whether the connection can take another request
         self._in_head = True
@@ -86,6 +97,11 @@ class Response:
     def body(self) -> bytes:
         """A copy of the body, as far as it has arrived."""
         return bytes(self._body)
+
+    @property
+    def start(self) -> bytes:
+        """The first bytes of what has arrived instead of a status."""
+        return bytes(self._begin[:STATUS_BYTES_MAX])
 
     @property
     def size(self) -> int:
@@ -135,7 +151,7 @@ class Response:
         begin = self._begin
         found = _STATUS.match(begin, 0, STATUS_BYTES_MAX)
         if found is None:
-            return len(begin) >= STATUS_BYTES_MAX
+            return len(begin) >= (FRAME_BYTES if begin.startswith(b"\0") else STATUS_BYTES_MAX)
         self.status = _final(int(found[2]))
         return len(begin) > HEAD_BYTES_MAX
 
@@ -143,6 +159,7 @@ class Response:
         """Takes a complete head. Returns whether to read on: the body, or the real answer after an interim one."""
         read = _known_head(head) if len(head) <= KNOWN_BYTES_MAX else _read_head(head)
         if read is None:
+            self._begin += head[:STATUS_BYTES_MAX]
             return False
         if not read.status:
             self._interim += 1
@@ -152,6 +169,7 @@ class Response:
         self.head = head
         status = self.status = read.status
         self.keep_alive = read.keep_alive
+        self.codings = read.codings
         self.reusable = read.reusable
         self._body_left = read.length
         if read.chunked:
@@ -191,6 +209,7 @@ class _Head(NamedTuple):
     reusable: bool = False  # whether the connection stays open, and it is clear where the body ends
     length: int | None = None  # of the body; None: it is `chunked`, or ends with the connection
     chunked: bool = False
+    codings: tuple[str, ...] = ()
 
 
 def _read_head(head: bytes) -> _Head | None:
@@ -209,18 +228,32 @@ def _read_head(head: bytes) -> _Head | None:
     if options is not None:
         stays = b"close" not in options and (stays or (version == b"1.0" and b"keep-alive" in options))
 
-    length_field = _field(fields, _LENGTH_FIELD)
-    coding = _field(fields, _CODING_FIELD)
-    clear = fields.count(_LENGTH_FIELD) + fields.count(_CODING_FIELD) == 1  # otherwise it is in doubt where the body ends
-    length, chunked = None, False
+    keep_alive = _field(fields, b"\nkeep-alive:")
     if status in _WITHOUT_BODY:
-        length = 0
-        clear = True
-    elif coding is not None:
-        chunked = coding == b"chunked"
-    elif length_field is not None and _LENGTH.fullmatch(length_field):
-        length = int(length_field)
-    return _Head(status, _field(fields, b"\nkeep-alive:"), stays and clear and (chunked or length is not None), length, chunked)
+        return _Head(status, keep_alive, stays, 0)
+
+    length_field = _field(fields, _LENGTH_FIELD)
+    chunked = _field(fields, _CODING_FIELD) == b"chunked"
+    length = int(length_field) if length_field is not None and _LENGTH.fullmatch(length_field) else None
+    # Otherwise it is in doubt where the body ends.
+    clear = (chunked or length is not None) and fields.count(_LENGTH_FIELD) + fields.count(_CODING_FIELD) == 1
+    if clear and _CONTENT_CODING_FIELD not in fields:
+        return _Head(status, keep_alive, stays, length, chunked)
+    return _Head(status, keep_alive, stays and clear, *_framing(fields))
+
+
+def _framing(fields: bytes) -> tuple[int | None, bool, tuple[str, ...]]:
+    """Returns `length`, `chunked` and `codings` of a head whose headers may be lists, repeated or folded (RFC 9112, 6.3)."""
+    values: dict[bytes, list[bytes]] = {b"content-length": [], b"transfer-encoding": [], b"content-encoding": []}
+    for name, value in _FRAMING.findall(_FOLD.sub(b" ", fields))[:LISTED_MAX]:
+        values[name] += filter(None, map(bytes.strip, value.split(b",", LISTED_MAX)))
+    lengths, transfer, content = values.values()
+
+    codings = tuple(_COMPRESSIONS[one] for one in (*content, *transfer) if one in _COMPRESSIONS)
+    if transfer := [one for one in transfer if one != b"identity"]:
+        return None, transfer[-1] == b"chunked", codings
+    # Of lengths that differ, the longest: a part of the body must not pass for all of it.
+    return max(map(int, lengths)) if lengths and all(map(_LENGTH.fullmatch, lengths)) else None, False, codings
 
 
 _known_head = lru_cache(KNOWN_MAX)(_read_head)  # because a receiver answers all requests of a second with the same head

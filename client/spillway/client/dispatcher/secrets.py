@@ -13,14 +13,20 @@ from spillway.contract.secrets import REFERENCE, REFERENCE_FORMS, expanded
 from spillway.contract.text_files import text_of
 
 FILE_BYTES_MAX = 1 << 20
+PEM_MARK = "-----BEGIN "
+_DER = (b"\x30\x81", b"\x30\x82")  # how certificates, keys and PKCS #12 files begin
 _LOGIN = re.compile(r"\w+://[^/?#]*@")
 
 
-def resolved(endpoint: Endpoint, folder: Path | None) -> Endpoint:
-    """Returns an endpoint with the present value of each `${name}`. Raises ValueError, which shows no secret."""
-    if not endpoint.secrets:
+def values_of(endpoint: Endpoint, folder: Path | None) -> dict[str, str]:
+    """Returns the present values of an endpoint's secrets, by name. Raises ValueError, which shows no secret."""
+    return {name: _read(reference, folder) for name, reference in endpoint.secrets.items()}
+
+
+def resolved(endpoint: Endpoint, values: Mapping[str, str]) -> Endpoint:
+    """Returns an endpoint with the value of each `${name}`. Raises ValueError, which shows no secret."""
+    if not values:
         return endpoint
-    values = {name: _read(reference, folder) for name, reference in endpoint.secrets.items()}
 
     def full(text: str) -> str:
         return expanded(text, values)
@@ -64,6 +70,17 @@ def _read_file(reference: str, path: Path) -> str:
             return ""
         if path.stat().st_size > FILE_BYTES_MAX:
             raise ValueError(f"it has more than {FILE_BYTES_MAX} bytes")
-        return text_of(path.read_bytes())
+        return _text(path.read_bytes())
     except (OSError, ValueError) as error:
         raise ValueError(f"{reference} cannot be read: {error.strerror if isinstance(error, OSError) else error}") from None
+
+
+def _text(content: bytes) -> str:
+    try:
+        return text_of(content)
+    except ValueError:
+        if PEM_MARK.encode() in content:  # comments around certificates come in any encoding
+            return content.decode("ascii", "ignore")
+        if content.startswith(_DER):
+            raise ValueError("it is DER or PKCS #12; convert it to PEM with `openssl x509`, `openssl pkey` or `openssl pkcs12`") from None
+        raise

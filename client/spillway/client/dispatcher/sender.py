@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import re
 import socket
-import ssl
 import time
 from base64 import b64encode
 from collections.abc import Callable, Mapping
@@ -21,13 +20,14 @@ from typing import Self
 
 from spillway.client.dispatcher.addresses import AddressForbidden, check_public
 from spillway.client.dispatcher.answer import Answer, Failure
+from spillway.client.dispatcher.compression import CannotUnpack, unpacked
 from spillway.client.dispatcher.connecting import AddressCheck, connect, tls_context_with
 from spillway.client.dispatcher.connection import Connection, End
 from spillway.client.dispatcher.connections import Connections, Pool
 from spillway.client.dispatcher.endpoint import HTTP, Endpoint, Origin, credentials, parse, redirected
 from spillway.client.dispatcher.excerpt import excerpt, pieces
 from spillway.client.dispatcher.headers import message_headers
-from spillway.client.dispatcher.proxy import ProxyFailed
+from spillway.client.dispatcher.reasons import NO_HANDSHAKE, not_connected, unanswered
 from spillway.client.dispatcher.response import BODY_BYTES_MAX, Headers, Response
 from spillway.client.dispatcher.shares import OWN_SECONDS, Receiver
 from spillway.client.dispatcher.signing import SIGNATURE_HEADERS, Signer
@@ -43,7 +43,6 @@ _CREDENTIALS = frozenset(("authorization", "cookie"))  # headers that other orig
 _FOR_ANYBODY = frozenset(("content-type", "user-agent"))  # headers of targets that are no secret
 _SECRET_NAME = re.compile(r"(?!spillway-).*(?:auth|cookie|credential|key|passw|secret|session|signature|token)")  # headers of messages
 _URL_PARTS = re.compile(r"[^/?&=]+")
-_CERTIFICATE_REFUSED = re.compile(r"ALERT_\w*(CERTIFICATE|UNKNOWN_CA)")
 _DIGIT = re.compile(r"[0-9]")
 
 Lines = Mapping[str, str]
@@ -89,6 +88,8 @@ class Sender:
         self._own = own  # the target's headers, as Lines
         self._withheld = _CREDENTIALS | own.keys() - _FOR_ANYBODY  # headers that other origins do not get
         self._defaults = {"user-agent": f"User-Agent: {user_agent}\r\n", "accept": "Accept: */*\r\n"}
+        if target.batch is not None:  # only then the body of a success is needed
+            self._defaults["accept-encoding"] = "Accept-Encoding: identity\r\n"
         self._signer = Signer(target.signing_secrets) if target.signing_secrets else None
 
         self._timeout = target.timeout
@@ -108,7 +109,7 @@ class Sender:
         self._tls = None if target.tls is None else tls_context_with(target.tls)
         self._answer_bytes_max = BODY_BYTES_MAX if target.batch is None else BATCH_ANSWER_BYTES_MAX
         self._wall = wall
-        self._url_secrets = user or ()
+        self._secrets = (*(user or ()), *target.referred, *target.signing_secrets, target.oauth2.client_secret if target.oauth2 else "")
         self._path_is_secret = target.url_has_secret
         self._hidden: frozenset[str] | None = None  # what excerpts of answers may not show; made for the first excerpt
 
@@ -186,16 +187,10 @@ class Sender:
         reused = connection is not None
         while True:
             if connection is None:
-                try:
-                    connection = await self._connect(endpoint, deadline)
-                except AddressForbidden as e:
-                    return Answer(0, failure=Failure.FORBIDDEN, detail=str(e))
-                except TimeoutError:
-                    return Answer(0, failure=Failure.CONNECT_TIMEOUT)
-                except UnicodeError:
-                    return Answer(0, failure=Failure.CONNECT, detail="unknown host")
-                except OSError as e:
-                    return Answer(0, failure=Failure.CONNECT, detail=_described(e))
+                made = await self._connect(endpoint, deadline)
+                if isinstance(made, Answer):
+                    return made
+                connection = made
 
             response = Response(self._answer_bytes_max)
             connection.share = self._share
@@ -207,31 +202,44 @@ class Sender:
         if connection.usable:
             connections.keep(self.idle_pool, connection, response.keep_alive)
         if response.status:
-            return self._answer(response, lines, response.whole or (end is End.CLOSED and response.open_ended))
+            # A body that ends with the connection is complete only if that ends without an error (RFC 9112, 8).
+            complete = response.whole or (end is End.CLOSED and response.open_ended and connection.error is None)
+            if response.codings and response.body:
+                return await self._unpacked_answer(response, lines, complete, deadline)
+            return self._answer(response, lines, response.body, complete)
         if end is End.LATE:
             return Answer(0, failure=Failure.TIMEOUT)
-        error = connection.error
-        if isinstance(error, ssl.SSLError) and _CERTIFICATE_REFUSED.search(str(error)):  # TLS 1.3 says so only after the handshake
-            return Answer(0, failure=Failure.CONNECT, detail="the receiver wants another client certificate")
-        return Answer(0, failure=Failure.BROKEN, detail="no HTTP" if response.begun else
-                      "closed without an answer" if error is None else type(error).__name__)
+        if response.begun and not response.start:
+            return Answer(0, failure=Failure.BROKEN, detail="only interim (1xx) responses")
+        return unanswered(response.start, connection.error, endpoint.origin.secure, reused)
 
-    async def _connect(self, endpoint: Endpoint, deadline: _Deadline) -> Connection:
+    async def _connect(self, endpoint: Endpoint, deadline: _Deadline) -> Connection | Answer:
+        """Returns a new connection, or why there is none."""
         connections = self._connections
         ticks = connections.ticks
         began = ticks.now
         proxy = connections.proxy
-        if proxy is not None:
-            await self._check_for_proxy(endpoint.origin)
-        to = endpoint.origin if proxy is None else proxy.origin
-        addresses = await connections.resolver.resolve(to.host, to.port, ticks, self._receiver)
-        deadline.tick += ticks.now - began  # a slow name server is not the endpoint's fault
+        connection = None
+        try:
+            if proxy is not None:
+                await self._check_for_proxy(endpoint.origin)
+            to = endpoint.origin if proxy is None else proxy.origin
+            addresses = await connections.resolver.resolve(to.host, to.port, ticks, self._receiver)
+            deadline.tick += ticks.now - began  # a slow name server is not the endpoint's fault
 
-        connection = connections.new(endpoint.origin, self._share)
-        async with ticks.limit(min(ticks.after(self._connect_seconds), deadline.tick)):
-            await connect(connection, addresses, self._checks if proxy is None else (),
-                          self._tls if endpoint.origin == self.endpoint.origin else None,
-                          proxy.tunnel if proxy is not None and endpoint.origin.secure else None)
+            connection = connections.new(endpoint.origin, self._share)
+            async with ticks.limit(min(ticks.after(self._connect_seconds), deadline.tick)):
+                await connect(connection, addresses, self._checks if proxy is None else (),
+                              self._tls if endpoint.origin == self.endpoint.origin else None,
+                              proxy.tunnel if proxy is not None and endpoint.origin.secure else None)
+        except AddressForbidden as e:
+            return Answer(0, failure=Failure.FORBIDDEN, detail=str(e))
+        except TimeoutError:
+            return Answer(0, failure=Failure.CONNECT_TIMEOUT, detail=NO_HANDSHAKE if connection and connection.began_tls else "")
+        except UnicodeError:
+            return Answer(0, failure=Failure.CONNECT, detail="unknown host")
+        except OSError as e:
+            return Answer(0, failure=Failure.CONNECT, detail=not_connected(e, connection is not None and connection.began_tls))
         return connection
 
     async def _check_for_proxy(self, origin: Origin) -> None:
@@ -242,16 +250,42 @@ class Sender:
                     for check in self._checks:
                         check(address.host, address.port)
 
+    async def _unpacked_answer(self, response: Response, lines: Lines, complete: bool, deadline: _Deadline) -> Answer:
+        """Returns the answer with its body unpacked. A few bytes may unpack to megabytes, so beyond the usual size that waits for the
+        receiver's share, as reading a long body does."""
+        share, packed = self._share, response.body
+        try:
+            with share.metered(OWN_SECONDS):
+                body, whole = unpacked(packed, response.codings, BODY_BYTES_MAX)
+            if not whole and len(body) == BODY_BYTES_MAX < self._answer_bytes_max and await self._turn(len(packed), deadline):
+                with share.metered(0.0):
+                    body, whole = unpacked(packed, response.codings, self._answer_bytes_max)
+        except CannotUnpack as error:  # the body is passed on, as it may be plain with a wrong header
+            return Answer(response.status, Headers(response.head), detail=str(error), body=packed, complete=complete,
+                          excerpt=partial(self._excerpt, lines), metered=share.metered)
+        return self._answer(response, lines, body, complete and whole)
+
+    async def _turn(self, held_bytes: int, deadline: _Deadline) -> bool:
+        """Waits until the receiver may take more CPU time. Returns False if the request's time or the receiver's memory is used up."""
+        if not self._share.reserve(held_bytes):
+            return False
+        try:
+            async with self._connections.ticks.limit(deadline.tick):
+                await self._share.turn()
+        except TimeoutError:
+            return False
+        finally:
+            self._share.release(held_bytes)
+        return True
+
     # What people are shown
 
-    def _answer(self, response: Response, lines: Lines, complete: bool) -> Answer:
-        headers = Headers(response.head)
-        status, body = response.status, response.body
+    def _answer(self, response: Response, lines: Lines, body: bytes, complete: bool) -> Answer:
+        status, headers = response.status, Headers(response.head)
         if not body:
             return Answer(status, headers, complete=complete)
         text = ""
-        # Nobody asked for compression, and such a body may unpack to gigabytes.
-        if not 200 <= status <= 299 and headers.get("Content-Encoding", "identity").lower() == "identity":
+        if not 200 <= status <= 299:
             with self._share.metered(OWN_SECONDS):
                 text = self._excerpt(lines, body)
         return Answer(status, headers, text=text, body=body, complete=complete, excerpt=partial(self._excerpt, lines),
@@ -262,7 +296,7 @@ class Sender:
         if self._hidden is None:
             path, _, query = self.endpoint.target.partition("?")
             self._hidden = pieces([
-                *self._url_secrets,
+                *self._secrets,
                 *(_value(line) for name, line in self._own.items() if name not in _FOR_ANYBODY),
                 *_URL_PARTS.findall(query),
                 *(part for part in _URL_PARTS.findall(path) if self._path_is_secret or _DIGIT.search(part))])  # words have no digits
@@ -277,12 +311,3 @@ def _value(line: str) -> str:
 def _unheard(response: Response, end: End) -> bool:
     """Returns whether the receiver closed an idle connection without looking at the request. Some send a 408 first."""
     return (end is End.CLOSED and not response.begun) or (response.status == _REQUEST_TIMEOUT and not response.reusable)
-
-
-def _described(error: OSError) -> str:
-    """Describes for people what kept a connection from being made."""
-    if isinstance(error, socket.gaierror):
-        return f"unknown host: {error.strerror}"
-    if isinstance(error, ssl.SSLCertVerificationError):
-        return f"bad certificate: {error.verify_message}"
-    return str(error) if isinstance(error, ProxyFailed) else type(error).__name__

@@ -85,7 +85,7 @@ class Shares:
 class Share:
     """Counts what the responses of one receiver take."""
 
-    __slots__ = ("__weakref__", "_paid", "held_bytes", "owed", "paused", "shares")
+    __slots__ = ("__weakref__", "_line", "_paid", "held_bytes", "owed", "paused", "shares")
 
     def __init__(self, shares: Shares) -> None:
         self.shares = shares
@@ -93,6 +93,7 @@ class Share:
         self.held_bytes = 0
         self.paused: OrderedDict[Reader, None] = OrderedDict()
         self._paid: asyncio.Event | None = None
+        self._line: asyncio.Lock | None = None
 
     @property
     def overdrawn(self) -> bool:
@@ -103,6 +104,13 @@ class Share:
         """Waits until it is no longer overdrawn."""
         self._paid = self._paid or asyncio.Event()
         await self._paid.wait()
+
+    async def turn(self) -> None:
+        """Waits until it is not overdrawn. Those who wait go on one at a time, so that each sees what the one before was charged."""
+        self._line = self._line or asyncio.Lock()
+        async with self._line:
+            while self.overdrawn:
+                await self.paid()
 
     def charge(self, seconds: float) -> None:
         """Notes CPU time that a response took beyond its own."""

@@ -54,7 +54,6 @@ class StandIn:
     def stop_soon(self) -> None:
         """Leases no more. What it holds is finished in the background."""
         if self._task is not None:
-            log.info("all nodes lease on demand")
             self._task.cancel()
             self._ending.add(self._task)
             self._task.add_done_callback(self._ending.discard)

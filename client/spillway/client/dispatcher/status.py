@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from aiohttp import web
 
 HOST = "127.0.0.1"
+SHUTDOWN_SECONDS = 0.5  # for a client that does not read its response; aiohttp would wait for minutes
 HOSTS = frozenset((HOST, "localhost", "[::1]"))  # that requests may name; another one comes from a web page's trick
 
 
@@ -29,7 +30,7 @@ async def status_server(status: Callable[[], dict[str, object]], port: int) -> A
 
     application = web.Application()
     application.router.add_get("/status", answer)
-    runner = web.AppRunner(application, access_log=None, handle_signals=False)
+    runner = web.AppRunner(application, access_log=None, handle_signals=False, shutdown_timeout=SHUTDOWN_SECONDS)
     await runner.setup()
     try:
         await web.TCPSite(runner, HOST, port).start()

@@ -13,7 +13,7 @@ RECORD_BYTES = 16 << 10  # the most that one record holds
 class Tls:
     """Is the client's side of one TLS session."""
 
-    __slots__ = ("_incoming", "_outgoing", "_session", "ended", "error", "ready")
+    __slots__ = ("_incoming", "_outgoing", "_session", "ended", "error", "ready", "unsent")
 
     def __init__(self, context: ssl.SSLContext, host: str) -> None:
         """`host` is what the receiver's certificate must name."""
@@ -22,6 +22,7 @@ class Tls:
         self.ready = False  # whether the handshake is done
         self.ended = False  # by the receiver, or by an error
         self.error: ssl.SSLError | None = None
+        self.unsent = b""  # content that waits for the end of a renegotiation
 
     def receive(self, data: bytes) -> bytes:
         """Takes what has arrived, and returns its content. Send `replies()` afterwards. The first call begins the handshake."""
@@ -41,13 +42,25 @@ class Tls:
         return b"".join(content)
 
     def replies(self) -> bytes:
-        """Returns what TLS itself has to send."""
+        """Returns what TLS itself has to send, and content that had to wait for it."""
+        if self.unsent and not self.ended:
+            try:
+                return self.encrypted(b"")
+            except ssl.SSLError as error:
+                self.ended, self.error = True, error.with_traceback(None)
         return self._outgoing.read()
 
     def encrypted(self, content: bytes) -> bytes:
         """Returns the bytes to send. Raises SSLError."""
+        if self.unsent:
+            content, self.unsent = self.unsent + content, b""
         view, records = memoryview(content), []
         for at in range(0, len(content), RECORD_BYTES):  # in pieces, because the buffer never shrinks
-            self._session.write(view[at:at + RECORD_BYTES])
-            records.append(self._outgoing.read())
+            try:
+                self._session.write(view[at:at + RECORD_BYTES])
+            except ssl.SSLWantReadError:
+                self.unsent = content[at:]
+                break
+            finally:
+                records.append(self._outgoing.read())
         return b"".join(records)
