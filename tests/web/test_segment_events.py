@@ -86,6 +86,7 @@ def test_what_can_be_no_message_is_listed_and_the_rest_is_kept():
 
 
 @pytest.mark.parametrize("size", [100_000, 3 << 20])
-def test_a_context_is_not_copied_without_end(size):
+@pytest.mark.parametrize("field", ["context", "integrations", "sentAt"])
+def test_what_a_batch_says_for_all_is_not_copied_without_end(field, size):
     with pytest.raises(Refusal, match="split it"):
-        made({"batch": [{}] * 4000, "context": {"big": "x" * size}})
+        made({"batch": [{}] * 4000, field: {"big": "x" * size}})

@@ -81,6 +81,7 @@ def records(given: Batch, destination: str, tenant: str, now: datetime) -> Recor
     add, clock = made.request.records.add, _Clock(now, given.sent_at)
     shared = [(name, value, _fields(value)) for name, value in (("context", given.context), ("integrations", given.integrations))
               if bytes(value) not in _NOTHING]
+    shared_bytes = len(given.context) + len(given.integrations) + len(given.sent_at)  # copied also for an event that is then rejected
     events: list[dict[str, Any]] = given.batch  # they get values that are not Raw
     for i, event in enumerate(events):
         if event is _NO_OBJECT:
@@ -99,7 +100,7 @@ def records(given: Batch, destination: str, tenant: str, now: datetime) -> Recor
         payload = _encode(event)
         if len(payload) > EVENT_BYTES_MAX:
             made.rejected[i] = f"has {len(payload)} bytes, which is more than nodes take (payload_bytes_max)"
-        if (size := size + (len(given.context) + len(given.integrations) if i in made.rejected else len(payload))) > FRAME_BYTES_MAX:
+        if (size := size + (shared_bytes if i in made.rejected else len(payload))) > FRAME_BYTES_MAX:
             raise Refusal("TOO_LARGE", f"has more than {FRAME_BYTES_MAX} bytes with the context in each event; split it", "batch")
         if i in made.rejected:
             continue
