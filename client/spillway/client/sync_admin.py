@@ -1,6 +1,7 @@
 """Makes admin calls without asyncio; see `spillway.client.sync`."""
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from datetime import datetime
 from typing import Any, TypeVar
@@ -152,12 +153,15 @@ class Admin:
         """See `spillway.client.Admin.redrive_dead_letters`. This one yields, too."""
         progress = self._admin.redrive_dead_letters(destination, tenant, key, messages_per_second=messages_per_second,
                                                     dry_run=dry_run, timeout=timeout)
+        running = asyncio.Lock()  # closing a generator that an interrupt has yet to end raises RuntimeError, which would replace that
 
         async def advance() -> RedriveProgress | None:
-            return await anext(progress, None)
+            async with running:
+                return await anext(progress, None)
 
         async def close() -> None:
-            await progress.aclose()  # type: ignore[attr-defined]
+            async with running:
+                await progress.aclose()  # type: ignore[attr-defined]
 
         try:
             while (step := self._loop.run(advance())) is not None:
