@@ -108,14 +108,15 @@ async def test_the_systems_cas_apply_beside_a_client_certificate(tmp_path, monke
     tls_context_with.cache_clear()
 
 
-def test_a_request_waits_for_the_end_of_a_renegotiation(tmp_path):
+def test_a_renegotiation_shows_the_client_certificate_and_holds_the_request_back(tmp_path):
     SERVER.private_key_and_cert_chain_pem.write_to_path(tmp_path / "server.pem")
-    command = ["openssl", "s_server", "-accept", "127.0.0.1:0", "-cert", tmp_path / "server.pem", "-tls1_2", "-naccept", "1"]
+    command = ["openssl", "s_server", "-accept", "127.0.0.1:0", "-cert", tmp_path / "server.pem", "-tls1_2", "-no_cache", "-msg",
+               "-naccept", "1"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, bufsize=0) as server:
         try:
             port = next(int(found[1]) for line in server.stdout if (found := re.match(rb"ACCEPT .*:(\d+)", line)))
             with socket.create_connection(("127.0.0.1", port), 30) as peer:
-                tls = Tls(tls_context_with(Certificates(ca=text(ISSUING.cert_pem))), "127.0.0.1")
+                tls = Tls(tls_context_with(Certificates(CHAIN, KEY, text(ISSUING.cert_pem))), "127.0.0.1")
 
                 def exchange_until(done):
                     peer.sendall(tls.replies())
@@ -127,12 +128,14 @@ def test_a_request_waits_for_the_end_of_a_renegotiation(tmp_path):
 
                 tls.receive(b"")
                 exchange_until(lambda: tls.ready)
-                server.stdin.write(b"r\n")
+                server.stdin.write(b"R\n")
                 tls.receive(peer.recv(65536))
                 peer.sendall(tls.encrypted(b"head ") + tls.encrypted(b"body\n"))
                 assert tls.unsent
                 exchange_until(lambda: not tls.unsent)
-                assert any(line.endswith(b"head body\n") for line in server.stdout)
+                peer.shutdown(socket.SHUT_WR)
+                said = server.stdout.read()
+                assert b"CertificateVerify" in said and b"head body" in said
         finally:
             server.kill()
 

@@ -72,6 +72,7 @@ def _untrusting_context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA is enough, and so is the receiver's own certificate
     context.post_handshake_auth = True  # servers that want a client certificate for some paths ask for it after the request
+    context.options |= ssl.OP_NO_TICKET  # with a ticket, a renegotiation resumes the session and shows no client certificate
     context.set_ciphers(CIPHERS)
     context.set_alpn_protocols(["http/1.1"])
     return context
