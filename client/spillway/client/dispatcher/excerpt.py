@@ -45,7 +45,9 @@ def _login_in(value: str) -> tuple[str, ...]:
 
 
 def _forms(secret: str) -> set[str]:
-    """Returns a secret as it is, and as URLs and JSON write it."""
+    """Returns a secret as it is, and as URLs and JSON write it. For most secrets all are the same."""
+    scheme, _, rest = secret.partition(" ")
+    secret = (rest if scheme.lower() in _SCHEMES else secret).strip()
     in_json = json.dumps(secret)[1:-1]
     return {secret, unquote(secret), quote(secret, errors="replace"), quote_plus(secret, errors="replace"),
             in_json, in_json.replace("/", "\\/")}

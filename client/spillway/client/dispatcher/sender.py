@@ -109,7 +109,7 @@ class Sender:
         self._tls = None if target.tls is None else tls_context_with(target.tls)
         self._answer_bytes_max = BODY_BYTES_MAX if target.batch is None else BATCH_ANSWER_BYTES_MAX
         self._wall = wall
-        self._secrets = (*(user or ()), *target.referred, *target.signing_secrets, target.oauth2.client_secret if target.oauth2 else "")
+        self._secrets = (*(user or ()), *target.referred, target.oauth2.client_secret if target.oauth2 else "")
         self._path_is_secret = target.url_has_secret
         self._hidden: frozenset[str] | None = None  # what excerpts of answers may not show; made for the first excerpt
 
