@@ -16,7 +16,7 @@ from spillway.broker.core.directory import NODES_MAX
 from spillway.broker.errors import ConfigError
 from spillway.cluster.exports import SNAPSHOT_BYTES_PER_SECOND
 from spillway.cluster.raft.configuration import VOTERS_MAX
-from spillway.contract.limits import FRAME_BYTES_MAX, PAYLOAD_BYTES_MAX, SHARDS_MAX
+from spillway.contract.limits import PAYLOAD_BYTES_CEILING, PAYLOAD_BYTES_MAX, SHARDS_MAX
 from spillway.contract.processes import PORT_STEP, PROCESSES_MAX
 from spillway.contract.telemetry.endpoint import is_http
 from spillway.contract.telemetry.logs import FORMATS
@@ -46,7 +46,7 @@ class NodeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     feature_level_max: Annotated[int, "hold the cluster at this feature level, so that nodes can go back to an older version; 0: no"] = 0
     auto_create: Annotated[bool, "create a destination when something is produced to it for the first time"] = True
     events_after_seconds: Annotated[int, "after deliveries have failed for this long, send an event to spillway.events"] = 300
-    payload_bytes_max: Annotated[int, f"largest payload, at most {FRAME_BYTES_MAX // 2}"] = PAYLOAD_BYTES_MAX
+    payload_bytes_max: Annotated[int, f"largest payload, at most {PAYLOAD_BYTES_CEILING}"] = PAYLOAD_BYTES_MAX
     ingress_bytes_max: Annotated[int, "most bytes accepted from producers and not yet committed; beyond it producers wait"] = 64 << 20
     disk_free_bytes_min: Annotated[int, "below this much free disk, Produce is refused; leases and acks go on"] = 256 << 20
     destination_disk_percent: Annotated[int, "most that a destination may hold, in percent of the free disk space, unless its policy has a "
@@ -217,8 +217,8 @@ def validate(config: NodeConfig) -> NodeConfig:
     if config.feature_level_max and not features.LEVEL_MIN <= config.feature_level_max <= features.LEVEL_MAX:
         raise ConfigError(f"feature_level_max is {config.feature_level_max}; it must be 0, or {features.LEVEL_MIN} to {features.LEVEL_MAX}")
 
-    if not 1 <= config.payload_bytes_max <= FRAME_BYTES_MAX // 2:
-        raise ConfigError(f"payload_bytes_max is {config.payload_bytes_max}; it must be 1 to {FRAME_BYTES_MAX // 2}")
+    if not 1 <= config.payload_bytes_max <= PAYLOAD_BYTES_CEILING:
+        raise ConfigError(f"payload_bytes_max is {config.payload_bytes_max}; it must be 1 to {PAYLOAD_BYTES_CEILING}")
     if config.ingress_bytes_max < 1 << 20:
         raise ConfigError(f"ingress_bytes_max is {config.ingress_bytes_max}; it must be at least 1 MiB")
     if config.disk_free_bytes_min < 0:

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any
 
 from spillway.client.addresses import PORT, addresses
+from spillway.contract.limits import PAYLOAD_BYTES_CEILING
 
 if TYPE_CHECKING:
     import argparse
@@ -109,11 +110,12 @@ def from_arguments(found: argparse.Namespace) -> Connection:
 
 
 def connect(connection: Connection, tracer_provider: TracerProvider | None = None) -> Client:
-    """Makes the client of a connection; use it as `async with`. Commands make their clients only here."""
+    """Makes the client of a connection; use it as `async with`. Commands make their clients only here. Which payloads are too large
+    is left to the nodes, which know their setting."""
     from spillway.client.client import Client
     from spillway.client.errors import InvalidArgument
 
     security = {name: value for name in OPTIONS if name != "address" and (value := getattr(connection, name)) is not None}
     for name in security.keys() - inspect.signature(Client).parameters:  # never left out silently: it is there for safety
         raise InvalidArgument(Option.flag(name), "this version of the client cannot do that; leave it out, or upgrade")
-    return Client(list(connection.address), tracer_provider=tracer_provider, **security)
+    return Client(list(connection.address), payload_bytes_max=PAYLOAD_BYTES_CEILING, tracer_provider=tracer_provider, **security)

@@ -84,11 +84,12 @@ class DeadLetters:
             for key, row in found:
                 if not seen.has(row.queue):
                     continue
-                if len(response.dead_letters) == size or bytes_left <= 0:
+                letter = _dead_letter(shard, key, row)
+                bytes_left -= letter.ByteSize()
+                if len(response.dead_letters) == size or (response.dead_letters and bytes_left < 0):  # two of the largest exceed 4 MiB
                     response.next_page_token = shard_token(shard, after)
                     return response
-                response.dead_letters.append(_dead_letter(shard, key, row))
-                bytes_left -= len(row.body)
+                response.dead_letters.append(letter)
                 after = key
             start = _following(*found[-1], seen) if len(found) == AT_ONCE else None
         return response
