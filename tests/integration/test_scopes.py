@@ -152,6 +152,8 @@ def request_of(name: str) -> Any:
         case "CreateRoute" | "UpdateRoute":
             request.route.source = "crm-copies"
             request.route.targets.add(destination="crm")
+        case "ValidateDefinitions":
+            request.routes.add(source="crm-copies").targets.add(destination="crm")
         case "FindMessage":
             request.shard, request.sequence = 1, 1 << 20
             request.ClearField("key")

@@ -11,7 +11,7 @@ from types import ModuleType
 from typing import Any
 
 import pytest
-from spillway.client.commands.headings import HEADINGS
+from spillway.client.command_names import HEADINGS
 
 from tests.scripts import load
 

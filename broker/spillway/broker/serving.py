@@ -33,6 +33,7 @@ from spillway.broker.services.stuck import StuckQueues
 from spillway.broker.services.tenants import Tenants
 from spillway.broker.services.tokens import Tokens
 from spillway.broker.services.top_tenants import TopTenants
+from spillway.broker.services.validation import Validation
 
 
 def intake_of(node: Node, peer: bool = False) -> Intake:
@@ -80,7 +81,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         StuckQueues(leader, shards, gates, node.levels, now_ms), DeadLetters(node.context, leader, shards, node.budgets),
         TopTenants(leader, shards),
         OperatedGates(leader, shards, gates, now_ms), Routes(leader), Tokens(leader, now_ms), tenants, Attempts(leader, shards, now_ms),
-        Replay(node.context, leader, shards, node.disk, node.budgets))
+        Replay(node.context, leader, shards, node.disk, node.budgets), Validation(leader, node.context.config.payload_bytes_max))
 
 
 def cluster_service(node: Node, peer: bool = False) -> ClusterService:

@@ -29,7 +29,7 @@ from spillway.client.admin_wire import (
     token_from_pb,
     waiting_from_pb,
 )
-from spillway.client.calls import ATTEMPT_SECONDS_MAX, TIMEOUT_SECONDS, translated
+from spillway.client.calls import ATTEMPT_SECONDS_MAX, TIMEOUT_SECONDS, in_python, translated
 from spillway.client.connection import Channels, answers
 from spillway.client.errors import (
     DestinationNotFound,
@@ -39,6 +39,7 @@ from spillway.client.errors import (
     RouteNotFound,
     SpillwayError,
     Unavailable,
+    from_status,
     is_unknown_call,
 )
 from spillway.client.model import (
@@ -68,6 +69,7 @@ from spillway.client.model import (
 from spillway.client.retry import Backoff
 from spillway.client.streams import QUESTION_SECONDS_MAX, SILENCE_SECONDS_MAX
 from spillway.client.topology import Router
+from spillway.contract.limits import DEFINITIONS_PER_REQUEST_MAX, FRAME_BYTES_MAX
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import admin_service_pb2_grpc as rpc
 from spillway.v1 import token_pb2
@@ -418,6 +420,23 @@ class Admin(TenantCalls):
         request = pb.UpdateRouteRequest(route=route_to_pb(route), allow_missing=create)
         response = await self._call_of_route(lambda stub, seconds: stub.UpdateRoute(request, timeout=seconds), timeout)
         return route_from_pb(response.route)
+
+    async def validate(self, destinations: Sequence[Destination] = (), routes: Sequence[Route] = (), *,
+                       timeout: float = FIND_TIMEOUT_SECONDS) -> list[tuple[str, ...] | SpillwayError] | None:
+        """Says what would happen if the destinations and then the routes were created or replaced, and changes nothing. Returns the
+        warnings of each, up to the first that would be refused, and then its error. Returns None if that cannot be told: the nodes are
+        older than 0.5, or there are more than 10,000 of a kind, or 4 MiB."""
+        request = pb.ValidateDefinitionsRequest(destinations=map(destination_to_pb, destinations), routes=map(route_to_pb, routes))
+        if max(len(destinations), len(routes)) > DEFINITIONS_PER_REQUEST_MAX or request.ByteSize() > FRAME_BYTES_MAX:
+            return None
+        try:
+            response = await self._call(lambda stub, seconds: stub.ValidateDefinitions(request, timeout=seconds), timeout,
+                                        FIND_ATTEMPT_SECONDS_MAX)
+        except InternalError as error:
+            if not is_unknown_call(error):
+                raise
+            return None
+        return [in_python(from_status(one.code, one.message)) if one.code else tuple(one.warnings) for one in response.verdicts]
 
     async def get_route(self, source: str, *, timeout: float = TIMEOUT_SECONDS) -> Route:
         """Returns a route. Raises RouteNotFound."""

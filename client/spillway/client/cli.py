@@ -6,13 +6,19 @@ help and completion stay fast.
 from __future__ import annotations
 
 import atexit
+import contextlib
+import errno
 import gc
 import io
 import os
 import sys
 
-from spillway.client.plugins import PLUGINS, missing, run_plugin
+from spillway.client.command_names import overview
+from spillway.client.exit_codes import EXIT_FAILED, EXIT_INTERRUPTED
+from spillway.client.plugins import PLUGINS, asks_for_help, missing, run_plugin
 from spillway.contract.version import VERSION
+
+_UNWRITABLE = {errno.EPIPE, errno.EBADF, errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO}
 
 
 def main(argv: list[str] | None = None) -> int:
@@ -28,6 +34,26 @@ def main(argv: list[str] | None = None) -> int:
             stream.reconfigure(errors="backslashreplace")  # the terminal's encoding may lack characters of names
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # otherwise gRPC reports every connection that a node closes
 
+    try:
+        try:
+            return run_command(arguments)
+        finally:
+            sys.stdout.flush()
+    except KeyboardInterrupt:
+        return EXIT_INTERRUPTED
+    except OSError as error:
+        if error.filename is not None or error.errno not in _UNWRITABLE:
+            raise
+        with contextlib.suppress(OSError):
+            if error.errno != errno.EPIPE:  # the reader closed the pipe, as `head` does when it has enough
+                print(f"spillway: the output cannot be written: {error.strerror}", file=sys.stderr, flush=True)
+        with contextlib.suppress(OSError):
+            sys.stdout.close()
+        return EXIT_FAILED
+
+
+def run_command(arguments: list[str]) -> int:
+    """Runs one command, or says which extra it needs. Returns the exit code."""
     if arguments[:1] in (["--version"], ["-V"], ["version"]):
         print(f"spillway {VERSION}")
         return 0
@@ -35,11 +61,14 @@ def main(argv: list[str] | None = None) -> int:
         return run_plugin(arguments[0], arguments[1:]) or 0
     try:
         from spillway.client.commands import run
+
+        return run(arguments)
     except ModuleNotFoundError as error:
-        if (error.name or "").partition(".")[0] not in ("typer", "rich", "click"):
+        if (error.name or "").partition(".")[0] not in ("typer", "rich", "click", "tomli_w"):
             raise
-        return missing("the command line", "cli", error)
-    return run(arguments)
+        from spillway.contract.program import program
+
+        return missing("the command line", "cli", error, overview(program()) if asks_for_help(arguments or ["--help"]) else "")
 
 
 def open_streams(lenient: bool) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Mapping
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,8 @@ from spillway.client.endpoints import Batch, Certificates, Endpoint, OAuth2
 from spillway.client.errors import InvalidArgument
 from spillway.client.model import Destination, HttpTarget, Route, RouteTarget, Tenant
 from spillway.client.policy import CLASSES, DeliveryPolicy, NackPolicy, TenantPolicy
-from spillway.client.policy_text import read_tables
+from spillway.client.policy_json import from_protobuf
+from spillway.client.policy_text import JsonObject, read_tables
 from spillway.contract.policy import BYTES, COUNT, FIELDS, NACK_POLICY, NUMBER, SECONDS, SWITCH, TENANTS
 
 _NUMBER_MAX = 1e30  # beyond every limit, but small enough that sums and products stay finite
@@ -26,12 +28,27 @@ _UNIT_BYTES = {"": 1, "b": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9, "tb": 10**1
                "kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30, "tib": 1 << 40}
 _SECRET_PATH = re.compile(r"(?:^|\.)http(?:$|\.(?:url|headers|signing_secrets|secrets|oauth2|tls)\b)")
 _HARMLESS_CHARACTERS = 5  # with quotes; too short for a secret
+_SWITCHES = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
 _KINDS = {str: "string", int: "number", float: "number", list: "list", dict: "table"}
 
 Parse = Callable[[str, Any], Any]  # (path, value in the file) -> value of a field; raises InvalidArgument naming the path
 
 
 # Single values
+
+
+class Cell(str):
+    """The text in a cell of a spreadsheet. Its key says whether it is a string, a number, a switch or a list."""
+
+    __slots__ = ()
+
+    def read_as(self, kind: type | tuple[type, ...]) -> Any:
+        """Returns the value of that type, or the text if it is none."""
+        if kind is bool:
+            return _SWITCHES.get(self.lower(), str(self))
+        if kind is not str and re.fullmatch(r"-?\d{1,30}(?:\.\d+)?(?:[eE][-+]?\d{1,2})?", self, re.ASCII):
+            return int(float(self)) if float(self).is_integer() else float(self)
+        return str(self)
 
 
 def parse_duration(value: str | float) -> float:
@@ -57,7 +74,8 @@ def parse_size(value: str | int) -> int:
         parts = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([A-Za-z]*)\s*", value, re.ASCII)
     if parts is None or parts[2].lower() not in _UNIT_BYTES:
         raise ValueError(f"{value!r} is not a size, such as \"10MiB\", \"1GB\" or a number of bytes")
-    return round(_finite(parts[1]) * _UNIT_BYTES[parts[2].lower()])
+    _finite(parts[1])
+    return round(Decimal(parts[1]) * _UNIT_BYTES[parts[2].lower()])
 
 
 def _finite(value: str | float) -> float:
@@ -84,6 +102,8 @@ def _with(parse: Callable[[Any], Any]) -> Parse:
 def _typed(kind: type | tuple[type, ...], what: str) -> Parse:
     """Accepts only values of a type. `what` names the type in errors."""
     def parsed(path: str, value: Any) -> Any:
+        if isinstance(value, Cell):
+            value = value.read_as(kind)
         if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
             raise _wrong_type(path, value, what)
         return value
@@ -136,6 +156,8 @@ def _statuses(path: str, value: Any) -> dict[str, str]:
 
 
 def _texts(path: str, value: Any) -> tuple[str, ...]:
+    if isinstance(value, Cell):
+        return tuple(value.split())
     if not isinstance(value, list):
         raise _wrong_type(path, value, "a list")
     return tuple(_text(f"{path}[{i}]", one) for i, one in enumerate(value))
@@ -237,26 +259,52 @@ def load_destinations(path: Path, tables: Any = None) -> dict[str, Destination]:
     `tables` is what `read_tables` returned for the file, if that was called before. Raises InvalidArgument naming the file and the key; two
     destinations with the same name are an error, too.
     """
-    found = {}
-    for where, table in _tables(path, "destination", tables).items():
-        given = _checked(path, where, table, _DESTINATION, ("name",))
-        name, http = given.pop("name"), given.pop("http", None)
-        found[where] = Destination(name, DeliveryPolicy(**given), http)
+    found = {where: _checked(path, "destination", where, table) for where, table in _tables(path, "destination", tables).items()}
     _unique(path, {where: one.name for where, one in found.items()}, "name")
     return found
 
 
-def load_routes(path: Path) -> dict[str, Route]:
+def load_routes(path: Path, tables: Any = None) -> dict[str, Route]:
     """Returns the routes of a file, as `load_destinations` does. Sources must be unique."""
-    found = {where: Route(**_checked(path, where, table, _ROUTE, ("source", "targets")))
-             for where, table in _tables(path, "route").items()}
+    found = {where: _checked(path, "route", where, table) for where, table in _tables(path, "route", tables).items()}
     _unique(path, {where: one.source for where, one in found.items()}, "source")
     return found
 
 
 def parse_tenant(table: Any) -> Tenant:
     """Returns the tenant that a table describes. Raises InvalidArgument naming the key."""
-    given = _fields("", _table("", table), _TENANT, ("name",))
+    found: Tenant = _parsed("tenant", "", _table("", table))
+    return found
+
+
+def _parsed(kind: str, where: str, table: Mapping[str, Any]) -> Any:
+    """Returns the destination, route or tenant of a table. In JSON, it may also be as `show -o json` or protobuf writes it."""
+    make = {"destination": _destination, "route": _route, "tenant": _tenant}[kind]
+    if not isinstance(table, JsonObject):
+        return make(where, table)
+    flat = {name: value for name, value in table.items() if name != "etag"}
+    if isinstance(flat.get("policy"), Mapping):
+        flat.update(flat.pop("policy"))
+    try:
+        return make(where, flat)
+    except InvalidArgument:
+        if (found := from_protobuf(kind, where, table)) is None:
+            raise
+        return found
+
+
+def _destination(where: str, table: Mapping[str, Any]) -> Destination:
+    given = _fields(where, table, _DESTINATION, ("name",))
+    name, http = given.pop("name"), given.pop("http", None)
+    return Destination(name, DeliveryPolicy(**given), http)
+
+
+def _route(where: str, table: Mapping[str, Any]) -> Route:
+    return Route(**_fields(where, table, _ROUTE, ("source", "targets")))
+
+
+def _tenant(where: str, table: Mapping[str, Any]) -> Tenant:
+    given = _fields(where, table, _TENANT, ("name",))
     policy = {field.name: given.pop(field.name) for field in FIELDS["TenantPolicy"] if field.name in given}
     return Tenant(**given, policy=TenantPolicy(**policy) if policy else None)
 
@@ -264,6 +312,14 @@ def parse_tenant(table: Any) -> Tenant:
 def other_tables(path: Path, kind: str, tables: Any = None) -> bool:
     """Returns whether a file also has tables of the other kind."""
     return not {"destination", "route"}.isdisjoint(set(tables or read_tables(path)) - {kind})
+
+
+def only_other_tables(kind: str, tables: Any) -> bool:
+    """Returns whether all tables of a file are of the other kind, as in the export of a cluster without routes."""
+    other, own_key, other_key = ("route", "name", "source") if kind == "destination" else ("destination", "source", "name")
+    if not tables.keys() <= {kind, other}:  # the whole file is one table
+        return other_key in tables and own_key not in tables and kind not in tables
+    return isinstance(tables.get(other), list) and tables.get(kind, []) == []
 
 
 def in_file(path: Path, where: str, error: InvalidArgument) -> InvalidArgument:
@@ -290,9 +346,9 @@ def _tables(path: Path, kind: str, found: Any = None) -> dict[str, Mapping[str, 
     return {f"{kind}[{i}]": one for i, one in enumerate(tables)}
 
 
-def _checked(path: Path, where: str, table: Mapping[str, Any], keys: Mapping[str, Parse], required: tuple[str, ...]) -> dict[str, Any]:
+def _checked(path: Path, kind: str, where: str, table: Mapping[str, Any]) -> Any:
     try:
-        return _fields(where, table, keys, required)
+        return _parsed(kind, where, table)
     except InvalidArgument as error:
         raise InvalidArgument(f"{path}: {error.field}", error.description) from None
 

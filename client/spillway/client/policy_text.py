@@ -2,7 +2,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +9,7 @@ from spillway.client.errors import InvalidArgument
 from spillway.contract.text_files import parse_json, parse_toml, text_of
 
 _JSON = re.compile(r"\s*(\[\s*)?\{")  # no TOML begins like this
+_BESIDE = {"next_page_token", "nextPageToken", "warnings", "others", "complete"}  # further fields of responses
 
 
 def read_tables(path: Path) -> Any:
@@ -26,33 +26,38 @@ def read_tables(path: Path) -> Any:
 
 
 def _json(path: Path, text: str) -> Any:
-    """Parses JSON, also what `destination show --secrets -o json` prints: there, null means that a key is not given, and the policy is an
-    object of its own."""
+    """Parses JSON, also what `show -o json` and `list -o json` print, and the responses of calls that get or list."""
     try:
         found = parse_json(text, object_pairs_hook=unique_pairs)
     except ValueError as error:
         raise InvalidArgument(str(path), f"it is not JSON: {error}") from None
     if isinstance(found, list):
-        found = {"destination": found}
+        return {"route" if found and isinstance(found[0], dict) and "source" in found[0] else "destination": found}
     if not isinstance(found, dict):
         raise InvalidArgument(str(path), "it is not a JSON object")
-    if isinstance(found.get("destination"), list):
-        return {**found, "destination": [_flat(one) for one in found["destination"]]}
-    return _flat(found)
+    for kind in ("destination", "route"):
+        if (tables := in_response(found, kind)) is not None:
+            return {kind: tables}
+    return found
 
 
-def unique_pairs(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Makes an object without its nulls. Raises ValueError for a repeated name, which TOML refuses, too."""
+def in_response(found: Any, kind: str) -> list[Any] | None:
+    """Returns the objects in the response of a call that gets or lists things of a kind; None if `found` is no such response."""
+    if not isinstance(found, dict) or len(names := found.keys() - _BESIDE) != 1:
+        return None
+    value = found[name := names.pop()]
+    return [value] if name == kind and isinstance(value, dict) else value if name == f"{kind}s" and isinstance(value, list) else None
+
+
+class JsonObject(dict[str, Any]):
+    """A table that was written in JSON, and so may have been written by a program, in one of the forms of the API."""
+
+
+def unique_pairs(pairs: list[tuple[str, Any]]) -> JsonObject:
+    """Makes an object without its nulls, which mean that a key is not given. Raises ValueError for a repeated name, as TOML does."""
     found: dict[str, Any] = {}
     for name, value in pairs:
         if name in found:
             raise ValueError(f"{name!r} is there twice in one object")
         found[name] = value
-    return {name: value for name, value in found.items() if value is not None}
-
-
-def _flat(table: Any) -> Any:
-    """Moves the fields of the object `policy` up to its destination, where a policy file has them."""
-    if isinstance(table, Mapping) and isinstance(table.get("policy"), Mapping):
-        return {name: value for name, value in table.items() if name not in ("policy", "etag")} | table["policy"]
-    return table
+    return JsonObject({name: value for name, value in found.items() if value is not None})

@@ -199,6 +199,11 @@ class Admin:
         """See `spillway.client.Admin.update_route`."""
         return self._loop.run(self._admin.update_route(route, create=create, timeout=timeout))
 
+    def validate(self, destinations: Sequence[Destination] = (), routes: Sequence[Route] = (), *,
+                 timeout: float = FIND_TIMEOUT_SECONDS) -> list[tuple[str, ...] | SpillwayError] | None:
+        """See `spillway.client.Admin.validate`."""
+        return self._loop.run(self._admin.validate(destinations, routes, timeout=timeout))
+
     def get_route(self, source: str, *, timeout: float = TIMEOUT_SECONDS) -> Route:
         """See `spillway.client.Admin.get_route`."""
         return self._loop.run(self._admin.get_route(source, timeout=timeout))

@@ -3772,6 +3772,92 @@ class UpdateRouteResponse(_message.Message):
 Global___UpdateRouteResponse: _TypeAlias = UpdateRouteResponse  # noqa: Y015
 
 @_typing.final
+class ValidateDefinitionsRequest(_message.Message):
+    """Request of ValidateDefinitions."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESTINATIONS_FIELD_NUMBER: _builtins.int
+    ROUTES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def destinations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Destination]:
+        """Up to 10,000 destinations. Etags are ignored."""
+
+    @_builtins.property
+    def routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Route]:
+        """Up to 10,000 routes. Each may lead to the destinations, and to the routes before it."""
+
+    def __init__(
+        self,
+        *,
+        destinations: _abc.Iterable[Global___Destination] | None = ...,
+        routes: _abc.Iterable[Global___Route] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destinations", b"destinations", "routes", b"routes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ValidateDefinitionsRequest: _TypeAlias = ValidateDefinitionsRequest  # noqa: Y015
+
+@_typing.final
+class ValidateDefinitionsResponse(_message.Message):
+    """Response of ValidateDefinitions."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERDICTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def verdicts(self) -> _containers.RepeatedCompositeFieldContainer[Global___DefinitionVerdict]:
+        """One for each destination, then one for each route. The list ends with the first refusal."""
+
+    def __init__(
+        self,
+        *,
+        verdicts: _abc.Iterable[Global___DefinitionVerdict] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["verdicts", b"verdicts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ValidateDefinitionsResponse: _TypeAlias = ValidateDefinitionsResponse  # noqa: Y015
+
+@_typing.final
+class DefinitionVerdict(_message.Message):
+    """Says what UpdateDestination or UpdateRoute would answer."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CODE_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    code: _builtins.int
+    """The status, as a google.rpc.Code; 0 if the definition would be stored."""
+    message: _builtins.str
+    """The message of that status."""
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What would be stored but not work, and what to do about it; for people."""
+
+    def __init__(
+        self,
+        *,
+        code: _builtins.int = ...,
+        message: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "message", b"message", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DefinitionVerdict: _TypeAlias = DefinitionVerdict  # noqa: Y015
+
+@_typing.final
 class GetRouteRequest(_message.Message):
     """Request of GetRoute."""
 

@@ -224,6 +224,11 @@ class AdminServiceStub:
                 request_serializer=spillway_dot_v1_dot_admin__service__pb2.DeleteRouteRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_admin__service__pb2.DeleteRouteResponse.FromString,
                 _registered_method=True)
+        self.ValidateDefinitions = channel.unary_unary(
+                '/spillway.v1.AdminService/ValidateDefinitions',
+                request_serializer=spillway_dot_v1_dot_admin__service__pb2.ValidateDefinitionsRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_admin__service__pb2.ValidateDefinitionsResponse.FromString,
+                _registered_method=True)
         self.CreateToken = channel.unary_unary(
                 '/spillway.v1.AdminService/CreateToken',
                 request_serializer=spillway_dot_v1_dot_token__pb2.CreateTokenRequest.SerializeToString,
@@ -543,6 +548,14 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ValidateDefinitions(self, request, context):
+        """Says what would happen if destinations and then routes were created or replaced, one after the
+        other. Changes nothing. Since 0.5.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CreateToken(self, request, context):
         """Creates a token for clients. Only this response ever has its secret. A repeated call creates
         another token.
@@ -760,6 +773,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.DeleteRoute,
                     request_deserializer=spillway_dot_v1_dot_admin__service__pb2.DeleteRouteRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_admin__service__pb2.DeleteRouteResponse.SerializeToString,
+            ),
+            'ValidateDefinitions': grpc.unary_unary_rpc_method_handler(
+                    servicer.ValidateDefinitions,
+                    request_deserializer=spillway_dot_v1_dot_admin__service__pb2.ValidateDefinitionsRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_admin__service__pb2.ValidateDefinitionsResponse.SerializeToString,
             ),
             'CreateToken': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateToken,
@@ -1784,6 +1802,33 @@ class AdminService:
             '/spillway.v1.AdminService/DeleteRoute',
             spillway_dot_v1_dot_admin__service__pb2.DeleteRouteRequest.SerializeToString,
             spillway_dot_v1_dot_admin__service__pb2.DeleteRouteResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ValidateDefinitions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/ValidateDefinitions',
+            spillway_dot_v1_dot_admin__service__pb2.ValidateDefinitionsRequest.SerializeToString,
+            spillway_dot_v1_dot_admin__service__pb2.ValidateDefinitionsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -165,6 +165,10 @@ class AdminServiceStub:
     """Deletes a route. Copies of messages that it already accepted are still made. NOT_FOUND if the
     route does not exist; ABORTED if `etag` is given and differs.
     """
+    ValidateDefinitions: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.ValidateDefinitionsRequest, _admin_service_pb2.ValidateDefinitionsResponse]
+    """Says what would happen if destinations and then routes were created or replaced, one after the
+    other. Changes nothing. Since 0.5.
+    """
     CreateToken: _grpc.UnaryUnaryMultiCallable[_token_pb2.CreateTokenRequest, _token_pb2.CreateTokenResponse]
     """Creates a token for clients. Only this response ever has its secret. A repeated call creates
     another token.
@@ -312,6 +316,10 @@ class AdminServiceAsyncStub(AdminServiceStub):
     DeleteRoute: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.DeleteRouteRequest, _admin_service_pb2.DeleteRouteResponse]  # type: ignore[assignment]
     """Deletes a route. Copies of messages that it already accepted are still made. NOT_FOUND if the
     route does not exist; ABORTED if `etag` is given and differs.
+    """
+    ValidateDefinitions: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.ValidateDefinitionsRequest, _admin_service_pb2.ValidateDefinitionsResponse]  # type: ignore[assignment]
+    """Says what would happen if destinations and then routes were created or replaced, one after the
+    other. Changes nothing. Since 0.5.
     """
     CreateToken: _aio.UnaryUnaryMultiCallable[_token_pb2.CreateTokenRequest, _token_pb2.CreateTokenResponse]  # type: ignore[assignment]
     """Creates a token for clients. Only this response ever has its secret. A repeated call creates
@@ -679,6 +687,16 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_admin_service_pb2.DeleteRouteResponse, _abc.Awaitable[_admin_service_pb2.DeleteRouteResponse]]:
         """Deletes a route. Copies of messages that it already accepted are still made. NOT_FOUND if the
         route does not exist; ABORTED if `etag` is given and differs.
+        """
+
+    @_abc_1.abstractmethod
+    def ValidateDefinitions(
+        self,
+        request: _admin_service_pb2.ValidateDefinitionsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_service_pb2.ValidateDefinitionsResponse, _abc.Awaitable[_admin_service_pb2.ValidateDefinitionsResponse]]:
+        """Says what would happen if destinations and then routes were created or replaced, one after the
+        other. Changes nothing. Since 0.5.
         """
 
     @_abc_1.abstractmethod

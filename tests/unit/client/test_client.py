@@ -295,11 +295,13 @@ def test_plugged_in_commands_parse_for_themselves(capsys: pytest.CaptureFixture[
     points = [Plugin("x"), Plugin("serve", missing="rocksdict")]
     monkeypatch.setattr("importlib.metadata.entry_points", lambda group: points)
     assert run(capsys, "x", "--help")[:2] == (7, "plugged ['--help']\n")
-    code, _, err = run(capsys, "serve", "--help")
-    assert code == 2 and "spillway-queue[broker]" in err and "rocksdict" in err
+    code, _, err = run(capsys, "serve")
+    assert code == 2 and "[broker]" in err and "rocksdict" in err
+    code, out, help_err = run(capsys, "serve", "--help")
+    assert code == 0 and "Runs a node." in out and help_err == err
     monkeypatch.setattr("importlib.metadata.entry_points", lambda group: [])
     code, _, err = run(capsys, "dispatch")
-    assert code == 2 and "spillway-queue[dispatch]" in err
+    assert code == 2 and "[dispatch]" in err
 
 
 def test_the_client_needs_neither_storage_nor_consensus_nor_the_command_lines_libraries() -> None:
@@ -315,4 +317,4 @@ assert spillway.client.cli.main(["status"]) == 2
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
-    assert "spillway-queue[cli]" in done.stderr
+    assert "[cli]" in done.stderr

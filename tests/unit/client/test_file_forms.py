@@ -60,7 +60,7 @@ SAVED: dict[str, list[Callable[[str], bytes]]] = {
     "in UTF-8": [str.encode, lambda text: text.encode("utf-8-sig")],
     "in UTF-16": [lambda text: text.encode("utf-16"), lambda text: b"\xfe\xff" + text.encode("utf-16-be")],
     "with Windows line ends": [lambda text: text.replace("\r\n", "\n").replace("\n", "\r\n").encode()],
-    "with empty lines at the end": [lambda text: f"{text}\n\n\n".encode()],
+    "with empty lines": [lambda text: f"\n\n{text}\n\n\n".encode()],
     "compressed by gzip": [lambda text: gzip.compress(text.encode()), lambda text: gzip.compress(text.encode("utf-16"))]}
 
 

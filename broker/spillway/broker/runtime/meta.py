@@ -99,13 +99,7 @@ class MetaRuntime:
         outcome may be unknown)."""
         self.check_level(destination)
         change = await self._change(lambda number: d.PutDestination(self.node_id, number, destination, create, replace, etag))
-        if change.outcome == d.TAKEN:
-            raise AlreadyExists(f"{field}.name", f"{destination.name!r} is the source of a route")
-        _check(change.outcome, f"destination {destination.name!r}", f"{field}.name", f"{field}.etag", etag)
-        if change.outcome == d.FULL:
-            raise RequestError(f"{field}.name", f"there are {d.DESTINATIONS_MAX} destinations, the most that a cluster keeps")
-        assert isinstance(change.record, Destination)
-        return change.record
+        return stored_destination(change, destination, etag, field)
 
     async def add_traits(self, name: str, traits: int) -> None:
         """Notes what kinds of settings the tenants of a destination have. Raises NotFound, Unavailable."""
@@ -129,20 +123,7 @@ class MetaRuntime:
         """Creates or replaces a route. Raises as `put`."""
         self.check_level(route)
         change = await self._change(lambda number: d.PutRoute(self.node_id, number, route, create, replace, etag))
-        if change.outcome == d.TAKEN:
-            raise RequestError("route.source", f"{route.source!r} is a destination")
-        if change.outcome == d.UNKNOWN_TARGET:
-            target = route.targets[int(change.why)].destination
-            raise RequestError(f"route.targets[{change.why}].destination",
-                               f"{target!r} is neither a destination nor the source of a route; create it first")
-        if change.outcome == d.CYCLE:
-            way = " -> ".join(named(name, name) for name in change.why.split("\0"))
-            raise RequestError("route.targets", f"is a cycle of routes: {way}")
-        _check(change.outcome, f"a route of {route.source!r}", "route.source", "route.etag", etag)
-        if change.outcome == d.FULL:
-            raise RequestError("route.source", f"there are {d.ROUTES_MAX} routes, the most that a cluster keeps")
-        assert isinstance(change.record, Route)
-        return change.record
+        return stored_route(change, route, etag)
 
     async def drop_route(self, source: str, etag: int) -> None:
         """Removes a route. Raises NotFound, EtagMismatch, RequestError if another route leads to it, Unavailable."""
@@ -341,6 +322,35 @@ class MetaRuntime:
             self._tokens_revision = self.directory.tokens_revision
             self.tokens_changed()
         self.changed()
+
+
+def stored_destination(change: Change, destination: Destination, etag: int, field: str = "destination") -> Destination:
+    """Returns what a PutDestination has stored. Raises the error that says why it has not."""
+    if change.outcome == d.TAKEN:
+        raise AlreadyExists(f"{field}.name", f"{destination.name!r} is the source of a route")
+    _check(change.outcome, f"destination {destination.name!r}", f"{field}.name", f"{field}.etag", etag)
+    if change.outcome == d.FULL:
+        raise RequestError(f"{field}.name", f"there are {d.DESTINATIONS_MAX} destinations, the most that a cluster keeps")
+    assert isinstance(change.record, Destination)
+    return change.record
+
+
+def stored_route(change: Change, route: Route, etag: int) -> Route:
+    """Returns what a PutRoute has stored. Raises the error that says why it has not."""
+    if change.outcome == d.TAKEN:
+        raise RequestError("route.source", f"{route.source!r} is a destination")
+    if change.outcome == d.UNKNOWN_TARGET:
+        target = route.targets[int(change.why)].destination
+        raise RequestError(f"route.targets[{change.why}].destination",
+                           f"{target!r} is neither a destination nor the source of a route; create it first")
+    if change.outcome == d.CYCLE:
+        way = " -> ".join(named(name, name) for name in change.why.split("\0"))
+        raise RequestError("route.targets", f"is a cycle of routes: {way}")
+    _check(change.outcome, f"a route of {route.source!r}", "route.source", "route.etag", etag)
+    if change.outcome == d.FULL:
+        raise RequestError("route.source", f"there are {d.ROUTES_MAX} routes, the most that a cluster keeps")
+    assert isinstance(change.record, Route)
+    return change.record
 
 
 def _homes(homes: Mapping[int, Sequence[str]]) -> tuple[Home, ...]:

@@ -35,13 +35,13 @@ _STREAMS = {_QUEUE + "Produce": PRODUCE, _QUEUE + "Lease": LEASE, _QUEUE + "Ack"
             _SIMPLE + "Send": PRODUCE, _SIMPLE + "Receive": LEASE, _SIMPLE + "Settle": LEASE}  # these count as streams while they last
 _READS = {*_TOKEN_ONLY, *_SOME_ADMIN, *(_ADMIN + name for name in (
     "GetDestination", "GetDestinationStats", "ListGates", "Explain", "ListTopTenants", "ListQueues", "ListStuckQueues", "GetRoute",
-    "ListTokens", "FindMessage", "GetTenant", "ListTenants", "ListAttempts", "RecordAttempts"))}
+    "ListTokens", "FindMessage", "GetTenant", "ListTenants", "ListAttempts", "RecordAttempts", "ValidateDefinitions"))}
 """Calls that the audit log leaves out, unless they show secrets. It has those that show payloads: PeekMessages, ListDeadLetters, Backup."""
 _SECRETS = {_ADMIN + "GetDestination", _ADMIN + "ListDestinations", _ADMIN + "GetTenant", _ADMIN + "ListTenants"}
 _BY_TENANT = {_ADMIN + name for name in ("ListGates", "ListTopTenants", "ListQueues", "ListStuckQueues", "ListDeadLetters")}
 """Calls for which a token that may administer only some tenants of a destination gets their part of the answer; see `own_tenants`."""
 _LOOKUPS = {*_BY_TENANT, *(_ADMIN + name for name in (
-    "Explain", "FindMessage", "PeekMessages", "ListAttempts", "GetDestinationStats", "ListDestinationStats"))}
+    "Explain", "FindMessage", "PeekMessages", "ListAttempts", "GetDestinationStats", "ListDestinationStats", "ValidateDefinitions"))}
 """Calls of which a token that may not administer everything runs only some at a time, as it does of dry runs; see `lookups`."""
 Pair = tuple[str, str]  # destination, tenant; ANY: all of them
 
@@ -50,8 +50,12 @@ def _tenant(request: Any) -> str:
     return str(request.tenant) if names_tenant(request) else ANY
 
 
-def _route(request: Any) -> Iterable[Pair]:
-    return [(request.route.source, ANY), *((target.destination, ANY) for target in request.route.targets)]
+def _route(route: Any) -> list[Pair]:
+    return [(route.source, ANY), *((target.destination, ANY) for target in route.targets)]
+
+
+def _definitions(request: Any) -> list[Pair]:
+    return [*((one.name, ANY) for one in request.destinations), *(pair for one in request.routes for pair in _route(one))] or [(ANY, ANY)]
 
 
 _PAIRS: dict[str, Callable[[Any], Iterable[Pair]]] = {
@@ -67,7 +71,8 @@ _PAIRS: dict[str, Callable[[Any], Iterable[Pair]]] = {
     **{_ADMIN + name: lambda request: [(request.name, ANY)] for name in ("GetDestinationStats", "DeleteDestination")},
     _ADMIN + "GetDestination": lambda request: [(name, ANY) for name in (request.name, *request.other_names)],
     **{_ADMIN + name: lambda request: [(request.source, ANY)] for name in ("GetRoute", "DeleteRoute")},
-    **{_ADMIN + name: _route for name in ("CreateRoute", "UpdateRoute")},
+    **{_ADMIN + name: lambda request: _route(request.route) for name in ("CreateRoute", "UpdateRoute")},
+    _ADMIN + "ValidateDefinitions": _definitions,
 }
 """What each call needs an admin scope for. A call that is missing here needs one for everything."""
 

@@ -39,7 +39,7 @@ class Routes:
             created: pb.CreateRouteResponse = await self._leader.make(stub.CreateRoute(request, timeout=CALL_SECONDS))
             note(changed=differences(pb.Route(), created.route))
             return created
-        self._check_copies(wanted)
+        check_copies(self._meta.directory, wanted)
         stored = await self._meta.put_route(wanted, create=True, replace=False, etag=0)
         note(changed=differences(pb.Route(), route_proto(stored)))
         self._leader.made(context)
@@ -58,7 +58,7 @@ class Routes:
             updated: pb.UpdateRouteResponse = await self._leader.make(stub.UpdateRoute(request, timeout=CALL_SECONDS))
             note(changed=differences(before, updated.route))
             return updated
-        self._check_copies(wanted)
+        check_copies(self._meta.directory, wanted)
         stored = await self._meta.put_route(wanted, create=request.allow_missing, replace=True, etag=etag)
         note(changed=differences(before, route_proto(stored)))
         self._leader.made(context)
@@ -124,19 +124,19 @@ class Routes:
         self._leader.made(context)
         return pb.DeleteRouteResponse()
 
-    def _check_copies(self, route: d.Route) -> None:
-        """Raises RequestError if a route leads to more destinations than a message may be copied to, or if its filters may take too long.
-        Runs on the meta group's leader. If another route changes later so that this one leads to too many, messages to it are refused."""
-        directory = self._meta.directory
-        cost = cost_of(directory, route)
-        if cost > FILTERS_MICROSECONDS_MAX:
-            raise RequestError("route.targets", f"have filters that may take {cost / 1000:.0f} ms for one message, with those of the "
-                               f"routes that they lead to; at most {FILTERS_MICROSECONDS_MAX // 1000}: use fewer of all, exists, matches "
-                               "and \\w")
 
-        ends = {target.destination for one in directory.routes_from(route) for target in one.targets} - directory.routes.keys()
-        if len(ends) > COPIES_MAX:
-            raise RequestError("route.targets", f"lead to {len(ends)} destinations; at most {COPIES_MAX}")
+def check_copies(directory: d.Directory, route: d.Route) -> None:
+    """Raises RequestError if a route leads to more destinations than a message may be copied to, or if its filters may take too long.
+    Runs on the meta group's leader. If another route changes later so that this one leads to too many, messages to it are refused."""
+    cost = cost_of(directory, route)
+    if cost > FILTERS_MICROSECONDS_MAX:
+        raise RequestError("route.targets", f"have filters that may take {cost / 1000:.0f} ms for one message, with those of the "
+                           f"routes that they lead to; at most {FILTERS_MICROSECONDS_MAX // 1000}: use fewer of all, exists, matches "
+                           "and \\w")
+
+    ends = {target.destination for one in directory.routes_from(route) for target in one.targets} - directory.routes.keys()
+    if len(ends) > COPIES_MAX:
+        raise RequestError("route.targets", f"lead to {len(ends)} destinations; at most {COPIES_MAX}")
 
 
 def covers(route: d.Route | pb.Route) -> bool:

@@ -4,22 +4,19 @@ Only the module of the command that runs is imported, because importing all of t
 """
 from __future__ import annotations
 
-import contextlib
-import errno
 import os
-import sys
 from functools import cache
 from importlib import import_module
 from typing import Any
 
 import typer
+from spillway.client.command_names import SUMMARY
 from spillway.client.commands.headings import ALIASES, Program
 from spillway.client.commands.options import COMPLETE, PROGRAM
-from spillway.client.commands.printing import remark
 from spillway.client.exit_codes import EXIT_FAILED
 from spillway.client.plugins import PLUGINS, run_plugin
 
-# Module -> its commands. `headings` says in which order the help lists them.
+# Module -> its commands. `command_names` says in which order the help lists them.
 COMMANDS = {
     "plugin_help": (*PLUGINS,), "messages": ("produce", "consume"), "status": ("status",), "check": ("check",), "top": ("top",),
     "operations": ("gates", "pause", "resume", "park", "unpark", "explain", "purge"), "queues": ("queues", "peek"), "find": ("find",),
@@ -29,8 +26,6 @@ GROUPS = {
     "destinations": ("destination",), "tenants": ("tenant",), "routes": ("route",),
     "dead_letters": ("dead-letter", *ALIASES["dead-letter"]),
     "cluster": ("cluster",), "tokens": ("token",), "bench": ("bench",), "contexts": ("context",), "completion": ("completion",)}
-
-_UNWRITABLE = {errno.EPIPE, errno.EBADF, errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO}
 
 
 def run(argv: list[str]) -> int:
@@ -42,20 +37,9 @@ def run(argv: list[str]) -> int:
             return code
 
     try:
-        try:
-            _command(argv[0] if known and COMPLETE not in os.environ else "")(args=argv, prog_name=PROGRAM)
-        finally:
-            sys.stdout.flush()
+        _command(argv[0] if known and COMPLETE not in os.environ else "")(args=argv, prog_name=PROGRAM)
     except SystemExit as exit_:
         return exit_.code if isinstance(exit_.code, int) else EXIT_FAILED
-    except OSError as error:
-        if error.filename is not None or error.errno not in _UNWRITABLE:
-            raise
-        if error.errno != errno.EPIPE:  # the reader closed the pipe, as `head` does when it has enough
-            remark(f"spillway: the output cannot be written: {error.strerror}")
-        with contextlib.suppress(OSError):
-            sys.stdout.close()
-        return EXIT_FAILED
     return 0
 
 
@@ -64,7 +48,7 @@ def program(name: str = "") -> typer.Typer:
     """Returns the whole program, or only the module that defines the command `name`."""
     made = typer.Typer(name=PROGRAM, cls=Program, no_args_is_help=True, add_completion=True, pretty_exceptions_enable=False,
                        rich_markup_mode=None, context_settings={"help_option_names": ["-h", "--help"]},
-                       help="Spillway: a replicated, fair, strictly ordered multi-tenant message queue.",
+                       help=SUMMARY,
                        epilog="`spillway COMMAND --help` shows options and examples. docs/cli.md also explains exit codes and contexts.")
     for module, names in {**COMMANDS, **GROUPS}.items():
         if not name or name in names:

@@ -13,6 +13,8 @@ from spillway.client.commands.options import Connection, Output
 from spillway.client.commands.printing import print_json, remark, say
 from spillway.client.commands.progress import Bar
 from spillway.client.commands.running import run_admin
+from spillway.client.commands.trial import Trial
+from spillway.contract.program import program
 
 if TYPE_CHECKING:
     import asyncio
@@ -26,13 +28,13 @@ Changes = dict[str, tuple[str, str]]  # field -> old and new value, as people re
 
 def apply_file(path: Path, dry_run: bool, output: Output, connection: Connection) -> None:
     """Applies a file, and reports each batch of destinations as soon as it is done. Stops after the first batch that has an error."""
-    from spillway.client.policy_file import load_destinations, other_tables
+    from spillway.client.policy_file import load_destinations, only_other_tables, other_tables
     from spillway.client.policy_text import read_tables
 
     async def apply_all(admin: Admin) -> int:
         with Bar(f"reading {path}"):
             tables = read_tables(path)
-            wanted = load_destinations(path, tables)
+            wanted = {} if only_other_tables("destination", tables) else load_destinations(path, tables)
 
         done: list[dict[str, Any]] = []
         refusal: SpillwayError | None = None
@@ -56,8 +58,8 @@ def apply_file(path: Path, dry_run: bool, output: Output, connection: Connection
             if output is Output.JSON:
                 print_json(done)
 
-        if other_tables(path, "destination", tables):
-            remark(f"{path} also has routes; apply them: spillway route apply -f {path}")
+        if not wanted or other_tables(path, "destination", tables):
+            remark(f"{path} {'also' if wanted else 'only'} has routes; apply them: {program()} route apply -f {path}")
         return 0
 
     run_admin(connection, apply_all)
@@ -77,13 +79,13 @@ async def _in_batches(admin: Admin, path: Path, wanted: Mapping[str, Destination
     """Applies destinations in batches, several at a time, and yields the results in order. Starts none after a refusal."""
     import asyncio
 
-    places = iter(wanted.items())
+    places, trial = iter(wanted.items()), Trial(admin) if dry_run else None
     under_way: deque[asyncio.Task[list[_Applied]]] = deque()
     refused = False
     try:
         while True:
             while not refused and len(under_way) < AHEAD and (some := list(islice(places, AT_ONCE))):
-                under_way.append(asyncio.create_task(_apply(admin, path, some, dry_run)))
+                under_way.append(asyncio.create_task(_apply(admin, path, some, trial)))
             if not under_way:
                 return
             batch = await under_way.popleft()
@@ -94,16 +96,16 @@ async def _in_batches(admin: Admin, path: Path, wanted: Mapping[str, Destination
             task.cancel()
 
 
-async def _apply(admin: Admin, path: Path, some: list[tuple[str, Destination]], dry_run: bool) -> list[_Applied]:
-    """Applies one batch: reads what exists, and writes what differs."""
+async def _apply(admin: Admin, path: Path, some: list[tuple[str, Destination]], trial: Trial | None) -> list[_Applied]:
+    """Applies one batch: reads what exists, and writes what differs, or only tries that."""
     from spillway.client import Destination, InvalidArgument, SpillwayError
     from spillway.client.policy_file import in_file
 
     known = await _read(admin, path, some)
     changed = [dataclasses.replace(one, etag=known[one.name].etag if one.name in known else "") for _, one in some
                if one.name not in known or compared(known[one.name], one, False)[1]]
-    stored = {} if dry_run else dict(zip(
-        [one.name for one in changed], await admin.update_destinations(changed, create=True), strict=True))
+    results = await admin.update_destinations(changed, create=True) if trial is None else await _tried(trial, changed)
+    stored = dict(zip([one.name for one in changed], results, strict=True))
 
     found = []
     for where, one in some:
@@ -114,6 +116,15 @@ async def _apply(admin: Admin, path: Path, some: list[tuple[str, Destination]], 
             changes = compared(known.get(one.name, Destination(one.name)), now, one.name not in known)
             found.append(_Applied(one.name, *changes, now.warnings))
     return found
+
+
+async def _tried(trial: Trial, destinations: list[Destination]) -> list[Destination | SpillwayError]:
+    """Returns what `update_destinations` would, without the defaults. A trial ends at a refusal, and that call does not."""
+    results: list[Destination | SpillwayError] = []
+    while rest := destinations[len(results):]:
+        results += [dataclasses.replace(one, warnings=verdict) if isinstance(verdict, tuple) else verdict
+                    for one, verdict in zip(rest, await trial.of(rest), strict=False)]
+    return results
 
 
 async def _read(admin: Admin, path: Path, some: list[tuple[str, Destination]]) -> dict[str, Destination]:

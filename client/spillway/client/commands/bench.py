@@ -16,6 +16,7 @@ from spillway.client.commands.progress import Bar
 from spillway.client.commands.running import CONNECT_SECONDS, confirmed, connect, run_async
 from spillway.client.commands.tables import print_table
 from spillway.client.exit_codes import EXIT_FAILED
+from spillway.contract.program import program
 
 if TYPE_CHECKING:
     from spillway.client import Client
@@ -161,7 +162,8 @@ def _run(mode: str, destination: str, settings: dict[str, Any], load: Callable[[
         if found.get("lost"):
             remark(f"spillway: {plural(found['lost'], 'message')} did not come back in time")
         if mode == "produce" and found["messages"] and output is Output.TABLE:
-            remark(f"they stay in {destination!r}; receive them with spillway bench consume, or remove them: spillway purge {destination}")
+            remark(f"they stay in {destination!r}; receive them with {program()} bench consume, or remove them: "
+                   f"{program()} purge {destination}")
         return EXIT_FAILED if found.get("failed") or found.get("lost") else 0
 
     run_async(work)

@@ -15,6 +15,7 @@ from spillway.client.commands.printing import print_json, print_line, say
 from spillway.client.commands.tables import print_table, table
 from spillway.client.errors import Unavailable
 from spillway.client.exit_codes import EXIT_UNAVAILABLE
+from spillway.contract.program import as_called
 from spillway.contract.text import printable
 
 if TYPE_CHECKING:
@@ -73,7 +74,8 @@ def _drawn(found: ClusterStatus) -> Group:
     from rich.console import Group
     from rich.text import Text
 
-    problems = [Text(f"wrong: {printable(one.what)}\n  do:  {printable(one.remedy)}", style="red") for one in found.problems]
+    problems = [Text(f"wrong: {printable(one.what)}\n  do:  {printable(as_called(one.remedy))}", style="red")
+                for one in found.problems]
     return Group(Text(_summary(found)), *problems, *(table(*one) for one in _tables(found)), Text("q: quit", style="dim"))
 
 
@@ -82,7 +84,7 @@ def _print(found: ClusterStatus) -> None:
     for one in _tables(found):
         print_table(*one)
     for problem in found.problems:
-        say(f"wrong: {problem.what}\n  do:  {problem.remedy}")
+        say(f"wrong: {problem.what}\n  do:  {as_called(problem.remedy)}")
 
 
 def _summary(found: ClusterStatus) -> str:

@@ -14,6 +14,7 @@ from spillway.client.commands.running import confirmed
 from spillway.client.commands.tables import print_table
 from spillway.client.connecting import OPTIONS
 from spillway.client.contexts import ContextError
+from spillway.contract.program import program
 
 app = typer.Typer(no_args_is_help=True, help=(
     "Manages contexts: named ways to reach a cluster. Flags override them; see docs/cli.md."))
@@ -80,7 +81,7 @@ def ls(output: Format = Output.TABLE) -> None:
     if output is Output.JSON:
         print_json([{"context": name, "selected": name == found.selected} | _shown(one) for name, one in rows])
     elif not rows:
-        say("there are no contexts; add one: spillway context add NAME --address HOST:PORT")
+        say(f"there are no contexts; add one: {program()} context add NAME --address HOST:PORT")
     else:
         print_table(("", "context", "address", "description"), [
             ("*" if name == found.selected else "", name, ", ".join(addresses(one.get("address"))), one.get("description", ""))
@@ -96,7 +97,7 @@ def show(name: Annotated[str | None, typer.Argument(help="Name of the context; -
         found = contexts()
         chosen = found.named(name or found.selected)
         if not chosen:
-            raise ContextError("no context is selected; name one, or select one: spillway context select NAME")
+            raise ContextError(f"no context is selected; name one, or select one: {program()} context select NAME")
         one = found.get(chosen)
     if "token" in one and found.readable_by_others():
         remark(f"spillway: {found.path} has a token, and other users can read it; protect it: chmod 600 {found.path}")

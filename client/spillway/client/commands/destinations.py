@@ -13,6 +13,7 @@ from spillway.client.commands.policy_options import NOTHING, Given, policy_optio
 from spillway.client.commands.printing import JsonList, print_done, print_one, remark
 from spillway.client.commands.running import confirmed, run_admin
 from spillway.client.commands.tables import print_table
+from spillway.client.commands.trial import Trial
 from spillway.client.exit_codes import EXIT_UNAVAILABLE
 
 if TYPE_CHECKING:
@@ -169,9 +170,10 @@ def _apply_options(name: str, policy: Given, url: str | None, http: Given, dry_r
         except DestinationNotFound:
             old, created = Destination(name), True
         new = dataclasses.replace(old, policy=dataclasses.replace(old.policy, **policy), http=_changed_target(old.http, url, http))
-        done = new if dry_run else await admin.update_destination(new, create=True)
+        done = (dataclasses.replace(new, warnings=await Trial(admin).check(new)) if dry_run else
+                await admin.update_destination(new, create=True))
 
-        print_one(masked(done), output)
+        print_one(masked(done), output, empty=False)
         if output is Output.TABLE:
             result, changes = compared(old, done, created)
             remark("\n".join(told(name, result, changes, dry_run)))

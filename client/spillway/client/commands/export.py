@@ -34,8 +34,8 @@ def export(
     output: Annotated[FileForm, typer.Option("--output", "-o", help="Format of the file.")] = FileForm.TOML,
     connection: Connection = HERE,
 ) -> None:
-    """Prints destinations and routes as a policy file. `destination apply -f` and `route apply -f` restore them from it. The file includes
-    secrets. `tenant export` prints the settings of tenants."""
+    """Prints destinations and routes as a policy file. `destination apply -f` and `route apply -f` restore them from it, in either order.
+    The file includes secrets. `tenant export` prints the settings of tenants."""
     patterns = pattern or ["*"]
 
     def wanted(name: str) -> bool:
@@ -54,10 +54,8 @@ def export(
             if output is FileForm.JSON:
                 for kind, some in found.items():
                     tables.setdefault(kind, []).extend(some)
-            elif found:
-                import tomli_w
-
-                emit(tomli_w.dumps(found).encode())
+            else:
+                emit("".join(_toml(kind, one) for kind, some in found.items() for one in some).encode())
 
         async for some in _definitions(admin, wanted):
             secrets += sum(one.http is not None and bool(one.http.signing_secrets or one.http.headers or one.http.oauth2 or one.http.tls)
@@ -73,6 +71,13 @@ def export(
         return 0
 
     run_admin(connection, work)
+
+
+def _toml(kind: str, table: dict[str, Any]) -> str:
+    """Writes one [[table]]. Given a list of short ones, the library would write `kind = [...]`, which cannot follow other tables."""
+    import tomli_w
+
+    return tomli_w.dumps({kind: table}).replace(f"[{kind}]\n", f"[[{kind}]]\n", 1) + "\n"
 
 
 async def _definitions(admin: Admin, wanted: Callable[[str], bool]) -> AsyncIterator[list[Destination]]:

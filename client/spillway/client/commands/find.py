@@ -11,6 +11,7 @@ from spillway.client.commands.phrases import told_failure
 from spillway.client.commands.printing import print_json, say
 from spillway.client.commands.running import run_admin
 from spillway.client.exit_codes import EXIT_UNAVAILABLE
+from spillway.contract.program import as_called
 
 if TYPE_CHECKING:
     from spillway.client import Admin, Receipt
@@ -58,7 +59,7 @@ def find(
         else:
             say(found.sentence)
             if found.remedy:
-                say(f"  do:  {found.remedy}")
+                say(f"  do:  {as_called(found.remedy)}")
             if found.explanation is not None and found.explanation.last_failure is not None:
                 say(f"last failure: {told_failure(found.explanation.last_failure)}")
         return EXIT_UNAVAILABLE if found.fate in (MessageFate.NO_QUORUM, MessageFate.NOT_FOUND_IN_TIME) else 0

@@ -4,17 +4,9 @@ from __future__ import annotations
 from copy import copy
 from typing import Any
 
+from spillway.client.command_names import HEADINGS
 from typer.core import TyperGroup
 
-HEADINGS = {
-    "Run Spillway": ("dev", "serve", "dispatch", "web", "config", "restore"),
-    "Send and receive": ("produce", "consume"),
-    "Watch and diagnose": ("status", "top", "check", "explain", "find", "gates", "stuck", "queues", "peek", "attempts"),
-    "Control deliveries": ("pause", "resume", "park", "unpark", "retry", "replay", "purge", "dead-letter"),
-    "Configure": ("destination", "tenant", "route", "token", "export"),
-    "Manage the cluster": ("cluster", "backup", "bench"),
-    "Set up this program": ("context", "completion"),
-}
 ALIASES = {"dead-letter": ("deadletter", "dlq")}  # further names of commands, which the help does not list
 
 

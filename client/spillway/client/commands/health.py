@@ -9,6 +9,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from spillway.client.commands.phrases import plural, silent_shards, span, told_failure
+from spillway.contract.program import as_called, program
 
 if TYPE_CHECKING:
     from spillway.client import ClusterStatus, DestinationReport, DestinationStats, Explanation
@@ -54,7 +55,8 @@ def judge(status: ClusterStatus, reports: Mapping[str, DestinationReport], bound
     """Returns what is wrong, the worst first. `backlogs` explains some of the destinations."""
     found = [Finding(Level.CRITICAL, "", f"{f'shard {group.group}' if group.group else 'the meta group'} has no leader")
              for group in status.groups if not group.leader]
-    found += [Finding(Level.CRITICAL if one.urgent else Level.WARNING, "", f"{one.what}; {one.remedy}") for one in status.problems]
+    found += [Finding(Level.CRITICAL if one.urgent else Level.WARNING, "", f"{one.what}; {as_called(one.remedy)}")
+              for one in status.problems]
     if missing := silent_shards(sorted({shard for one in reports.values() for shard in one.stats.shards_missing})):
         found.append(Finding(Level.UNKNOWN, "", missing))
 
@@ -70,7 +72,7 @@ def judge(status: ClusterStatus, reports: Mapping[str, DestinationReport], bound
     for name, told in (backlogs or {}).items():
         if told.slots_full:
             level = Level.WARNING if values(reports[name].stats, today)["age"] >= BEHIND_SECONDS else Level.OK
-            found.append(Finding(level, name, f"{told.sentence.removesuffix('.')}; {told.remedy}"))
+            found.append(Finding(level, name, f"{told.sentence.removesuffix('.')}; {as_called(told.remedy)}"))
 
     order = (Level.CRITICAL, Level.UNKNOWN, Level.WARNING, Level.OK)
     return sorted(found, key=lambda one: order.index(one.level))
@@ -91,13 +93,14 @@ def troubles(report: DestinationReport, today: datetime) -> list[str]:
     failure = f"; last failure: {told_failure(stats.last_failure)}" if stats.last_failure is not None else ""
     if stats.parked_until_time is not None and stats.parked_until_time > today:
         left = span((stats.parked_until_time - today).total_seconds())
-        found.append(f"it is parked for another {left}, and {plural(stats.messages, 'message')} wait{failure}; see spillway explain {name}")
+        found.append(f"it is parked for another {left}, and {plural(stats.messages, 'message')} wait{failure}; "
+                     f"see {program()} explain {name}")
     elif report.http and not stats.consumers:
-        found.append(f"{plural(stats.messages, 'message')} wait, and no dispatcher delivers to its URL; start one: spillway dispatch")
+        found.append(f"{plural(stats.messages, 'message')} wait, and no dispatcher delivers to its URL; start one: {program()} dispatch")
 
     if stats.stuck_since_time is not None and (age := (today - stats.stuck_since_time).total_seconds()) >= STUCK_SECONDS:
         found.append(f"{plural(stats.queues_stuck, 'queue')} cannot go on, one of them for {span(age)}: the first message keeps "
-                     f"failing{failure}; see spillway stuck {name}")
+                     f"failing{failure}; see {program()} stuck {name}")
     return found
 
 

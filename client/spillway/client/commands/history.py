@@ -1,7 +1,7 @@
 """Shows past deliveries, and repeats them: attempts, replay."""
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
@@ -18,8 +18,7 @@ from spillway.client.commands.options import (
     TenantName,
     Yes,
     command,
-    moment,
-    seconds,
+    moment_or_ago,
 )
 from spillway.client.commands.phrases import plural, scope, when
 from spillway.client.commands.printing import print_done, print_json, remark, say
@@ -62,23 +61,16 @@ def _outcome(one: Attempt) -> str:
     return word if one.messages == 1 else f"{word} ({one.failed or one.messages} of {one.messages})"
 
 
-def _time(text: str | datetime) -> datetime:
-    """Parses a time, or a duration that says how long ago. Raises BadParameter."""
-    if isinstance(text, datetime) or "-" in text:
-        return moment(text)
-    now = datetime.now(UTC)
-    return now - timedelta(seconds=min(seconds(text), now.timestamp()))
-
-
 @command(app, examples=("spillway replay billing acme --id evt-17 --yes", "spillway replay billing acme --since 2h --until 30m --dry-run"))
 def replay(
     destination: DestinationName,
     tenant: TenantName = None,
     key: KeyName = None,
     message_id: Annotated[str | None, typer.Option("--id", help="Only the message with this id, as `spillway attempts` shows it.")] = None,
-    since: Annotated[datetime | None, typer.Option(parser=_time, metavar="TIME", help=(
-        "Only those produced from this time on: 2030-01-31T08:00:00Z, or 2h for two hours ago."))] = None,
-    until: Annotated[datetime | None, typer.Option(parser=_time, metavar="TIME", help="Only those produced before this time.")] = None,
+    since: Annotated[datetime | None, typer.Option(parser=moment_or_ago, metavar="TIME", help=(
+        "Only those produced from this time on: 2030-01-31T08:00:00Z, @1896076800 (Unix time), or 2h for two hours ago."))] = None,
+    until: Annotated[datetime | None, typer.Option(parser=moment_or_ago, metavar="TIME", help=(
+        "Only those produced before this time."))] = None,
     request_id: Annotated[str, typer.Option(metavar="ID", help="Continue a replay that stopped within the last hour.")] = "",
     dry_run: DryRun = False,
     yes: Yes = False,

@@ -2,7 +2,6 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
@@ -12,7 +11,7 @@ import typer
 from spillway.client.commands.json_values import with_payload
 from spillway.client.commands.options import HERE, Connection, Stream, StreamFormat, command, moment, seconds
 from spillway.client.commands.phrases import plural
-from spillway.client.commands.printing import emit_patiently, line_of, remark, say
+from spillway.client.commands.printing import emit, emit_patiently, line_of, remark
 from spillway.client.commands.progress import Bar
 from spillway.client.commands.running import CONNECT_SECONDS, connect, run_async
 from spillway.client.exit_codes import EXIT_FAILED, EXIT_INTERRUPTED
@@ -93,8 +92,7 @@ def produce(
             nonlocal total
             total += len(receipts)
             if output is not Stream.TABLE:
-                for receipt in receipts:
-                    say(json.dumps({"shard": receipt.shard, "sequence": receipt.sequence, "duplicate": receipt.duplicate}))
+                emit(b"".join(line_of({"shard": one.shard, "sequence": one.sequence, "duplicate": one.duplicate}) for one in receipts))
             bar.show(place, note=plural(total, "message"))
 
         async with connect(connection) as client:

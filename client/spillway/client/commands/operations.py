@@ -22,6 +22,7 @@ from spillway.client.commands.phrases import plural, scope, told_failure, when
 from spillway.client.commands.printing import print_done, print_json, say
 from spillway.client.commands.running import confirmed, run_admin
 from spillway.client.commands.tables import print_table
+from spillway.contract.program import as_called
 
 if TYPE_CHECKING:
     from spillway.client import Admin, Purged
@@ -123,11 +124,11 @@ def explain(destination: DestinationName, tenant: TenantName = None, key: KeyNam
         else:
             say(found.sentence)
             if found.remedy:
-                say(f"  do:  {found.remedy}")
+                say(f"  do:  {as_called(found.remedy)}")
             if found.last_failure is not None:
                 say(f"last failure: {told_failure(found.last_failure)}")
             for problem in found.problems:
-                say(f"also: {problem.what}\n  do:  {problem.remedy}")
+                say(f"also: {problem.what}\n  do:  {as_called(problem.remedy)}")
         return 0
 
     run_admin(connection, show)

@@ -5,8 +5,9 @@ import enum
 import functools
 import inspect
 import os
+import re
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from typing import Annotated, Any, TypeVar
 
 import typer
@@ -136,11 +137,18 @@ def context_names(incomplete: str) -> list[str]:
 
 # Parsing values
 
+_BARE_NUMBER = re.compile(r"\d+(?:\.\d+)?")
+_UNIX_TIME = re.compile(r"@\d{1,10}(?:\.\d+)?")  # more digits are milliseconds
+_LIKE_A_TIME = re.compile(r"20[2-9]\d(?:0[1-9]|1[0-2])(?:0[1-9]|[12]\d|3[01])|[12]\d{9}(?:\d{3})?(?:\.\d+)?")  # 20300131, or Unix time
+_TIMES = "a time such as 2030-01-31T08:00:00Z, or @1896076800 for seconds since 1970"
+
 
 def seconds(text: str | float) -> float:
-    """Parses a duration: "30s", "1h30m", or seconds. Raises BadParameter."""
+    """Parses a duration: "30s", "1h30m", or seconds. Raises BadParameter, also for a number that looks like a time."""
     from spillway.client.policy_file import parse_duration
 
+    if _LIKE_A_TIME.fullmatch(str(text).strip()):
+        raise typer.BadParameter(f"{text} looks like a date or a Unix time, but this is a duration; write it with a unit, such as 30d")
     try:
         return parse_duration(text)
     except ValueError as error:
@@ -148,14 +156,29 @@ def seconds(text: str | float) -> float:
 
 
 def moment(text: str | datetime) -> datetime:
-    """Parses a time in RFC 3339. Raises BadParameter, also if it has no offset from UTC."""
-    try:
-        found = text if isinstance(text, datetime) else datetime.fromisoformat(text)
-    except (ValueError, TypeError):
-        raise typer.BadParameter(f"{text!r} is not a time such as 2030-01-31T08:00:00Z") from None
+    """Parses a time: in RFC 3339, or @ and seconds since 1970. Raises BadParameter, also if it has no offset from UTC."""
+    if isinstance(text, datetime):
+        found = text
+    elif _BARE_NUMBER.fullmatch(str(text).strip()):
+        raise typer.BadParameter(f"{text} could be a date, a duration or a Unix time; write {_TIMES}")
+    else:
+        try:
+            found = datetime.fromtimestamp(float(text[1:]), UTC) if _UNIX_TIME.fullmatch(text) else datetime.fromisoformat(text)
+        except (ValueError, TypeError):
+            raise typer.BadParameter(f"{text!r} is not {_TIMES}") from None
     if found.tzinfo is None:
         raise typer.BadParameter(f"{text!r} has no offset from UTC: add Z or +01:00")
     return found
+
+
+def moment_or_ago(text: str | datetime) -> datetime:
+    """Parses a time, or a duration with a unit that says how long ago. Raises BadParameter."""
+    if isinstance(text, datetime) or not text.rstrip().endswith(("s", "m", "h", "d")):
+        if isinstance(text, str) and _BARE_NUMBER.fullmatch(text.strip()):
+            raise typer.BadParameter(f"{text} could be a date, a duration or a Unix time; write 2h for two hours ago, or {_TIMES}")
+        return moment(text)
+    now = datetime.now(UTC)
+    return now - timedelta(seconds=min(seconds(text), now.timestamp()))
 
 
 def size_of(text: str | int) -> int:

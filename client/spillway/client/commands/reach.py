@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from spillway.client.addresses import is_near
 from spillway.client.errors import Unavailable
+from spillway.contract.program import program
 
 ANSWER_SECONDS = 0.9  # a longer silence comes from a firewall or a slow network, and is left to the client
 
@@ -18,7 +19,8 @@ async def somebody(addresses: Sequence[str]) -> None:
         return  # only the proxy can tell whether they answer
     if (reasons := await _refusals(addresses)) is not None:
         where = ", ".join(f"{address} ({reason})" for address, reason in zip(addresses, reasons, strict=True))
-        raise Unavailable(f"no node answers at {where}. Start one with `spillway serve`, or name another one with --address HOST:PORT")
+        raise Unavailable(f"no node answers at {where}. Start one with `{program()} serve`, or name another one with "
+                          "--address HOST:PORT")
 
 
 async def _refusals(addresses: Sequence[str]) -> list[str] | None:

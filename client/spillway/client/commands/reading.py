@@ -11,6 +11,7 @@ import zlib
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
+from spillway.client.commands.json_numbers import DECODER
 from spillway.client.errors import InvalidArgument
 
 if TYPE_CHECKING:
@@ -21,15 +22,6 @@ CHUNK_BYTES = 1 << 18  # gzip data may be a thousand times as large when decompr
 _GZIP, _UTF8, _UTF16 = b"\x1f\x8b", codecs.BOM_UTF8, (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _MARKS = (_GZIP, _UTF8, *_UTF16)
 _SPACE = re.compile(r"\s*")
-_DIGITS_MAX = 1000  # of an int; Python refuses to parse much longer ones
-
-
-def _number(digits: str) -> int | float:
-    """Parses a whole number of any length. Payloads keep what was written."""
-    return int(digits) if len(digits) <= _DIGITS_MAX else float(digits)
-
-
-_DECODER = json.JSONDecoder(parse_int=_number)
 
 
 class _Decoder(Protocol):
@@ -139,7 +131,7 @@ def decoded(number: int, line: bytes) -> str:
 class Value(NamedTuple):
     """A JSON value."""
 
-    parsed: Any
+    parsed: Any  # see json_numbers
     raw: bytes  # as it was written
 
 
@@ -150,20 +142,22 @@ def values(text: Text) -> Iterator[list[tuple[int, Value]]]:
     its values have line number 0. Raises InvalidArgument, which names the bad line.
     """
     lines = text.lines()
+    first = 0  # number of the first line that is not empty
     for some in lines:
         found = []
         for number, line in some:
             if not line.strip():
                 continue
+            first = first or number
             written = decoded(number, line)
             try:
-                value = json.loads(written, parse_int=_number)
+                value = DECODER.decode(written)
             except (ValueError, RecursionError) as error:
-                if number == 1 and line.lstrip()[:1] in (b"{", b"["):
+                if number == first and line.lstrip()[:1] in (b"{", b"["):
                     yield _document(some, lines)
                     return
                 raise InvalidArgument(f"line {number}", f"it is not JSON ({error})") from None
-            if isinstance(value, list) and number == 1:
+            if isinstance(value, list) and number == first:
                 yield _document(some, lines)
                 return
             found.append((number, Value(value, line)))
@@ -173,7 +167,7 @@ def values(text: Text) -> Iterator[list[tuple[int, Value]]]:
 
 def _document(begun: list[tuple[int, bytes]], lines: Iterator[list[tuple[int, bytes]]]) -> list[tuple[int, Value]]:
     """Reads the whole input as one document: an array, or values that go over several lines."""
-    data = [decoded(number, line) for number, line in begun]
+    data = [""] * (begun[0][0] - 1) + [decoded(number, line) for number, line in begun]  # so that errors name the right line
     size = sum(map(len, data))
     for some in lines:
         data += [decoded(number, line) for number, line in some]
@@ -212,7 +206,7 @@ def _items(text: str, place: int, found: list[tuple[int, Value]]) -> int:
 
 
 def _value(text: str, place: int, found: list[tuple[int, Value]]) -> int:
-    value, end = _DECODER.raw_decode(text, place)
+    value, end = DECODER.raw_decode(text, place)
     found.append((0, Value(value, text[place:end].encode())))
     return end
 

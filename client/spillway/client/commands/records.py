@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import base64
 import enum
-import json
+import math
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import typer
+from spillway.client.commands.json_numbers import Digits, encoded
 from spillway.client.commands.options import moment, seconds
 from spillway.client.commands.printing import remark
 from spillway.client.commands.reading import Text, Value, values
@@ -21,7 +22,12 @@ from spillway.client.errors import InvalidArgument
 from spillway.client.model import Record, record_type
 
 KNOWN = {"payload", "payload_base64", "tenant", "key", "id", "headers", "delay", "deliver_at", "ttl", "dedup_id", "lane"}
-OF_CONSUME = {"destination", "shard", "sequence", "attempt", "enqueue_time", "gap"}  # printed by `consume -o jsonl`; ignored here
+OF_CONSUME = {"destination", "shard", "sequence", "attempt", "enqueue_time", "gap", "producer_sequence"}  # printed by `consume`; ignored
+_PROTOBUF_NAMES = {"dedupId": "dedup_id", "deliverAt": "deliver_at", "producerSequence": "producer_sequence", "enqueueTime": "enqueue_time",
+                   "payloadBase64": "payload_base64"}
+_PROTOBUF_LANES: dict[Any, str | None] = {0: None, "LANE_UNSPECIFIED": None, 1: "live", "LANE_LIVE": "live", 2: "bulk", "LANE_BULK": "bulk"}
+_OF_REQUEST = {"records", "producer_id", "producerId"}
+_OF_MESSAGE = {"id": "id", "headers": "headers", "payload": "payload_base64", "text": "payload", "json": "payload"}
 
 
 class Form(enum.Enum):
@@ -45,7 +51,7 @@ def read(file: Path | None, form: Form, template: Record, fields: Mapping[str, s
         if form is Form.LINES:
             yield from batches(text.lines(), lambda _, line: template._replace(payload=line) if line else None, lambda: text.taken)
         elif form is Form.RECORDS:
-            yield from batches(values(text), partial(record, template), lambda: text.taken)
+            yield from batches(map(_unwrapped, values(text)), partial(record, template), lambda: text.taken)
         else:
             found = rows(text, delimiter) if form is Form.TABLE else values(text)
             yield from batches(found, partial(event, template, fields), lambda: text.taken)
@@ -67,45 +73,99 @@ def _opened(path: Path | None) -> Iterator[Source]:
         yield source
 
 
+def _unwrapped(some: list[tuple[int, Value]]) -> list[tuple[int, Value]]:
+    """Replaces each request, {"records": [...]}, by its records. These have no line of their own."""
+    found = []
+    for number, value in some:
+        request = value.parsed
+        if isinstance(request, dict) and isinstance(request.get("records"), list) and request.keys() <= _OF_REQUEST:
+            found += [(0, Value(one, b"")) for one in request["records"]]
+        else:
+            found.append((number, value))
+    return found
+
+
 def record(template: Record, number: int, value: Value) -> Record:
     """Makes a record of a JSON object with a payload, a tenant, a key and so on. Fields that it lacks come from `template`."""
-    found = value.parsed
     where = f"line {number}" if number else "an item"
-    if not isinstance(found, dict):
+    if not isinstance(value.parsed, dict):
         raise InvalidArgument(where, "it is not a JSON object")
-    if unknown := set(found) - KNOWN - OF_CONSUME:
-        raise InvalidArgument(where, f"unknown fields {sorted(unknown)}; known are {sorted(KNOWN)}")
     changes: dict[str, Any] = {}
     try:
+        found = _in_own_form(value.parsed, template.destination)
+        if unknown := set(found) - KNOWN - OF_CONSUME:
+            raise ValueError(f"unknown fields {sorted(unknown)}; known are {sorted(KNOWN)}")
         if found.keys() & {"delay", "deliver_at"}:  # either one replaces both of the template
             changes["delay"] = changes["deliver_at"] = None
         found = {name: value for name, value in found.items() if value is not None}
         changes |= {name: _text(found[name]) for name in ("tenant", "key", "id", "dedup_id") if name in found}
-        changes["payload"] = (base64.b64decode(found["payload_base64"], validate=True) if "payload_base64" in found
-                              else _text(found.get("payload", "")).encode())
         changes["headers"] = {**(template.headers or {}), **{
             name: _text(value) for name, value in dict(found.get("headers", {})).items() if value is not None}}
         for name, parse in (("delay", seconds), ("ttl", seconds), ("deliver_at", moment)):
             if name in found:
-                changes[name] = parse(found[name])
+                given: Any = float(found[name].text) if isinstance(found[name], Digits) else found[name]
+                changes[name] = parse(given)
         if "lane" in found:
             template = record_type(found["lane"])(*template)
+        changes["payload"] = _payload(found)
     except typer.BadParameter as error:
         raise InvalidArgument(f"{where}: {name}", error.message) from None
-    except (ValueError, TypeError, InvalidArgument) as error:
+    except (ValueError, TypeError, RecursionError, InvalidArgument) as error:
         raise InvalidArgument(where, str(error)) from None
     return template._replace(**changes)
 
 
+def _in_own_form(given: dict[str, Any], destination: str) -> dict[str, Any]:
+    """Translates what a ProduceRecord has in protobuf's JSON, or in a call of `spillway web`. Raises ValueError."""
+    found = {_PROTOBUF_NAMES.get(name, name): value for name, value in given.items()}
+    if len(found) < len(given):
+        raise ValueError("it has a field twice, in camelCase and with underscores")
+    if type(lane := found.get("lane")) in (str, int):
+        found["lane"] = _PROTOBUF_LANES.get(lane, lane)
+    if not isinstance(message := found.get("message"), dict):
+        return found
+
+    del found["message"]
+    if (named := found.get("destination") or destination) != destination and "sequence" not in found:
+        raise ValueError(f"it is for {named!r}, not for {destination!r}; leave out its destination, or produce to that one")
+    if unknown := set(message) - set(_OF_MESSAGE):
+        raise ValueError(f"its message has unknown fields {sorted(unknown)}; known are {sorted(_OF_MESSAGE)}")
+    parts = {_OF_MESSAGE[name]: encoded(value) if name == "json" else value for name, value in message.items() if value is not None}
+    if (twice := parts.keys() & found.keys()) or None not in (message.get("text"), message.get("json")):
+        raise ValueError(f"it has {min(twice, default='payload')} twice")
+    if not {"payload", "payload_base64"} & (parts.keys() | found.keys()):
+        parts["payload"] = ""  # protobuf leaves out what is empty
+    return found | parts
+
+
+def _payload(found: Mapping[str, Any]) -> bytes:
+    """Returns the payload of a record. Raises ValueError."""
+    if "payload_base64" not in found:
+        if "payload" not in found:
+            raise ValueError('it has no payload; write "payload": "" for an empty message, or leave out --json to send each line as it is')
+        return _text(found["payload"]).encode()
+    if found.get("payload", "") != "":
+        raise ValueError("it has both payload and payload_base64; give one of them")
+    text = _text(found["payload_base64"]).rstrip("=")  # protobuf allows both alphabets, with or without padding
+    try:
+        return base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
+    except ValueError:
+        raise ValueError("its payload is not base64, as payload_base64 and message.payload must be") from None
+
+
 def _text(value: Any) -> str:
     """Returns text unchanged, and anything else as JSON. Raises ValueError for numbers that JSON lacks, such as NaN."""
-    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+    return value if isinstance(value, str) else encoded(value)
 
 
 def event(template: Record, fields: Mapping[str, str], number: int, value: Value) -> Record:
     """Makes a record whose payload is a JSON value. `fields` names the fields of the value that are its tenant, key, id and so on."""
     where = f"line {number}" if number else "an item"
     found: dict[str, Any] = {name: _field(where, value.parsed, path) for name, path in fields.items()}
+    if "tenant" in found and not found["tenant"].strip():
+        if not template.tenant:
+            raise InvalidArgument(where, f"its field {fields['tenant']!r} is empty; fill it in, or say with --tenant whose such events are")
+        del found["tenant"]
     return template._replace(payload=value.raw, **found)
 
 
@@ -113,6 +173,6 @@ def _field(where: str, found: Any, path: str) -> str:
     """Returns the text of a field. `path` is its name, or the names that lead to it, with dots between them."""
     for name in [path] if isinstance(found, dict) and path in found else path.split("."):
         found = found.get(name) if isinstance(found, dict) else None
-    if found is None or isinstance(found, dict | list):
+    if found is None or isinstance(found, dict | list) or (isinstance(found, float) and not math.isfinite(found)):
         raise InvalidArgument(where, f"it has no field {path!r}" if found is None else f"its field {path!r} is not a text or number")
     return _text(found)

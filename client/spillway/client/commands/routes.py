@@ -2,20 +2,24 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from spillway.client.commands.json_values import plain
 from spillway.client.commands.options import HERE, Connection, DryRun, Format, Output, command, seconds
-from spillway.client.commands.printing import print_done, print_json, say
+from spillway.client.commands.printing import print_done, print_json, remark, say
+from spillway.client.commands.route_order import targets_first
 from spillway.client.commands.running import run_admin
 from spillway.client.commands.tables import print_table
+from spillway.client.commands.trial import Trial
 from spillway.contract.policy import duration_text
+from spillway.contract.program import program
 
 if TYPE_CHECKING:
-    from spillway.client import Admin, Route, RouteTarget
+    from spillway.client import Admin, Destination, Route, RouteTarget
 
 app = typer.Typer(no_args_is_help=True, help="Manages routes, which copy messages to destinations.")
 Source = Annotated[str, typer.Argument(help="The name that producers send to.", metavar="SOURCE")]
@@ -84,14 +88,21 @@ def apply(
     output: Format = Output.TABLE,
     connection: Connection = HERE,
 ) -> None:
-    """Applies the routes of a file, and says what changed. Routes that are not in the file stay."""
-    from spillway.client.policy_file import load_routes
+    """Applies the routes of a file, and says what changed. Routes that are not in the file stay.
+
+    They may be in any order. Destinations that they need are created if the file has them. If a route is refused, nothing is changed."""
+    from spillway.client.policy_file import load_routes, only_other_tables
+    from spillway.client.policy_text import read_tables
 
     async def work(admin: Admin) -> int:
         done = []
         try:
-            for where, wanted in load_routes(file).items():
-                old, result = await _apply(admin, file, where, wanted, dry_run)
+            tables = read_tables(file)
+            if only_other_tables("route", tables):
+                remark(f"{file} has no routes; apply its destinations: {program()} destination apply -f {file}")
+                return 0
+            async for old, wanted in _apply(admin, file, tables, load_routes(file, tables), dry_run):
+                result = "created" if old is None else "unchanged" if _same(old, wanted) else "changed"
                 done.append({"source": wanted.source, "result": result, "dry_run": dry_run})
                 if output is Output.TABLE:
                     say(f"{wanted.source}: {'would be ' if dry_run and result != 'unchanged' else ''}{result}")
@@ -106,24 +117,63 @@ def apply(
     run_admin(connection, work)
 
 
-async def _apply(admin: Admin, file: Path, where: str, wanted: Route, dry_run: bool) -> tuple[Route | None, str]:
-    """Applies one route. Returns what it replaces, and "created", "changed" or "unchanged"."""
-    from spillway.client import InvalidArgument, RouteNotFound
+async def _apply(admin: Admin, file: Path, tables: Any, routes: dict[str, Route],
+                 dry_run: bool) -> AsyncIterator[tuple[Route | None, Route]]:
+    """Has the cluster check all routes of a file, then stores them. Yields each with the one that it replaces."""
+    from spillway.client import InvalidArgument, RouteNotFound, SpillwayError
     from spillway.client.policy_file import in_file
 
-    old: Route | None
-    try:
-        old = await admin.get_route(wanted.source)
-    except RouteNotFound:
-        old = None
-    result = "created" if old is None else "unchanged" if dataclasses.replace(old, etag="") == wanted else "changed"
+    def placed(where: str, error: SpillwayError) -> SpillwayError:
+        return in_file(file, where, error) if isinstance(error, InvalidArgument) else error
 
-    if not dry_run and result != "unchanged":
-        try:
-            await admin.update_route(dataclasses.replace(wanted, etag=old.etag if old else ""), create=True)
-        except InvalidArgument as error:
-            raise in_file(file, where, error) from None
-    return old, result
+    wanted, places = {one.source: one for one in routes.values()}, {one.source: where for where, one in routes.items()}
+    stored = {one.source: one async for one in admin.list_routes()}
+    for source in wanted.keys() - stored.keys():  # lists leave out what the token may not change, or what the node has not heard of yet
+        with suppress(RouteNotFound, InvalidArgument):
+            stored[source] = await admin.get_route(source)
+    try:
+        order = targets_first(wanted, stored)
+    except InvalidArgument as error:
+        raise placed("", error) from None
+    changed = {source: wanted[source] for source in order if source not in stored or not _same(stored[source], wanted[source])}
+    needed = await _missing_destinations(admin, file, tables, changed.values())
+
+    verdicts = await Trial(admin, dry_run).of([*needed.values()], [*changed.values()])
+    for where, verdict in zip([*needed, *map(places.__getitem__, changed)], verdicts, strict=False):
+        if isinstance(verdict, SpillwayError):
+            raise placed(where, verdict)
+        for warning in verdict:
+            remark(f"spillway: warning: {warning}")
+
+    created = [*needed.values()] if dry_run else await admin.update_destinations([*needed.values()], create=True)
+    for where, result in zip(needed, created, strict=True):
+        if isinstance(result, SpillwayError):
+            raise placed(where, result)
+        remark(f"destination {result.name}: {'would be ' if dry_run else ''}created, as a route needs it")
+    for source in order:
+        old = stored.get(source)
+        if source in changed and not dry_run:
+            try:
+                await admin.update_route(dataclasses.replace(wanted[source], etag=old.etag if old else ""), create=True)
+            except InvalidArgument as error:
+                raise placed(places[source], error) from None
+        yield old, wanted[source]
+
+
+def _same(stored: Route, wanted: Route) -> bool:
+    return dataclasses.replace(stored, etag="") == wanted
+
+
+async def _missing_destinations(admin: Admin, file: Path, tables: Any, routes: Iterable[Route]) -> dict[str, Destination]:
+    """Returns the destinations of a file that routes lead to and that do not exist, by their places."""
+    from spillway.client.policy_file import load_destinations
+
+    if not tables.get("destination"):
+        return {}
+    targets = {target.destination for route in routes for target in route.targets}
+    named = {where: one for where, one in load_destinations(file, tables).items() if one.name in targets}
+    known = await admin.get_destinations([one.name for one in named.values()])
+    return {where: one for where, one in named.items() if one.name not in known}
 
 
 def _print_changes(old: Sequence[RouteTarget], new: Sequence[RouteTarget]) -> None:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import typer
 from spillway.client.commands.printing import remark
+from spillway.client.commands.stopping import at_once, end_if_terminated, on_sigterm
 from spillway.client.connecting import Connection
 from spillway.client.connecting import connect as client_of
 from spillway.client.exit_codes import EXIT_DENIED, EXIT_FAILED, EXIT_NOT_FOUND, EXIT_UNAVAILABLE, EXIT_USAGE
@@ -24,13 +25,19 @@ def run_async(work: Callable[[], Coroutine[Any, Any, int]]) -> NoReturn:
 
     from spillway.client.errors import InvalidArgument, NotFound, PermissionDenied, SpillwayError, Unavailable
 
+    async def stoppable() -> int:
+        task = asyncio.current_task()
+        assert task is not None
+        with on_sigterm(task.cancel):
+            return await work()
+
     try:
         try:
             import uvloop  # faster, but not available everywhere
         except ImportError:
-            code = asyncio.run(work())
+            code = asyncio.run(stoppable())
         else:
-            code = uvloop.run(work())
+            code = uvloop.run(stoppable())
     except UnicodeEncodeError as error:  # an argument
         remark(f"spillway: {error.object!r} is not text that UTF-8 can encode")
         code = EXIT_USAGE
@@ -45,6 +52,8 @@ def run_async(work: Callable[[], Coroutine[Any, Any, int]]) -> NoReturn:
             code = EXIT_UNAVAILABLE
         elif isinstance(error, PermissionDenied):
             code = EXIT_DENIED
+    finally:
+        end_if_terminated()
     raise typer.Exit(code)
 
 
@@ -71,7 +80,9 @@ def confirmed(question: str, yes: bool) -> None:
     """Asks on standard error, unless `yes`. Ends the command if the answer is not yes."""
     if yes:
         return
-    remark(f"{question} [y/N] ", end="")
-    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+    with at_once():
+        remark(f"{question} [y/N] ", end="")
+        answer = sys.stdin.readline()
+    if answer.strip().lower() not in ("y", "yes"):
         remark("spillway: not confirmed; nothing was done")
         raise typer.Exit(EXIT_FAILED)

@@ -11,10 +11,13 @@ import signal
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import groupby, islice
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 from spillway.client.commands.phrases import plural
+from spillway.client.commands.stopping import on_sigterm
 from spillway.client.errors import InvalidArgument, PartialFailure, SpillwayError
+from spillway.contract.limits import PAYLOAD_BYTES_MAX
 
 if TYPE_CHECKING:
     from spillway.client import Producer, Receipt, Record
@@ -46,7 +49,7 @@ class Ended(Exception):
 
 
 class Interrupted(Ended):
-    """Somebody pressed Ctrl-C."""
+    """Somebody pressed Ctrl-C, or sent SIGTERM."""
 
 
 def batches(parts: Iterable[list[tuple[int, T]]], make: Callable[[int, T], Record | None],
@@ -58,15 +61,17 @@ def batches(parts: Iterable[list[tuple[int, T]]], make: Callable[[int, T], Recor
     """
     for part in parts:
         records = [(number, record) for number, one in part if (record := make(number, one)) is not None]
-        for start in range(0, len(records), BATCH_RECORDS):
-            yield [Numbered(number, record, place()) for number, record in records[start:start + BATCH_RECORDS]]
+        # Only the node knows whether it takes more than the default. Such a record goes alone, so that none overtakes it if it is refused.
+        for large, group in groupby(records, lambda one: len(one[1].payload) > PAYLOAD_BYTES_MAX):
+            while some := list(islice(group, 1 if large else BATCH_RECORDS)):
+                yield [Numbered(number, record, place()) for number, record in some]
 
 
 async def send(producer: Producer, batches: Iterator[list[Numbered]], stored: Callable[[int, list[Receipt]], None]) -> int:
     """Sends all batches and returns the number of messages. Calls `stored` after each batch. Raises Ended if an error stops it, and
-    Interrupted after Ctrl-C."""
+    Interrupted after Ctrl-C or SIGTERM."""
     sent = upto = 0
-    with _interrupts() as interrupted:
+    with _interrupts() as interrupted, on_sigterm(interrupted.set):
         ahead = _ReadAhead(batches)
         while True:
             batch = None if interrupted.is_set() else await _first(ahead.next(), interrupted)
@@ -105,6 +110,9 @@ async def _send(producer: Producer, batch: list[Numbered]) -> tuple[list[Receipt
     try:
         return await producer.send_many([one.record for one in batch]), None
     except PartialFailure as failure:
+        if len(batch) == 1 and isinstance(refusal := failure.errors[0], InvalidArgument):
+            field = refusal.field.rpartition(".")[2]
+            return [], InvalidArgument(f"line {batch[0].line}: {field}" if batch[0].line else field, refusal.description)
         return [one for one in failure.receipts if one is not None], failure
     except InvalidArgument as error:  # one record is invalid, and none was sent
         found = re.fullmatch(r"records\[(\d+)\]\.(.*)", error.field)

@@ -1,4 +1,7 @@
-"""Reads a file of tenants: TOML with a table `[[tenant]]` for each, JSON lines, or a JSON array. Lines are read as they are needed."""
+"""Reads a file of tenants: TOML with a table `[[tenant]]` for each, JSON lines, a JSON array, or CSV.
+
+Lines are read as they are needed.
+"""
 from __future__ import annotations
 
 import re
@@ -6,20 +9,24 @@ from collections.abc import Iterator
 from typing import IO, Any
 
 from spillway.client.commands.reading import CHUNK_BYTES, Text, values
+from spillway.client.commands.spreadsheet import rows
 from spillway.client.errors import InvalidArgument
 from spillway.client.model import Tenant
-from spillway.client.policy_file import parse_tenant
-from spillway.client.policy_text import unique_pairs
+from spillway.client.policy_file import Cell, parse_tenant
+from spillway.client.policy_text import in_response, unique_pairs
 from spillway.contract.text_files import parse_json, parse_toml, text_of
 
 TOML_BYTES_MAX = 256 << 20  # it must be read as a whole
 _JSON = re.compile(rb"\s*(\{|\[\s*[{\]])")  # no TOML begins like this
+_TOML = re.compile(rb"(?!\s*sep=.\r?\n)\s*(#|\[|[\w\"'. -]+=|$)")  # no header of CSV begins like this
+_COLUMNS = {"tenant": "name", "url": "http.url", "signing_secrets": "http.signing_secrets"}  # short names
+_FREE_KEY = re.compile(r"(http\.(?:headers|secrets|oauth2\.parameters))\.(.+)", re.IGNORECASE)  # keeps its case and its dots
 
 
-def tenants_in(file: IO[bytes]) -> Iterator[tuple[str, Tenant]]:
+def tenants_in(file: IO[bytes], delimiter: str = "") -> Iterator[tuple[str, Tenant]]:
     """Yields the tenants of a file from its start, each with its place, such as "line 7". Raises InvalidArgument naming place and key."""
     names: set[str] = set()
-    for where, table in _tables(file):
+    for where, table in _tables(file, delimiter):
         try:
             tenant = parse_tenant(table)
         except InvalidArgument as error:
@@ -28,15 +35,15 @@ def tenants_in(file: IO[bytes]) -> Iterator[tuple[str, Tenant]]:
             raise InvalidArgument(f"{where}: name", f"{tenant.name!r} appears twice")
         names.add(tenant.name)
         yield where, tenant
-    if not names:
-        raise InvalidArgument("line 1", "there is no tenant; write a [[tenant]] or a line of JSON for each")
 
 
-def _tables(file: IO[bytes]) -> Iterator[tuple[str, Any]]:
+def _tables(file: IO[bytes], delimiter: str) -> Iterator[tuple[str, Any]]:
     file.seek(0)
-    is_json = _JSON.match(Text(file).read(CHUNK_BYTES))
+    head = Text(file).read(CHUNK_BYTES)
     file.seek(0)
-    return _json_tables(Text(file)) if is_json else _toml_tables(Text(file))
+    if _JSON.match(head):
+        return _json_tables(Text(file))
+    return _toml_tables(Text(file)) if _TOML.match(head) else _csv_tables(Text(file), delimiter)
 
 
 def _json_tables(text: Text) -> Iterator[tuple[str, Any]]:
@@ -47,7 +54,35 @@ def _json_tables(text: Text) -> Iterator[tuple[str, Any]]:
                 table = parse_json(written.decode(), object_pairs_hook=unique_pairs)
             except ValueError as error:
                 raise InvalidArgument(where, str(error)) from None
-            yield where, table
+            if (listed := in_response(table, "tenant")) is None:
+                yield where, table
+            else:
+                yield from ((f"tenant[{i}]", one) for i, one in enumerate(listed))
+
+
+def _csv_tables(text: Text, delimiter: str) -> Iterator[tuple[str, Any]]:
+    """Yields a table for each row. The header has the keys, with dots: http.url. An empty cell is a key that is not given."""
+    for some in rows(text, delimiter):
+        for line, (row, _) in some:
+            table: dict[str, Any] = {}
+            for column, cell in row.items():
+                if cell := cell.strip():
+                    _put(table, line, column, Cell(cell))
+            if "name" not in table:
+                raise InvalidArgument(f"line {line}: name", "missing; the header needs a column `name`, and each row a name in it")
+            yield f"line {line}", table
+
+
+def _put(table: dict[str, Any], line: int, column: str, cell: Cell) -> None:
+    free = _FREE_KEY.fullmatch(column)
+    *path, last = [*free[1].lower().split("."), free[2]] if free else _COLUMNS.get(column.lower(), column.lower()).split(".")
+    for name in path:
+        table = table.setdefault(name, {})
+        if not isinstance(table, dict):
+            break
+    if not isinstance(table, dict) or last in table:
+        raise InvalidArgument(f"line {line}: {column}", "another column sets this key, too")
+    table[last] = cell
 
 
 def _toml_tables(text: Text) -> Iterator[tuple[str, Any]]:

@@ -20,6 +20,7 @@ from spillway.client.commands.phrases import plural
 from spillway.client.commands.printing import JsonList, emit, line_of, print_done, remark, say
 from spillway.client.commands.progress import Bar
 from spillway.client.commands.running import confirmed, run_admin
+from spillway.client.commands.stopping import at_once
 from spillway.contract.limits import TENANTS_PER_REQUEST_MAX
 
 if TYPE_CHECKING:
@@ -42,7 +43,9 @@ def apply(
     destination: DestinationName,
     tenant: Annotated[str | None, typer.Argument(help="The tenant.", metavar="TENANT")] = None,
     file: Annotated[Path | None, typer.Option("--file", "-f", metavar="FILE", help=(
-        "Apply the tenants in this file, TOML or JSON lines, instead of a name and options; - is standard input."))] = None,
+        "Apply the tenants in this file, TOML, JSON lines or CSV, instead of a name and options; - is standard input."))] = None,
+    delimiter: Annotated[str, typer.Option(metavar="CHARACTER", help=(
+        "Character between the values of CSV. Needed only if the header does not show it."))] = "",
     url: Annotated[str | None, typer.Option(help="Send its messages to this URL; '' takes the destination's.")] = None,
     wanted: Annotated[str | None, typer.Option("--filter", metavar="CEL", help="Deliver only messages that pass; '' delivers all.")] = None,
     disabled: Annotated[bool | None, typer.Option("--disable/--enable", help="Let its messages wait, or deliver them.")] = None,
@@ -71,23 +74,30 @@ def apply(
             raise InvalidArgument(error.field.removeprefix("tenants[0]."), error.description) from None
 
     async def work(admin: Admin) -> int:
-        await _report(apply_one(admin, tenant or "") if file is None else _apply_file(admin, destination, file, dry_run), dry_run, output)
+        changes = apply_one(admin, tenant or "") if file is None else _apply_file(admin, destination, file, delimiter, dry_run)
+        await _report(changes, dry_run, output)
         return 0
 
     run_admin(connection, work)
 
 
-async def _apply_file(admin: Admin, destination: str, path: Path, dry_run: bool) -> AsyncIterator[TenantChange]:
+async def _apply_file(admin: Admin, destination: str, path: Path, delimiter: str, dry_run: bool) -> AsyncIterator[TenantChange]:
     """Has the broker check the whole file first, so that an error at its end leaves nothing half done."""
     from spillway.client import InvalidArgument
 
     try:
         with _copy_of(path) as file:
             if not dry_run:
-                async for _ in _send(admin, destination, file, True):
+                async for _ in _send(admin, destination, file, delimiter, True):
                     pass
-            async for change in _send(admin, destination, file, dry_run):
+            change = None
+            async for change in _send(admin, destination, file, delimiter, dry_run):
+                if not change.name:  # an export has it, but so has a file whose names were lost
+                    remark(f"spillway: warning: {path} has an empty name: those settings are for messages that name no tenant")
                 yield change
+            if change is None:  # the export of a destination without settings
+                await admin.get_destination(destination)
+                remark(f"spillway: warning: {path} has no tenant")
     except InvalidArgument as error:
         raise InvalidArgument(f"{path}: {error.field}".removesuffix(": content"), error.description) from None
 
@@ -99,18 +109,18 @@ def _copy_of(path: Path) -> Iterator[IO[bytes]]:
 
     with tempfile.SpooledTemporaryFile(64 << 20) as copy:
         try:
-            with nullcontext(sys.stdin.buffer) if str(path) == "-" else path.open("rb") as source:
+            with at_once(), nullcontext(sys.stdin.buffer) if str(path) == "-" else path.open("rb") as source:
                 shutil.copyfileobj(source, copy)
         except OSError as error:
             raise InvalidArgument("content", error.strerror or "it cannot be read") from None
         yield copy
 
 
-async def _send(admin: Admin, destination: str, file: IO[bytes], dry_run: bool) -> AsyncIterator[TenantChange]:
+async def _send(admin: Admin, destination: str, file: IO[bytes], delimiter: str, dry_run: bool) -> AsyncIterator[TenantChange]:
     from spillway.client import InvalidArgument
     from spillway.client.commands.tenant_file import tenants_in
 
-    tenants = tenants_in(file)
+    tenants = tenants_in(file, delimiter)
     with Bar("checking" if dry_run else "applying", file.seek(0, 2)) as bar:
         while some := list(islice(tenants, TENANTS_PER_REQUEST_MAX)):
             try:

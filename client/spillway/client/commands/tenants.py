@@ -16,6 +16,7 @@ from spillway.client.commands.policy_options import NOTHING, Given, policy_optio
 from spillway.client.commands.printing import print_json, print_one, remark, say
 from spillway.client.commands.running import run_admin
 from spillway.client.commands.tables import print_table
+from spillway.client.commands.trial import Trial
 
 if TYPE_CHECKING:
     from spillway.client import Admin, Destination, Explanation, Gate, TenantPolicy, TenantStats
@@ -179,13 +180,16 @@ def limits(
             found: Destination = await admin.get_destination(destination)
             old = found.policy.tenants.get(tenant)
             new = changed(old) if any(ways) else old
-            if any(ways) and not dry_run:
+            if any(ways):
                 tenants = {name: policy for name, policy in found.policy.tenants.items() if name != tenant}
                 if new is not None:
                     tenants[tenant] = new
                 wanted = dataclasses.replace(found, policy=dataclasses.replace(found.policy, tenants=tenants))
                 try:
-                    new = (await admin.update_destination(wanted)).policy.tenants.get(tenant)
+                    if dry_run:
+                        await Trial(admin).check(wanted)
+                    else:
+                        new = (await admin.update_destination(wanted)).policy.tenants.get(tenant)
                 except Conflict:
                     if attempt + 1 == CONFLICTS_MAX:
                         raise

@@ -1,0 +1,190 @@
+"""Checks that commands take numbers, times, CSV and protobuf's JSON as they are meant, and refuse what they would have to guess."""
+from __future__ import annotations
+
+import csv
+import io
+import json
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+import typer
+from google.protobuf import json_format
+from hypothesis import given
+from hypothesis import strategies as st
+from spillway.client import (
+    DeliveryPolicy,
+    Destination,
+    Endpoint,
+    HttpTarget,
+    InvalidArgument,
+    Limit,
+    NackPolicy,
+    Record,
+    Route,
+    RouteTarget,
+    Tenant,
+    TenantPolicy,
+)
+from spillway.client.admin_wire import destination_to_pb, route_to_pb, tenant_to_pb
+from spillway.client.commands.options import moment, moment_or_ago, seconds
+from spillway.client.commands.reading import Text
+from spillway.client.commands.records import Form, read
+from spillway.client.commands.route_order import targets_first
+from spillway.client.commands.spreadsheet import rows
+from spillway.client.commands.tenant_file import tenants_in
+from spillway.client.model import BulkRecord
+from spillway.client.policy_file import load_destinations, load_routes, parse_size
+from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1 import message_pb2, queue_service_pb2
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    """Returns the path of a file to write."""
+    return tmp_path / "file"
+
+
+def records(file: Path, text: str, form: Form = Form.RECORDS, tenant: str = "", **fields: str) -> list[Record]:
+    """Returns what `produce` would send."""
+    file.write_text(text)
+    return [one.record for some in read(file, form, Record("d", b"", tenant), fields) for one in some]
+
+
+def tenants(text: str) -> list[Tenant]:
+    """Returns what `tenant apply` would send."""
+    return [one for _, one in tenants_in(io.BytesIO(text.encode()))]
+
+
+@pytest.mark.parametrize("number", ["1.123456789012345678", "90071992547409.93", "19.90", "1E3", "1e999", "-0", "0.5", "9" * 5000])
+def test_numbers_keep_their_digits(file: Path, number: str) -> None:
+    """In payloads, headers and keys, on lines and in arrays."""
+    line = f'{{"payload": {{"a": [{number}, "x"]}}, "key": {number}, "headers": {{"n": {number}}}, "ttl": 1.50}}'
+    for text in (line, f"[\n{line}]"):
+        assert records(file, text) == [Record("d", f'{{"a":[{number},"x"]}}'.encode(), "", number, {"n": number}, ttl=1.5)]
+    assert records(file, f'{{"id": {number}}}', Form.EVENTS, key="id")[0].key == number
+    assert parse_size("9007199254740993") == 9007199254740993
+
+
+@pytest.mark.parametrize("number", ["1798234567", "1798234567000", "1798234567.5", "20261228"])
+def test_a_time_is_never_taken_for_a_duration(number: str) -> None:
+    """Neither by an option that takes a time, nor by one that takes a duration."""
+    for parse in (moment, moment_or_ago, seconds):
+        with pytest.raises(typer.BadParameter, match="Unix time"):
+            parse(number)
+
+
+def test_times_and_durations_that_say_what_they_are() -> None:
+    """A Unix time has an @, and how long ago has a unit."""
+    assert moment_or_ago("@1896076800") == moment_or_ago("20300131T080000Z") == datetime(2030, 1, 31, 8, tzinfo=UTC)
+    assert moment_or_ago("2h") < moment_or_ago("1h") and seconds("31536000") == 365 * 86400
+    for text in ("3600", "@1896076800000"):
+        with pytest.raises(typer.BadParameter):
+            moment_or_ago(text)
+
+
+def test_quotes_inside_values_and_empty_lines_anywhere(file: Path) -> None:
+    """Only a quote at the start of a value opens one, also in the header."""
+    text = '\n,\nsize ",item\n\n1,24" monitor\n2,"a\n\n""b"", c"\n \n3",27" or 32"\n'
+    assert [json.loads(one.payload) for one in records(file, text, Form.TABLE)] == [
+        {'size "': "1", "item": '24" monitor'}, {'size "': "2", "item": 'a\n\n"b", c'}, {'size "': '3"', "item": '27" or 32"'}]
+    for text in ('\n\n[{"payload": "x"}]', '\n{\n"payload":\n\n"x"}\n'):
+        assert [one.payload for one in records(file, text)] == [b"x"]
+
+
+@given(st.lists(st.lists(st.text('a",;\n', min_size=1), min_size=2, max_size=2)), st.sampled_from(",;"))
+def test_what_pythons_csv_writes_is_read(cells: list[list[str]], delimiter: str) -> None:
+    """Whatever quotes and line ends the values have."""
+    out = io.StringIO()
+    csv.writer(out, delimiter=delimiter).writerows([["x", "y"], *cells])
+    assert [[*row.parsed.values()] for some in rows(Text(io.BytesIO(out.getvalue().encode()))) for _, row in some] == cells
+
+
+@pytest.mark.parametrize(("line", "says"), [
+    ('{"key": "k"}', "it has no payload"), ('{"payload": null}', "it has no payload"),
+    ('{"payload": "a", "payload_base64": "YQ=="}', "both"),
+    ('{"message": {"payload": "no base64!"}}', "not base64"), ('{"message": {"text": "a", "json": 1}}', "payload twice"),
+    ('{"destination": "other", "message": {}}', "it is for 'other'"), ('{"payload": "", "deliver_at": 1798234567}', "Unix time"),
+    ('{"payload": "", "dedupId": "a", "dedup_id": "b"}', "twice"), ('{"payload": NaN}', "not JSON compliant")])
+def test_records_that_would_be_a_guess_are_refused(file: Path, line: str, says: str) -> None:
+    """The error names the line."""
+    with pytest.raises(InvalidArgument, match=f"line 1: .*{says}"):
+        records(file, line)
+
+
+def test_an_empty_tenant_needs_a_word(file: Path) -> None:
+    """A row without a tenant is refused, unless --tenant says whose it is."""
+    file.write_text("who,n\nacme,1\n ,2\n")
+    with pytest.raises(InvalidArgument, match="line 3: its field 'who' is empty"):
+        list(read(file, Form.TABLE, Record("d", b""), {"tenant": "who"}))
+    assert [one.record.tenant for some in read(file, Form.TABLE, Record("d", b"", "rest"), {"tenant": "who"}) for one in some] == [
+        "acme", "rest"]
+
+
+def test_tenants_as_csv() -> None:
+    """The header has the keys, and each cell is read as what its key takes."""
+    text = ("Name;URL;http.headers.X-Key.1;signing_secrets;disabled;weight;limit.leases_max;filter\n\n"
+            '007;https://a.example;12;whsec_a whsec_b;TRUE;1.5;4;headers["k"] == "v"\nbeta;;;;;;;\n')
+    assert tenants(text) == [Tenant("007", Endpoint("https://a.example", {"X-Key.1": "12"}, ("whsec_a", "whsec_b")),
+                                    TenantPolicy(weight=1.5, limit=Limit(leases_max=4)), True, 'headers["k"] == "v"'), Tenant("beta")]
+    for text, says in (("name,url\n,https://a.example", "line 2: name: missing"), ("name,weight\na,much", "line 2: weight: 'much'"),
+                       ("name,colour\na,red", "line 2: colour: not known"), ("name,url,http\na,b,c", "another column")):
+        with pytest.raises(InvalidArgument, match=says):
+            tenants(text)
+
+
+@pytest.mark.parametrize("options", [{}, {"preserving_proto_field_name": True}, {"use_integers_for_enums": True},
+                                     {"always_print_fields_with_no_presence": True}])
+def test_protobufs_own_json(file: Path, options: dict[str, bool]) -> None:
+    """Records, destinations, routes and tenants are read as protobuf writes them, alone or in a request or response."""
+    def written(message: object) -> str:
+        return json_format.MessageToJson(message, **options)
+
+    record = queue_service_pb2.ProduceRecord(destination="d", tenant="t", dedup_id="1", lane="LANE_BULK", deliver_at={"seconds": 60},
+                                             ttl={"nanos": 500_000_000}, message=message_pb2.Message(id="i", payload=b"\xfb\xff"))
+    for text in (written(record), written(record).replace("+/8=", "-_8"), written(queue_service_pb2.ProduceRequest(records=[record]))):
+        found, = records(file, text)
+        assert found == Record("d", b"\xfb\xff", "t", "", {}, "i", None, datetime.fromtimestamp(60, UTC), 0.5, "1")
+        assert type(found) is BulkRecord
+
+    destination = Destination("d", DeliveryPolicy(nack_policy=NackPolicy.SKIP, backoff_cap=2.5, ordered=False, keep_delivered_bytes_max=9),
+                              HttpTarget("https://a.example", concurrency_max="auto", statuses={"404": "retry"}, headers={"aB": "c"}))
+    route = Route("r", (RouteTarget("d", skip_over_budget=True),))
+    one, other = destination_to_pb(destination), route_to_pb(route)
+    for load, wanted, messages in (
+            (load_destinations, destination, (one, pb.GetDestinationResponse(destination=one),
+                                              pb.ListDestinationsResponse(destinations=[one]))),
+            (load_routes, route, (other, pb.GetRouteResponse(route=other), pb.ListRoutesResponse(routes=[other])))):
+        for message in messages:
+            file.write_text(written(message))
+            assert [*load(file).values()] == [wanted]
+    tenant = Tenant("t", Endpoint("https://a.example", signing_secrets=("whsec_a",)), TenantPolicy(limit=Limit(messages_per_second=2)))
+    assert tenants(written(pb.ListTenantsResponse(tenants=[tenant_to_pb("tenant", tenant)]))) == [tenant]
+
+
+@pytest.mark.parametrize(("text", "says"), [
+    ('{"name": "d", "policy": {"attemptsMaks": 1, "leaseDuration": "1s"}}', "policy.attemptsMaks: not known"),
+    ('{"name": "d", "http": {"signingSecrets": "whsec_secret"}}', "http.signingSecrets: not a valid value"),
+    ('{"name": "d", "policy": {"nack_policy": 9}}', "nack_policy: 9 is not")])
+def test_errors_in_protobufs_json_name_the_key_and_no_secret(file: Path, text: str, says: str) -> None:
+    """An unknown number of an enum is an error, too."""
+    file.write_text(text)
+    with pytest.raises(InvalidArgument, match=says) as raised:
+        load_destinations(file)
+    assert "whsec_secret" not in str(raised.value)
+
+
+def test_a_large_payload_is_sent_alone(file: Path) -> None:
+    """If the node refuses it, nothing behind it has been stored."""
+    file.write_text(json.dumps([{"payload": text} for text in ("a", "b", "x" * (3 << 19), "c")]))
+    assert [len(some) for some in read(file, Form.RECORDS, Record("d", b""), {})] == [2, 1, 1]
+
+
+def test_routes_are_stored_behind_what_they_lead_to() -> None:
+    """Also by way of a route that is not in the file: `a` may point to `b` only once `c` no longer points to `a`."""
+    def routes(**targets: str) -> dict[str, Route]:
+        return {source: Route(source, (RouteTarget(target),)) for source, target in targets.items()}
+
+    assert targets_first(routes(a="b", c="end"), routes(a="end", b="c", c="a")) == ["c", "a"]
+    with pytest.raises(InvalidArgument, match="is a cycle of routes: a -> b -> c -> a"):
+        targets_first(routes(a="b", b="c"), routes(c="a"))
