@@ -22,7 +22,7 @@ venv:
 dev:
 	@scripts/bootstrap.sh dev
 
-run: venv  ## run one node and the console on loopback, with data in ./spillway-data (ARGS="--listen ..." for settings)
+run: venv  ## run a node, a dispatcher and the console on loopback, with data in ./spillway-data (ARGS="--listen ..." for settings)
 	@mkdir -p build; nice -n 19 $(PY) scripts/native.py --if-possible >build/native.log 2>&1 &
 	@$(PY) scripts/run.py $(ARGS)
 

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import typer
+from spillway.client.command_names import HEADINGS
 from spillway.client.commands import program
 from spillway.client.commands.arguments import CONNECTION
-from spillway.client.commands.headings import HEADINGS
 from spillway.client.exit_codes import EXIT_CODES
 from spillway.client.plugins import PLUGINS
 

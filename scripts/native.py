@@ -1,13 +1,15 @@
 """Compiles the modules that `spillway.broker.native` names with mypyc. Does nothing if they are up to date.
 
 Needs pip, setuptools, the broker's dependencies, a C compiler and Python's headers. CC and CFLAGS count as usual. It installs mypy below
-build/, as requirements/native.txt pins it.
+build/, as requirements/native.txt pins it, unless that version is there already.
 """
 from __future__ import annotations
 
 import argparse
 import fcntl
+import importlib.metadata
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -68,6 +70,8 @@ def build() -> None:
 def install_tools() -> None:
     """Makes the pinned mypy importable. It stays out of the environment, which a node or another installation may be using."""
     pins, tools = Path("requirements/native.txt"), (WORK / f"tools-{sys.implementation.cache_tag}").resolve()
+    if all(version_of(name) == pinned for name, pinned in re.findall(r"^([\w.-]+)==(\S+)", pins.read_text(), re.MULTILINE)):
+        return  # as in the build of a wheel
     installed = tools / pins.name
     if not installed.exists() or installed.read_text() != pins.read_text():
         shutil.rmtree(tools, ignore_errors=True)
@@ -75,6 +79,14 @@ def install_tools() -> None:
                         "--require-hashes", "--only-binary", ":all:", "--target", tools, "-r", pins], check=True)
         shutil.copy(pins, installed)
     sys.path.insert(len(ROOTS) + 1, str(tools))
+
+
+def version_of(package: str) -> str:
+    """Returns the version of a package; "" if it is not installed."""
+    try:
+        return importlib.metadata.version(package)
+    except importlib.metadata.PackageNotFoundError:
+        return ""
 
 
 def compile_c(source: str, library: Any) -> str:
@@ -90,7 +102,10 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--check", action="store_true", help="compile nothing; the exit code is 0 if the libraries are up to date")
     parser.add_argument("--if-possible", action="store_true", help=f"do nothing without a compiler, or if {native.VARIABLE} is 0")
+    parser.add_argument("--wanted", action="store_true", help="compile nothing; the exit code is 0 if --if-possible would")
     arguments = parser.parse_args()
+    if arguments.wanted:
+        return 0 if os.environ.get(native.VARIABLE) != "0" and not missing() and native.unfit() else 1
     if arguments.check:
         return 1 if native.unfit() else 0
     if arguments.if_possible and os.environ.get(native.VARIABLE) == "0":

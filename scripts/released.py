@@ -139,6 +139,7 @@ def lost_calls(name: str, released: str, today: str) -> Iterator[str]:
 def commands() -> dict[str, str]:
     """Returns command -> what may follow it: `<1>` for one argument, `--yes`, `--limit=` for an option with a value, `--output=json`."""
     import typer
+    from spillway.broker.companions import add_arguments
     from spillway.broker.config import parser as node
     from spillway.client.commands import program
     from spillway.client.dispatcher.program import parser as dispatch
@@ -147,6 +148,8 @@ def commands() -> dict[str, str]:
     found = dict(typed("spillway", typer.main.get_command(program())))
     for name in ("serve", "dev", "config", "restore", "dispatch", "web"):  # these parse their own arguments
         flags = dispatch() if name == "dispatch" else web() if name == "web" else node(f"spillway {name}")
+        if name == "dev":
+            add_arguments(flags)
         found[f"spillway {name}"] = " ".join(
             f"{option}{'' if action.nargs == 0 else '='}" for action in flags._actions for option in action.option_strings)
     return found

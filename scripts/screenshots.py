@@ -82,7 +82,7 @@ async def traffic(client: Client) -> None:
 
 def shown(command: str, addresses: Sequence[str]) -> str:
     """Returns what a command prints, with the nodes' ports replaced by those that the README uses."""
-    argv = ["bash", "-c", command.replace("spillway", f"{sys.executable} -m spillway.client.cli", 1)]
+    argv = ["bash", "-c", f"PATH={Path(sys.executable).parent}:$PATH {command}"]
     env = {**os.environ, "SPILLWAY_ADDRESS": " ".join(addresses), "COLUMNS": "140", "TZ": "UTC"}
     done = subprocess.run(argv, env=env, capture_output=True, text=True, timeout=60, check=False)
     if done.returncode not in (0, 4):

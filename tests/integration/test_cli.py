@@ -430,7 +430,7 @@ def test_a_node_serves_until_it_is_ended(command: str, tmp_path: Path) -> None:
     flags = ["--listen", ports[0], "--peer-listen", ports[1]]
     (tmp_path / "tmp").mkdir()
     kept = started("serve", *flags, "--data-dir", str(tmp_path / "data")) if command == "serve" else started(
-        "dev", *flags, env={"TMPDIR": str(tmp_path / "tmp")})
+        "dev", *flags, "--web-listen", "127.0.0.1:0", env={"TMPDIR": str(tmp_path / "tmp")})
     try:
         asyncio.run(asyncio.wait_for(_usable(ports[0]), SECONDS_MAX))
         temporary = list((tmp_path / "tmp").glob("spillway-dev-*"))
@@ -440,7 +440,7 @@ def test_a_node_serves_until_it_is_ended(command: str, tmp_path: Path) -> None:
     assert bool(temporary) == (command == "dev") and list((tmp_path / "tmp").iterdir()) == []
     assert (tmp_path / "data").exists() == (command == "serve")
     if command == "dev":
-        kept = started("dev", *flags, "--data-dir", str(tmp_path / "mine"))
+        kept = started("dev", *flags, "--no-web", "--data-dir", str(tmp_path / "mine"))
         try:
             asyncio.run(asyncio.wait_for(_usable(ports[0]), SECONDS_MAX))
         finally:

@@ -26,7 +26,7 @@ def test_curl_alone_sends_receives_and_settles_and_the_console_ends_with_the_nod
             said = subprocess.check_output(["bash", "-ec", commands.replace("127.0.0.1:8070", server.address)], cwd=tmp_path, timeout=60)
             _, received, settled = map(json.loads, said.splitlines())
             assert (received["messages"][0]["message"]["text"], settled) == ("first event", {"errors": []})
-            assert server.stats("hello")["acked_total"] == "1"
+            assert server.stats("jobs")["acked_total"] == "1"
         finally:
             node.kill()
     until(lambda: not server.answers("/livez"))

@@ -177,11 +177,14 @@ def commands() -> Any:
 
 def plugged_parser(name: str) -> Any:
     """Returns the parser of a command that parses its own arguments."""
+    from spillway.broker.companions import add_arguments
     from spillway.broker.config import parser as settings
     from spillway.client.dispatcher.program import parser as dispatch
     from spillway.client.web.program import parser as web
 
     found = dispatch() if name == "dispatch" else web() if name == "web" else settings(f"spillway {name}")
+    if name == "dev":
+        add_arguments(found)
     if name == "restore":
         found.add_argument("backup", nargs="?")
     return found

@@ -18,10 +18,12 @@ from typing import Any
 import msgspec
 from spillway.broker import datadir, layout
 from spillway.broker.app import App
+from spillway.broker.companions import Companions
 from spillway.broker.config import NodeConfig, check_ports
 from spillway.broker.core import features
 from spillway.broker.errors import ConfigError, DataDirError
 from spillway.broker.exit_codes import EXIT_CONFIG, EXIT_DATA, EXIT_REMOVED
+from spillway.broker.greeting import greet
 from spillway.broker.ports import check_free
 from spillway.broker.probes import LIVENESS, NodeProbes, Probes, ProbeServer
 from spillway.broker.shard_count import with_shards
@@ -43,7 +45,7 @@ POLL_SECONDS = 0.05
 STOP_SECONDS_MAX = 20.0  # then a process ends as if it were killed, which loses nothing; the chart leaves it this long
 
 
-def run_alone(config: NodeConfig, shards_named: bool) -> int:
+def run_alone(config: NodeConfig, shards_named: bool, companions: Companions | None = None) -> int:
     """Runs a node in this process until SIGTERM or SIGINT. Returns the exit code. `shards_named`: a setting names their number."""
     async def main() -> int:
         probes = Probes()
@@ -52,13 +54,14 @@ def run_alone(config: NodeConfig, shards_named: bool) -> int:
             complete, _ = await with_shards(config, shards_named)
             probes.reset(started=layout.processes_in(complete) > 1)  # see NodeProbes.prepares
             layout.divide(complete, 1)
-            await _serve(complete, ONLY, probes, lambda: True)
+            await _serve(complete, ONLY, probes, lambda: True, companions)
         return 0
 
     return _exit_code(main)
 
 
-def run_supervised(config: NodeConfig, shards_named: bool, wanted: int, begin: Callable[[int | None], None]) -> int:
+def run_supervised(config: NodeConfig, shards_named: bool, wanted: int, begin: Callable[[int | None], None],
+                   companions: Companions | None = None) -> int:
     """Runs a node in up to `wanted` processes until SIGTERM or SIGINT. Returns the exit code. Each new process first calls `begin`, with
     its number if it is a broker."""
     probes, supervisor = NodeProbes(wanted), Supervisor()
@@ -81,10 +84,12 @@ def run_supervised(config: NodeConfig, shards_named: bool, wanted: int, begin: C
                 probes.begin(count)
                 jobs = []
                 for number, own in enumerate(probes.of[:count]):
-                    work = partial(_serve, config, Process(number, count), own, lambda: not probes.of[0].restarts)
+                    work = partial(_serve, config, Process(number, count), own, lambda: not probes.of[0].restarts, companions)
                     jobs.append(Job(f"process {process_id(config.node_id, number)}", partial(main, number, work), partial(_hangs, own),
                                     own.ended))
                 supervisor.run(jobs)
+            if companions is not None:
+                companions.stop()
             return supervisor.stop()
     except DataDirError as error:
         supervisor.stop()
@@ -153,19 +158,22 @@ async def _await_level(app: App) -> None:
         waited += POLL_SECONDS * app.led
 
 
-async def _serve(config: NodeConfig, process: Process, probes: Probes, greets: Callable[[], bool]) -> int:
+async def _serve(config: NodeConfig, process: Process, probes: Probes, greets: Callable[[], bool], companions: Companions | None) -> int:
     """Runs one process of a node until it is told to stop. Returns the exit code."""
     async def serving() -> None:
         if process.first and greets():
-            _greet(config, process.of)
+            greet(config, process.of, None if companions is None else companions.plan)
+            if companions is not None:
+                companions.start()
         await asyncio.Event().wait()
 
     app = App(config, process)
-    await _run(app, probes, serving)
+    await _run(app, probes, serving, companions=companions if process is ONLY else None)  # a supervisor stops them itself
     return EXIT_REMOVED if app.removed else 0
 
 
-async def _run(app: App, probes: Probes, meanwhile: Callable[[], Coroutine[Any, Any, None]], clients: bool = True) -> bool:
+async def _run(app: App, probes: Probes, meanwhile: Callable[[], Coroutine[Any, Any, None]], clients: bool = True,
+               companions: Companions | None = None) -> bool:
     """Starts a process's parts, and stops them when `meanwhile` returns. Returns True if they were told to stop before."""
     loop = asyncio.get_running_loop()
     for number in STOPS:
@@ -183,6 +191,8 @@ async def _run(app: App, probes: Probes, meanwhile: Callable[[], Coroutine[Any, 
 
     working = loop.create_task(meanwhile())
     await asyncio.wait((working, stopping), return_when=asyncio.FIRST_COMPLETED)
+    if companions is not None:
+        await asyncio.to_thread(companions.stop)
     app.node.shards.stopping = True
     probes.beat(app)
     overdue = threading.Timer(STOP_SECONDS_MAX, end_process, [TimeoutError(f"stopping has taken {STOP_SECONDS_MAX:g} s")])
@@ -194,16 +204,3 @@ async def _run(app: App, probes: Probes, meanwhile: Callable[[], Coroutine[Any, 
     for task in (watching, working, stopping):
         task.cancel()
     return app.ending.is_set()
-
-
-def _greet(config: NodeConfig, processes: int) -> None:
-    """Tells a person how to talk to the node."""
-    address = config.listen
-    flag = "" if address == "127.0.0.1:7070" else f" --address {address}"
-    several = f" with {processes} processes" if processes > 1 else ""
-    print(f"""spillway: node {config.node_id} of cluster {config.cluster!r} serves {address}{several}, data in {config.data_dir}
-  produce:  .venv/bin/spillway produce hello --tenant acme --key user-1{flag} <<< 'first event'
-  consume:  .venv/bin/spillway consume hello --count 1{flag}
-  deliver:  .venv/bin/spillway dispatch{flag}     (POSTs to destinations that have a URL; see README)
-  status:   .venv/bin/spillway status{flag}
-  stop:     Ctrl-C""", flush=True)

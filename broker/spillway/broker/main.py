@@ -5,10 +5,14 @@ import gc
 import logging
 import sys
 import tempfile
+from argparse import ArgumentParser
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import msgspec
 from spillway.broker import WHY_INTERPRETED
+from spillway.broker.companions import Companions, Wishes, add_arguments, plan
 from spillway.broker.config import NodeConfig, complete, given, load, parser, settings
 from spillway.broker.cores import processes_of
 from spillway.broker.descriptors import allow_files
@@ -18,6 +22,7 @@ from spillway.broker.native_log import ask_for_reasons, sort_out
 from spillway.broker.restore import check, restore_into
 from spillway.cluster.errors import ClusterError
 from spillway.contract.backup import BackupInvalid, read_manifest
+from spillway.contract.program import program
 from spillway.contract.telemetry import logs
 
 log = logging.getLogger(__name__)
@@ -36,27 +41,47 @@ def serve(argv: list[str]) -> int:
     return _run(config, shards_named="shards" in values)
 
 
+def serve_with_companions(argv: list[str]) -> int:
+    """Works like `serve`, with a dispatcher and the console beside the node."""
+    return _with_companions(parser("make run", "Run a node, a dispatcher and the console."), argv, {})
+
+
 def dev(argv: list[str]) -> int:
-    """Runs a node for trying things out. Returns the exit code.
+    """Runs a node, a dispatcher and the console for trying things out. Returns the exit code.
 
-    It works like `serve`, but with few shards and a quiet log. Its data is in a temporary directory, which is deleted at the end, unless
-    `--data-dir` names another one.
+    The node works like that of `serve`, but with few shards and a quiet log. Its data is in a temporary directory, which is deleted at the
+    end, unless `--data-dir` names another one.
     """
-    flags = parser("spillway dev", "Run a node for trying things out. Its data is deleted when it ends, unless --data-dir says where to "
-                   "keep it. Takes the same settings as serve.")
-    found = vars(flags.parse_args(argv))
+    flags = parser("spillway dev", "Run a node, a dispatcher and the console for trying things out. The data is deleted at the end, unless "
+                   "--data-dir says where to keep it. Takes the same settings as serve.")
     with tempfile.TemporaryDirectory(prefix="spillway-dev-") as directory:
-        try:
-            config = settings(found, defaults={"data_dir": directory, "shards": DEV_SHARDS, "replicas": 1, "log_level": "warning"})
-        except BrokerError as error:
-            print(f"spillway dev: {error}", file=sys.stderr)
-            return EXIT_CONFIG
-        if config.data_dir == directory:
-            print("spillway dev: the data is deleted at the end; to keep it, set --data-dir", file=sys.stderr)
-        return _run(config)
+        return _with_companions(flags, argv, {"data_dir": directory, "shards": DEV_SHARDS, "replicas": 1, "log_level": "warning"})
 
 
-def _run(config: NodeConfig, shards_named: bool = True) -> int:
+def _with_companions(flags: ArgumentParser, argv: list[str], defaults: dict[str, Any]) -> int:
+    add_arguments(flags)
+    found = vars(flags.parse_args(argv))
+    wishes = Wishes(**{name: found.pop(name) for name in Wishes._fields})
+    try:
+        values, sources = given(found)
+        config = complete(defaults | values, sources)
+        wanted = plan(config, wishes)
+    except BrokerError as error:
+        print(f"{flags.prog}: {error}", file=sys.stderr)
+        return EXIT_CONFIG
+    if config.data_dir == defaults.get("data_dir"):
+        with suppress(OSError):
+            print(f"{flags.prog}: the data is deleted at the end; to keep it, set --data-dir", file=sys.stderr)
+
+    companions = Companions(wanted)
+    try:
+        code = _run(config, "shards" in defaults | values, companions)
+    finally:
+        companions.stop()
+    return code or companions.code
+
+
+def _run(config: NodeConfig, shards_named: bool, companions: Companions | None = None) -> int:
     """Runs a node until SIGTERM or SIGINT. Returns the exit code."""
     has_tls = bool(config.tls_cert or config.peer_tls_cert)
     if has_tls:
@@ -78,9 +103,9 @@ def _run(config: NodeConfig, shards_named: bool = True) -> int:
     allow_files()
     gc.freeze()
     if (processes := processes_of(config)) > 1:
-        return lifecycle.run_supervised(config, shards_named, processes, begin)
+        return lifecycle.run_supervised(config, shards_named, processes, begin, companions)
     begin(None)
-    return lifecycle.run_alone(config, shards_named)
+    return lifecycle.run_alone(config, shards_named, companions)
 
 
 def show_config(argv: list[str]) -> int:
@@ -117,8 +142,8 @@ def restore(argv: list[str]) -> int:
     same = f"--cluster {config.cluster} --shards {config.shards} --replicas {config.replicas}"
     print(f"""restored: node {config.node_id} of cluster {config.cluster!r} in {path}
   from:   cluster {manifest.cluster!r} as of {manifest.begun.isoformat(" ", "seconds")} or later, {manifest.rows:,} rows
-  start:  spillway serve --data-dir {path} --node-id {config.node_id} {same}
-  others: spillway serve --join {config.peer_listen} {same}     (each with an id and an empty directory of its own)
+  start:  {program()} serve --data-dir {path} --node-id {config.node_id} {same}
+  others: {program()} serve --join {config.peer_listen} {same}     (each with an id and an empty directory of its own)
   The cluster that was backed up must not run under this name any more.""")
     return 0
 

@@ -64,8 +64,15 @@ def unfit() -> str:
     try:
         made_from = (FOLDER / STAMP).read_text()
     except OSError:
-        return "it was not compiled (make native)"
-    return "" if made_from == stamp() else "it was compiled from other sources or for another Python (make native)"
+        return f"it was not compiled ({_remedy()})"
+    return "" if made_from == stamp() else f"it was compiled from other sources or for another Python ({_remedy()})"
+
+
+def _remedy() -> str:
+    if (Path(__file__).parents[3] / "scripts" / "native.py").exists():  # a checkout
+        return "make native"
+    return ("install it again from its git URL or its sources, with pip's --force-reinstall --no-cache-dir, where there are a C compiler "
+            "and Python's headers; on Debian: gcc and python3-dev")
 
 
 def stamp() -> str:

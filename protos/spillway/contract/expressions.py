@@ -29,7 +29,7 @@ def _extension() -> _Extension:
         package = importlib.util.find_spec("cel")
         found = PathFinder.find_spec(name, package.submodule_search_locations) if package else None
         if found is None or found.loader is None:
-            raise ModuleNotFoundError("no module named 'cel': pip install 'spillway-queue[broker]'", name="cel")
+            raise ModuleNotFoundError("no module named 'cel'", name="cel")
         module = importlib.util.module_from_spec(found)
         found.loader.exec_module(module)
         sys.modules[name] = module

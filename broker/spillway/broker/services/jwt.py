@@ -19,6 +19,7 @@ from spillway.broker.errors import ConfigError, RequestError, Unauthenticated
 from spillway.broker.services.names import check_name
 from spillway.broker.services.principal import Principal
 from spillway.contract.files import stamp_of
+from spillway.contract.program import how_to_install
 from spillway.contract.text_files import text_of
 
 log = logging.getLogger(__name__)
@@ -39,7 +40,7 @@ class Keys:
         try:
             import jwt
         except ImportError:
-            raise ConfigError("jwt_jwks_file needs the 'jwt' extra: pip install 'spillway-queue[jwt]'") from None
+            raise ConfigError(f"jwt_jwks_file needs the 'jwt' extra: {how_to_install('jwt')}") from None
         self._jwt = jwt
         self._path = Path(path)
         self._issuer = issuer

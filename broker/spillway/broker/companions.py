@@ -1,0 +1,200 @@
+"""Runs a dispatcher and the console beside a node, for `spillway dev` and `make run`.
+
+A process of its own, the keeper, starts them when the node serves, and stops them before the node stops. It learns both through a pipe,
+which also ends if the node is killed, so they never outlive it. They are commands of the client, which the broker does not import.
+"""
+from __future__ import annotations
+
+import argparse
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from importlib.util import find_spec
+from typing import IO, NamedTuple, NoReturn
+
+from spillway.broker.config import NodeConfig, local_address, split_address
+from spillway.broker.errors import ConfigError
+from spillway.broker.exit_codes import EXIT_CONFIG
+from spillway.broker.ports import check_free
+from spillway.contract.program import MODULE, how_to_install
+
+WEB_LISTEN = "127.0.0.1:8070"
+HELLO = "hello"  # the destination of --url and of the greeting
+GRACE_SECONDS, STOP_SECONDS = 3, 8.0  # for the dispatcher's requests under way; then for both to end, before they are killed
+POLL_SECONDS = 0.05
+_SERVES, _STOPS = b"+", b"-"
+
+
+class Wishes(NamedTuple):
+    """Holds what the flags of `add_arguments` say."""
+
+    url: str | None
+    apply: str | None
+    web_listen: str
+    no_web: bool
+    no_dispatch: bool
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Adds a flag for each of the Wishes."""
+    group = parser.add_argument_group("beside the node")
+    group.add_argument("--url", help=f"deliver the destination {HELLO!r} to this URL, even if its address is loopback or private")
+    group.add_argument("--apply", metavar="FILE", help="apply the destinations and routes of this file at the start")
+    group.add_argument("--web-listen", metavar="HOST:PORT", default=os.environ.get("SPILLWAY_WEB_LISTEN") or WEB_LISTEN,
+                       help="where to serve the console and the HTTP calls; if the port is taken, a free one is used (default: "
+                            "%(default)s; variable SPILLWAY_WEB_LISTEN)")
+    group.add_argument("--no-web", action="store_true", help="do not start the console")
+    group.add_argument("--no-dispatch", action="store_true", help="do not start a dispatcher")
+
+
+class Plan(NamedTuple):
+    """Says what runs beside a node. Commands are the arguments of `spillway`."""
+
+    setup: list[list[str]]  # run first, one after the other
+    servers: list[list[str]]
+    environment: dict[str, str]
+    web: str = ""  # host:port of the console
+    dispatches: bool = False
+    url: str = ""  # of HELLO
+
+
+def plan(config: NodeConfig, wishes: Wishes) -> Plan:
+    """Decides what runs, and says why if something cannot run. Raises ConfigError."""
+    url, file = wishes.url or "", wishes.apply or ""
+    address = ["--address", local_address(config.listen)]
+    admin = [*address, *(("--token-file", config.admin_token_file) if config.admin_token_file else ())]
+    # The node listens for metrics there, and a context is for another cluster.
+    foreign = ("SPILLWAY_METRICS_LISTEN", "SPILLWAY_CONTEXT", *(() if config.tls_cert else ("SPILLWAY_TLS_",)))
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(foreign)}
+
+    hindrance = ("--listen has port 0" if not split_address("listen", config.listen)[1] else
+                   "the node has TLS, and SPILLWAY_TLS_CA is not set" if config.tls_cert and not environment.get("SPILLWAY_TLS_CA") else "")
+    if find_spec("aiohttp") is None and not (wishes.no_web and wishes.no_dispatch):
+        hindrance = f"they need the 'all' extra: {how_to_install('all')}"
+    has_token = config.auth == "none" or config.admin_token_file or {"SPILLWAY_TOKEN", "SPILLWAY_TOKEN_FILE"} & environment.keys()
+    refused = hindrance or ("" if has_token else "the node asks for tokens, and --admin-token-file is not set")
+    if refused and (url or file):
+        raise ConfigError(f"--url and --apply cannot be used without the dispatcher and the console: {refused}")
+    if refused:
+        _say(f"{'neither a dispatcher nor the console is' if hindrance else 'no dispatcher is'} started: {refused}")
+
+    setup = [["destination", "apply", HELLO, f"--url={url}", "--allow-private", *admin]] if url else []
+    setup += [[kind, "apply", f"--file={file}", *admin] for kind in ("route", "destination") if file]
+    logs = ["--log-level", "warning", "--log-format", config.log_format]
+    web = "" if hindrance or wishes.no_web else _usable(wishes.web_listen)
+    dispatches = not refused and not wishes.no_dispatch
+    servers = [["web", "--listen", web, *address, *logs]] if web else []
+    if dispatches:
+        servers.append(["dispatch", "--grace-seconds", str(GRACE_SECONDS), *admin, *logs])
+    return Plan(setup, servers, environment, web, dispatches, url)
+
+
+def _usable(address: str) -> str:
+    """Returns the address, with a free port if its own is 0 or taken; "" if nobody can listen on its host. Raises ConfigError."""
+    host, port = split_address("--web-listen", address)
+    try:
+        check_free("--web-listen", address)
+        if port:
+            return address
+    except ConfigError as error:
+        _say(f"{error}; looking for a free port")
+    with suppress(OSError), socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
+        probe.bind((host, 0))
+        return f"{address.rpartition(':')[0]}:{probe.getsockname()[1]}"
+    _say(f"the console is not started: {host} is no address of this machine")
+    return ""
+
+
+def _say(text: str) -> None:
+    with suppress(OSError):
+        print(f"spillway: {text}", file=sys.stderr, flush=True)
+
+
+class Companions:
+    """Starts the keeper. Make it before any thread is started, and before files are opened that others must not hold."""
+
+    def __init__(self, wanted: Plan) -> None:
+        self.plan = wanted
+        self.code = 0
+        """After `stop`: the exit code for the node, if it was stopped because the setup failed."""
+        news, self._tells = os.pipe()
+        self._keeper = os.fork()
+        if not self._keeper:
+            os.close(self._tells)
+            _keep(wanted, news)
+        os.close(news)
+
+    def start(self) -> None:
+        """Call it when the node serves, in any of its processes. Before that, another node may have its port."""
+        with suppress(OSError):
+            os.write(self._tells, _SERVES)
+
+    def stop(self) -> None:
+        """Blocks until all have ended."""
+        if keeper := self._keeper:
+            self._keeper = 0
+            with suppress(OSError):
+                os.write(self._tells, _STOPS)
+            self.code = max(0, os.waitstatus_to_exitcode(os.waitpid(keeper, 0)[1]))
+
+
+def _keep(wanted: Plan, news: int) -> NoReturn:
+    """Is the keeper's process."""
+    node, code = os.getppid(), 0
+    children: list[subprocess.Popen[bytes]] = []
+
+    def start(command: list[str], stderr: IO[str] | None = None) -> subprocess.Popen[bytes]:
+        children.append(subprocess.Popen([sys.executable, "-P", "-m", MODULE, *command], env=wanted.environment,  # noqa: S603
+                                         stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=stderr))
+        return children[-1]
+
+    def stops(seconds: float | None) -> bool:
+        return bool(select.select([news], [], [], seconds)[0]) and os.read(news, 1) != _SERVES
+
+    try:
+        os.setsid()  # Ctrl-C reaches only the node, which must serve until the dispatcher has settled what it has sent
+        if stops(None):
+            os._exit(0)
+        for command in wanted.setup:  # first, or an early event would make a destination of a route's source
+            with tempfile.TemporaryFile("w+") as said:
+                child = start(command, said)
+                while child.poll() is None:
+                    if stops(POLL_SECONDS):
+                        raise InterruptedError
+                said.seek(0)
+                for line in said:
+                    if child.returncode or line.startswith("spillway: warning:"):  # the rest is advice for one who typed the command
+                        _say(line.removeprefix("spillway: ").rstrip())
+            if child.returncode:
+                code = EXIT_CONFIG
+                os.kill(node, signal.SIGTERM)
+                raise InterruptedError
+        for command in wanted.servers:
+            start(command)
+        while not stops(None):
+            pass
+    except InterruptedError:
+        pass
+    except OSError as error:
+        _say(f"the dispatcher and the console cannot be started: {error}")
+    finally:
+        _end(children)
+        os._exit(code)
+
+
+def _end(children: list[subprocess.Popen[bytes]]) -> None:
+    for child in children:
+        child.terminate()
+    deadline = time.monotonic() + STOP_SECONDS
+    for child in children:
+        try:
+            child.wait(max(0.0, deadline - time.monotonic()))
+        except subprocess.TimeoutExpired:
+            child.kill()
+            child.wait()
