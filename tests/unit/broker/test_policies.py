@@ -337,3 +337,16 @@ def test_policies_of_an_older_row_are_read() -> None:
     """A stored policy with fewer fields gets the defaults for the others, so nodes can read policies of older versions."""
     old = msgspec.msgpack.encode((64, 30_000, 200, 60_000, 1, 0, 0))
     assert msgspec.msgpack.decode(old, type=Policy) == Policy()
+
+
+async def test_failures_that_wait_longer_than_their_parking_are_one_step_in_the_shard(world: World) -> None:
+    """The next leader goes on with the shard's count."""
+    world.know("d")
+    for key in range(8):
+        await world.put("d", b"x", key=str(key))
+    for run in await world.take(world.consumer(8)):
+        world.settle(run, OUTCOME_DOWN)
+    world.now += 60 * SECOND
+    world.host.turn()
+    world.host.turn()
+    assert {step for shard in world.node.shards.values() for _, step in shard.gates.values()} == {1}

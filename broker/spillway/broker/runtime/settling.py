@@ -5,6 +5,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
+from msgspec.structs import replace
 from spillway.broker.core import entry as e
 from spillway.broker.core.entry import Settle
 from spillway.broker.core.failures import REASON_CHARACTERS_MAX
@@ -60,13 +61,17 @@ class Settling:
         """Returns all that waits."""
         return self._settles, self._asked
 
-    def take(self) -> tuple[list[Settle], list[Asked]]:
-        """Takes as much as an entry has room for."""
+    def take(self, now_ms: int) -> tuple[list[Settle], list[Asked]]:
+        """Takes as much as an entry of this time has room for."""
         size = taken = 0
+        now_ms = max(now_ms, self._state.now_ms)
         for settle in self._settles:
             size += SETTLE_BYTES + len(settle.reason)
             if size > PER_ENTRY_BYTES:
                 break
+            # A parking that is over before its entry would make the shard count a step of the backoff for each lease of one request.
+            if 0 < settle.until_ms <= now_ms and OUTCOMES[settle.outcome].closes is not None:
+                self._settles[taken] = replace(settle, until_ms=now_ms + 1)
             taken += 1
         settles, asked = self._settles[:taken], self._asked[:taken]
         self._settles, self._asked = self._settles[taken:], self._asked[taken:]

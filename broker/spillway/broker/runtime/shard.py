@@ -236,15 +236,15 @@ class ShardRuntime:
             return None
 
         batches, self.staged = self.staged, []
-        settles, settlers = self.settling.take()
+        now = self._context.now_ms()
+        settles, settlers = self.settling.take(now)
         grants, picks, consumers = self._take_grants()
         enqueues = [Enqueue(b.producer, b.first, b.names, b.bodies, None, b.options, b.copies, b.epoch) for b in batches]
         expired = self.leases.expired
         notes = self.noting.take(settles, self._barriers)
 
         kind, version = (HeadsEntry, e.VERSION_OF_HEADS) if self.chores.heads_wait or notes is not None else (Entry, e.VERSION)
-        made = kind(version, self._context.now_ms(), enqueues, settles, expired[:EXPIRES_PER_ENTRY_MAX], self._gate_changes,
-                    grants, consumers)
+        made = kind(version, now, enqueues, settles, expired[:EXPIRES_PER_ENTRY_MAX], self._gate_changes, grants, consumers)
         if isinstance(made, HeadsEntry):
             made.notes = notes
             if notes is not None and notes.keeps and self._context.feature(features.KEPT_SHARES):
