@@ -68,7 +68,6 @@ def plan(config: NodeConfig, wishes: Wishes) -> Plan:
     """Decides what runs, and says why if something cannot run. Raises ConfigError."""
     url, file = wishes.url or "", wishes.apply or ""
     address = ["--address", local_address(config.listen)]
-    admin = [*address, *(("--token-file", config.admin_token_file) if config.admin_token_file else ())]
     # The node listens for metrics there, and a context is for another cluster.
     foreign = ("SPILLWAY_METRICS_LISTEN", "SPILLWAY_CONTEXT", *(() if config.tls_cert else ("SPILLWAY_TLS_",)))
     environment = {name: value for name, value in os.environ.items() if not name.startswith(foreign)}
@@ -77,21 +76,21 @@ def plan(config: NodeConfig, wishes: Wishes) -> Plan:
                    "the node has TLS, and SPILLWAY_TLS_CA is not set" if config.tls_cert and not environment.get("SPILLWAY_TLS_CA") else "")
     if find_spec("aiohttp") is None and not (wishes.no_web and wishes.no_dispatch):
         hindrance = f"they need the 'all' extra: {how_to_install('all')}"
-    has_token = config.auth == "none" or config.admin_token_file or {"SPILLWAY_TOKEN", "SPILLWAY_TOKEN_FILE"} & environment.keys()
-    refused = hindrance or ("" if has_token else "the node asks for tokens, and --admin-token-file is not set")
+    has_token = config.auth == "none" or {"SPILLWAY_TOKEN", "SPILLWAY_TOKEN_FILE"} & environment.keys()  # the admin token cannot lease
+    refused = hindrance or ("" if has_token else "the node asks for tokens, and SPILLWAY_TOKEN_FILE is not set")
     if refused and (url or file):
-        raise ConfigError(f"--url and --apply cannot be used without the dispatcher and the console: {refused}")
+        raise ConfigError(f"--url and --apply cannot be used without a dispatcher: {refused}")
     if refused:
         _say(f"{'neither a dispatcher nor the console is' if hindrance else 'no dispatcher is'} started: {refused}")
 
-    setup = [["destination", "apply", HELLO, f"--url={url}", "--allow-private", *admin]] if url else []
-    setup += [[kind, "apply", f"--file={file}", *admin] for kind in ("route", "destination") if file]
+    setup = [["destination", "apply", HELLO, f"--url={url}", "--allow-private", *address]] if url else []
+    setup += [[kind, "apply", f"--file={file}", *address] for kind in ("route", "destination") if file]
     logs = ["--log-level", "warning", "--log-format", config.log_format]
     web = "" if hindrance or wishes.no_web else _usable(wishes.web_listen)
     dispatches = not refused and not wishes.no_dispatch
     servers = [["web", "--listen", web, *address, *logs]] if web else []
     if dispatches:
-        servers.append(["dispatch", "--grace-seconds", str(GRACE_SECONDS), *admin, *logs])
+        servers.append(["dispatch", "--grace-seconds", str(GRACE_SECONDS), *address, *logs])
     return Plan(setup, servers, environment, web, dispatches, url)
 
 
