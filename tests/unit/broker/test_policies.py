@@ -12,7 +12,7 @@ from node_world import Problem, World, payloads
 from spillway.broker.core.covered import told
 from spillway.broker.core.policy import Nack, Policy, Retention, TenantPolicy
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_OVER_BUDGET, Message
-from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_EXTEND, OUTCOME_REJECT, OUTCOME_RETRY, ProduceRecord
+from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_EXTEND, OUTCOME_REJECT, OUTCOME_RETRY, AckRequest, ProduceRecord, Settlement
 
 SECOND = 1000
 
@@ -344,8 +344,9 @@ async def test_failures_that_wait_longer_than_their_parking_are_one_step_in_the_
     world.know("d")
     for key in range(8):
         await world.put("d", b"x", key=str(key))
-    for run in await world.take(world.consumer(8)):
-        world.settle(run, OUTCOME_DOWN)
+    failed = [Settlement(shard=run.shard, fencing_token=run.fencing_token, sequence=run.messages[0].sequence, outcome=OUTCOME_DOWN)
+              for run in await world.take(world.consumer(8))]
+    world.service._settle(AckRequest(settlements=failed).SerializeToString())
     world.now += 60 * SECOND
     world.host.turn()
     world.host.turn()
