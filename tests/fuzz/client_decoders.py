@@ -484,8 +484,9 @@ def decoders() -> list[Decoder]:
             b"1h30m 250ms", b"7.5", b"1.5 GiB", b"2030-01-31T08:00:00+01:00", b"X-A=b"), (client + "policy_file",)),
         Decoder("produce-lines", plain(_lines), (InvalidArgument,), (
             b'{"payload": "p", "tenant": "t", "key": 5, "id": "i", "headers": {"a": "b"}, "delay": "5s", "ttl": 7.5, "dedup_id": "x"}',
-            b'{"payload_base64": "AAAA", "deliver_at": "2030-01-31T08:00:00Z"}', b'[{"payload": [1]}, {}]',
-            b'{\n"key": "a"}\n{"key":\n"b"}', '{"payload": "\u00e9"}'.encode("utf-16"), gzip.compress(b'{"payload": "p"}', mtime=0)),
+            b'{"payload_base64": "AAAA", "deliver_at": "2030-01-31T08:00:00Z"}', b'[{"payload": [1]}, {"payload": ""}]',
+            b'{\n"key": "a", "payload": 1}\n{"payload":\n"b"}',
+            '{"payload": "\u00e9"}'.encode("utf-16"), gzip.compress(b'{"payload": "p"}', mtime=0)),
                 (client + "commands.messages", client + "commands.records", client + "commands.reading")),
         Decoder("message-headers", plain(_message_headers), (), (
             join((b"X-A", b"b", b"content-type", b"text/plain", b"Connection", b"x, y", b"Spillway-Key", b"\xc3\xa9")),),

@@ -87,9 +87,25 @@ async def target() -> AsyncIterator[TestServer]:
     await server.close()
 
 
+async def of_web(nodes: Any) -> dict[str, float]:
+    """Returns the series of `spillway web` after one webhook."""
+    listen, metrics = (f"127.0.0.1:{port}" for port in free_ports(2))
+    (hooks := nodes.directory / "hooks.toml").write_text('[[hook]]\nname = "shop"\ndestination = "orders"\n')
+    program = await asyncio.create_subprocess_exec(sys.executable, "-m", "spillway.client.cli", "web", "--address", nodes.addresses[0],
+                                                   "--listen", listen, "--metrics-listen", metrics, "--hooks", str(hooks))
+    try:
+        await until(metrics, lambda found: found.get("spillway_web_broker_reachable") == 1)
+        async with aiohttp.ClientSession() as session, session.post(f"http://{listen}/hooks/shop", data=b"{}") as response:
+            assert response.status == 200
+        return await scraped(metrics)
+    finally:
+        program.kill()
+        await program.wait()
+
+
 async def test_rules_and_dashboards_find_what_they_name(cluster: Cluster, target: TestServer) -> None:
-    """A node and a dispatcher with traffic provide every metric that a rule or a dashboard names. The counts match the traffic, and do not
-    change while nothing happens."""
+    """A node, a dispatcher and `spillway web` with traffic provide every metric that a rule or a dashboard names. The counts match the
+    traffic, and do not change while nothing happens."""
     address, of_dispatcher = (f"127.0.0.1:{port}" for port in free_ports(2))
     nodes = cluster(flags=["--metrics-listen", address])
     dispatcher = await asyncio.create_subprocess_exec(
@@ -117,7 +133,7 @@ async def test_rules_and_dashboards_find_what_they_name(cluster: Cluster, target
             again = await scraped(address)
             assert again['spillway_messages_acked_total{destination="web"}'] == 20
             assert {k for k in again if "tenant" not in k} == {k for k in node if "tenant" not in k}
-            there = OF_PROMETHEUS | WITH_TLS | {series.partition("{")[0] for series in (*node, *told)}
+            there = OF_PROMETHEUS | WITH_TLS | {series.partition("{")[0] for series in (*node, *told, *await of_web(nodes))}
             missing = {name: where for name, where in named().items() if name not in there}
             assert not missing
         dispatcher.terminate()

@@ -3,6 +3,7 @@ working."""
 from __future__ import annotations
 
 import collections
+import json
 import socket
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -341,7 +342,7 @@ def test_a_data_directory_of_another_node_or_a_newer_version_is_refused(cluster:
     assert "belongs to shards 16" in start_fails(node)
     file = node.data_dir / "node.json"
     kept = file.read_text()
-    file.write_text(kept.replace('"format": 1', '"format": 99'))
+    file.write_text(json.dumps(json.loads(kept) | {"format": 99}))
     assert "written by a newer Spillway" in start_fails(node)
     file.write_text("{")
     assert "damaged" in start_fails(node)

@@ -4,7 +4,8 @@ from __future__ import annotations
 import re
 
 CERTIFICATE, KEY = "CERTIFICATE", "PRIVATE KEY"  # how labels end, as in "TRUSTED CERTIFICATE" and "EC PRIVATE KEY"
-_BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 ]{1,40})-----((?:[^-]++|-(?!----))*+)-----END \1-----")
+# No possessive groups: Python matches them wrongly before 3.11.5.
+_BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 ]{1,40})-----([^-]*(?:-(?!----)[^-]*)*)-----END \1-----")
 _SPACE = re.compile(r"\s+|\\[nr]")  # environment variables often have line ends as escapes
 _LINE_CHARACTERS = 64
 

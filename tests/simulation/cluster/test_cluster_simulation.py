@@ -53,7 +53,14 @@ def test_a_hundred_nodes() -> None:
     """A hundred nodes keep the same promises. Seven vote in the meta group, and all others follow it."""
     world = World(1, Options(nodes=100, shards=32, seconds=2.0, producers=2, consumers=1, messages=40, pause=0.05, operator=False,
                              success=1.0, hang=0.0, faults={"kill_leader": 1.0, "kill": 1.0, "alone": 1.0}))
+    begin, killed = world.faults.begin, []
+
+    def begin_with_a_kill() -> None:  # two seconds are too few to leave it to chance
+        begin()
+        world.later(0.5, lambda: killed.append(world.faults._kill_leader()))
+
+    world.faults.begin = begin_with_a_kill
     counts = world.run()
     meta = world.configurations.last(0)[1]
     assert (len(meta.voters), len(meta.learners)) == (7, 93)
-    assert counts["fault: kill_leader"] and counts["acknowledged"] >= 40
+    assert killed == [True] and counts["acknowledged"] >= 40

@@ -13,7 +13,7 @@ from spillway.client.errors import InvalidArgument
 DELIMITERS = {",": "comma", ";": "semicolon", "\t": "tab", "|": "bar"}
 CELL_BYTES_MAX = 16 << 20
 _ANY_DELIMITER = "".join(DELIMITERS)
-_CLOSING = re.compile(r'(?:[^"]++|"")*+"')  # the rest of a value in quotes
+_CLOSING = re.compile(r'[^"]*(?:""[^"]*)*"(?!")')  # the rest of a value in quotes
 
 
 def rows(text: Text, delimiter: str = "") -> Iterator[list[tuple[int, Value]]]:
