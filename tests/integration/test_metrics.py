@@ -92,15 +92,18 @@ async def of_web(nodes: Any) -> dict[str, float]:
     listen, metrics = (f"127.0.0.1:{port}" for port in free_ports(2))
     (hooks := nodes.directory / "hooks.toml").write_text('[[hook]]\nname = "shop"\ndestination = "orders"\n')
     program = await asyncio.create_subprocess_exec(sys.executable, "-m", "spillway.client.cli", "web", "--address", nodes.addresses[0],
-                                                   "--listen", listen, "--metrics-listen", metrics, "--hooks", str(hooks))
+                                                   "--listen", listen, "--metrics-listen", metrics, "--hooks", str(hooks),
+                                                   stderr=subprocess.PIPE)
     try:
+        while b"the HTTP calls are at" not in (line := await program.stderr.readline()):
+            assert line, "spillway web has ended"
         await until(metrics, lambda found: found.get("spillway_web_broker_reachable") == 1)
         async with aiohttp.ClientSession() as session, session.post(f"http://{listen}/hooks/shop", data=b"{}") as response:
             assert response.status == 200
         return await scraped(metrics)
     finally:
         program.kill()
-        await program.wait()
+        await program.communicate()
 
 
 async def test_rules_and_dashboards_find_what_they_name(cluster: Cluster, target: TestServer) -> None:

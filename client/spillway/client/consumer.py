@@ -16,7 +16,7 @@ import enum
 import logging
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
@@ -519,11 +519,17 @@ class Consumer:
                 await self._settler.drained()
         except TimeoutError:
             log.warning("%r closed with %d settlements uncertain", self, self._settler.unfinished)
-        finally:  # also if it is cancelled: then no task stays behind, and the leases expire
-            for running in (*(stream.task for stream in streams), self._extend_timer):
-                if running is not None:
-                    running.cancel()
-            await self._settler.close()
+        except (Exception, asyncio.CancelledError):  # not `finally`: a coroutine that is destroyed must not wait
+            await self._end_tasks(stream.task for stream in streams)
+            raise
+        await self._end_tasks(stream.task for stream in streams)
+
+    async def _end_tasks(self, tasks: Iterable[asyncio.Task[None] | None]) -> None:
+        """Leaves nothing running. Leases that were not given back expire."""
+        for running in (*tasks, self._extend_timer):
+            if running is not None:
+                running.cancel()
+        await self._settler.close()
 
 
 class _Runs:
