@@ -11,6 +11,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from node_world import Problem, World, payloads
 from spillway.broker.core.covered import told
 from spillway.broker.core.policy import Nack, Policy, Retention, TenantPolicy
+from spillway.cluster.machine import Role
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_OVER_BUDGET, Message
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_EXTEND, OUTCOME_REJECT, OUTCOME_RETRY, AckRequest, ProduceRecord, Settlement
 
@@ -351,3 +352,16 @@ async def test_failures_that_wait_longer_than_their_parking_are_one_step_in_the_
     world.host.turn()
     world.host.turn()
     assert {step for shard in world.node.shards.values() for _, step in shard.gates.values()} == {1}
+
+
+async def test_a_call_whose_pieces_are_joined_for_the_next_leader_is_answered(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    world.know("d")
+    passed_on = []
+    monkeypatch.setattr(world.node.reroute, "pass_on", lambda shard, batch: passed_on.append(batch))
+    call = world.ingest(*(ProduceRecord(destination="d", key="k", message={"payload": bytes(10_000)}) for _ in range(8)))
+    (shard,) = [one for one in world.node.shards.values() if len(one.inbox.batches()) > 1]
+    shard.role_changed(Role.FOLLOWER, shard.term + 1, "n2")
+
+    assert [len(batch.names) for batch in passed_on] == [8] and not call.done.done()
+    call.release()
+    assert call.done.done()

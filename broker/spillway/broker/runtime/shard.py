@@ -389,7 +389,13 @@ class ShardRuntime:
                 passed.set_exception(Unavailable(f"shard {self.number}: the leader changed"))
         self._barriers, self._barriers_in_flight = [], []
 
-        for batch in joined(self.staged + self.inbox.batches()):
+        pieces = self.staged + self.inbox.batches()
+        whole = joined(pieces)
+        for batch in pieces:  # a call waits once for each batch, and there are fewer now
+            batch.call.waiting -= 1
+        for batch in whole:
+            batch.call.waiting += 1
+        for batch in whole:
             if batch.call in unknown:
                 self._fail(batch, "the leader changed, and this must not overtake the records before it")
             else:
