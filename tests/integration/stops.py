@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
 import sys
 import tempfile
@@ -60,6 +61,7 @@ async def stop_times(directory: Path, stops: int) -> list[float]:
 
 
 if __name__ == "__main__":
+    logging.disable(logging.WARNING)  # the clients tell of each stop
     with tempfile.TemporaryDirectory() as folder:
         found = asyncio.run(stop_times(Path(folder), int(sys.argv[1])))
     print(f"{len(found)} stops, all with exit code 0: median {median(found):.2f} s, longest {max(found):.2f} s")

@@ -18,7 +18,7 @@ from spillway.broker.cores import processes_of
 from spillway.broker.descriptors import allow_files
 from spillway.broker.errors import BrokerError
 from spillway.broker.exit_codes import EXIT_CONFIG, EXIT_DATA
-from spillway.broker.native_log import ask_for_reasons, sort_out
+from spillway.broker.native_log import ask_for_reasons, is_worth_logging, sort_out
 from spillway.broker.restore import check, restore_into
 from spillway.cluster.errors import ClusterError
 from spillway.contract.backup import BackupInvalid, read_manifest
@@ -95,6 +95,7 @@ def _run(config: NodeConfig, shards_named: bool, companions: Companions | None =
         logs.configure(config.log_level, config.log_format, config.node_id, process=process)
 
     logs.configure(config.log_level, config.log_format, config.node_id)
+    logging.getLogger("grpc._cython.cygrpc").addFilter(is_worth_logging)
     log.info("this node runs %s", f"interpreted, and so slower: {WHY_INTERPRETED}" if WHY_INTERPRETED else "compiled")
     # Reference counts free what requests leave behind, and a full collection over millions of queue objects would stall the loop. So full
     # collections are rare, and never visit what is alive at start (`freeze`). But streams that end in an error leave cycles, also in

@@ -46,6 +46,11 @@ def explained(line: str) -> str:
     return f"a TLS handshake that failed: {reason.lower().replace('_', ' ')}"
 
 
+def is_worth_logging(record: logging.LogRecord) -> bool:
+    """Returns False for gRPC's error about a write to a stream that has just ended. Streams end so when a caller leaves or a node stops."""
+    return not record.getMessage().startswith("ExecuteBatchError raised in core by servicer method")
+
+
 def ask_for_reasons() -> None:
     """Makes gRPC write why it refuses connections. Call this before gRPC is loaded."""
     os.environ["GRPC_VERBOSITY"] = "INFO"  # the level of those lines, whatever the command line has set
