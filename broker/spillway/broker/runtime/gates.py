@@ -92,11 +92,13 @@ class Gates:
         self._alone = alone
         self._news = news
         self._take_turn = take_turn
+
         self.failed: dict[bytes, tuple[int, int]] = {}
         """Closed by failures, of all shards that this node leads: scope -> (until in ms since 1970, how often in a row)."""
         self._stepped_ms: dict[bytes, int] = {}  # those of them whose steps are counted here -> when the last one was
         self._emptied: set[bytes] = set()  # those of them that may have no messages left
         self._followed: dict[bytes, Hold] = {}  # operators' gates that the scheduler knows
+
         self._elsewhere: dict[bytes, int] = {}  # closed by other nodes -> until, as the scheduler knows it
         self._heard_ms: dict[bytes, int] = {}  # closed by other nodes -> when one of them last said so
         self._probed_ms: dict[bytes, int] = {}  # closed by other nodes -> when their first probe was due

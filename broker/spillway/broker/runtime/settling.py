@@ -69,7 +69,7 @@ class Settling:
             size += SETTLE_BYTES + len(settle.reason)
             if size > PER_ENTRY_BYTES:
                 break
-            # A parking that is over before its entry would make the shard count a step of the backoff for each lease of one request.
+            # Keep the gate closed at the entry's time. Otherwise the shard counts one backoff step for each lease of a failed batch.
             if 0 < settle.until_ms <= now_ms and OUTCOMES[settle.outcome].closes is not None:
                 self._settles[taken] = replace(settle, until_ms=now_ms + 1)
             taken += 1

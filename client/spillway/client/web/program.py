@@ -85,6 +85,7 @@ async def serve(options: argparse.Namespace) -> None:
     stopped = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stopped.set)
+
     host, port = host_and_port(options.listen)
     tls, connection = _tls(options), from_arguments(options)
     public = (options.behind_proxy or not is_loopback(options.listen)) and not options.allow_insecure
@@ -95,6 +96,7 @@ async def serve(options: argparse.Namespace) -> None:
                                  tls_server_name=connection.tls_server_name or ""))
     own = Security(token=connection.token or "", token_file=connection.token_file or "")
     nodes = Nodes(connection.address, channels, needs_tokens=public)
+
     hooks = load_hooks(options.hooks) if options.hooks else {}
     made = application(nodes, hooks, own.token, None if public else options.host, options.allow_origin)
     telemetry = Telemetry(nodes, hooks)
@@ -103,6 +105,7 @@ async def serve(options: argparse.Namespace) -> None:
     runner = web.AppRunner(made, handler_cancellation=True, shutdown_timeout=CLOSE_SECONDS)
     await runner.setup()
     assert runner.server is not None
+
     watching, closing = asyncio.create_task(nodes.watch()), asyncio.create_task(close_late(runner.server))
     try:
         async with telemetry.publishing(runner.server, options.metrics_listen, options.otlp_endpoint, options.trace_sample_ratio):

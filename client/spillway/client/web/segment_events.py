@@ -97,6 +97,7 @@ def records(given: Batch, destination: str, tenant: str, now: datetime) -> Recor
         event_id = dedup_id = name_in(event, "messageId")
         if not event_id:
             event_id = event["messageId"] = str(uuid4())  # no dedup_id: a repetition gets another
+
         payload = _encode(event)
         if len(payload) > EVENT_BYTES_MAX:
             made.rejected[i] = f"has {len(payload)} bytes, which is more than nodes take (payload_bytes_max)"
@@ -104,6 +105,7 @@ def records(given: Batch, destination: str, tenant: str, now: datetime) -> Recor
             raise Refusal("TOO_LARGE", f"has more than {FRAME_BYTES_MAX} bytes with the context in each event; split it", "batch")
         if i in made.rejected:
             continue
+
         made.positions.append(i)
         record = add(destination=destination, tenant=tenant, key=name_in(event, "userId") or name_in(event, "anonymousId"),
                      dedup_id=dedup_id)
