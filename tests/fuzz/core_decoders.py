@@ -52,7 +52,7 @@ from spillway.broker.core.policy import (
 from spillway.broker.core.settings import Settings
 from spillway.broker.core.shard import Shard
 from spillway.broker.core.view import Checkpoint, MemoryView
-from spillway.broker.runtime.wire import run_parts
+from spillway.broker.runtime.base.lease_frames import run_parts
 from spillway.broker.services.destinations import destination_proto
 from spillway.broker.services.routes import route_proto
 from spillway.broker.services.tokens import token_proto
@@ -362,7 +362,7 @@ def decoders() -> list[Decoder]:
         Decoder("row-message", plain(_message_row), corrupt,
                 (head + rows.encode_message(Stored(7, NOW, 0, BODY)), head + rows.encode_message(Stored(7, NOW, DUE, BODY, DUE))), _CORE),
         Decoder("row-dedup", plain(_dedup_row), corrupt, (rows.dedup_row(7 << 20, DUE),), _CORE),
-        Decoder("state", plain(_state), corrupt, _state_samples(), (*_STATE, "spillway.broker.runtime.wire")),
+        Decoder("state", plain(_state), corrupt, _state_samples(), (*_STATE, "spillway.broker.runtime.base.lease_frames")),
         Decoder("promise", plain(_promise), corrupt, (encode_promise(Promise(["d", "e"], ["f"], b"t\0k", BODY, NOW, DUE)),),
                 ("spillway.broker.core.outbox",)),
         Decoder("meta-entry", plain(_command), corrupt, (d.encode_command(COMMANDS), *(d.encode_command([c]) for c in COMMANDS)),

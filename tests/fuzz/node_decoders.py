@@ -21,11 +21,11 @@ from spillway.broker.core.policy import Limit, Policy, Retention, TenantPolicy
 from spillway.broker.core.scheduler import Consumer
 from spillway.broker.datadir import claim
 from spillway.broker.errors import ConfigError, DataDirError, RequestError, Unavailable
-from spillway.broker.runtime.calls import Batch, Call
-from spillway.broker.runtime.consumers import Sink
-from spillway.broker.runtime.lease_proxy import LeaseProxy
-from spillway.broker.runtime.pacing import TURN_BYTES
-from spillway.broker.runtime.reroute import _Acks, _Records
+from spillway.broker.runtime.base.calls import Batch, Call
+from spillway.broker.runtime.base.lease_buffers import Sink
+from spillway.broker.runtime.leasing.pacing import TURN_BYTES
+from spillway.broker.runtime.peers.lease_proxy import LeaseProxy
+from spillway.broker.runtime.peers.reroute import _Acks, _Records
 from spillway.broker.services import gates, names, pages
 from spillway.broker.services.destinations import destination_proto, parse_destination
 from spillway.broker.services.pages import shard_position

@@ -93,8 +93,8 @@ def test_no_contract_is_asleep(tmp_path: Path) -> None:
     for path, line in (("protos/spillway/contract/limits.py", "import spillway.cluster.clock"),
                        ("client/spillway/client/errors.py", "import spillway.peer.v1.raft_pb2"),
                        ("broker/spillway/broker/core/policy.py", "import time"),
-                       ("broker/spillway/broker/runtime/calls.py", "import spillway.broker.services.names"),
-                       ("broker/spillway/broker/runtime/shard.py", "import spillway.broker.runtime.granting"),
+                       ("broker/spillway/broker/runtime/base/calls.py", "import spillway.broker.services.names"),
+                       ("broker/spillway/broker/runtime/replica/shard.py", "import spillway.broker.runtime.leasing.granting"),
                        ("broker/spillway/broker/services/names.py", "import spillway.broker.runtime.node"),
                        ("cluster/spillway/cluster/clock.py", "import pysyncobj")):
         with (tmp_path / path).open("a") as f:
@@ -141,7 +141,7 @@ def test_the_wheel_is_compiled_if_the_checkout_is(wheel: zipfile.ZipFile, tmp_pa
     assert str(wheel.filename).endswith("-py3-none-any.whl") != compiled
     wheel.extractall(tmp_path)
     succeeds(f"import os, sys; sys.path.insert(0, {str(tmp_path)!r}); del os.environ['SPILLWAY_NATIVE']\n"
-             "import spillway.broker.app; file = spillway.broker.runtime.shard.__file__\n"
+             "import spillway.broker.app; file = spillway.broker.runtime.replica.shard.__file__\n"
              f"assert file.startswith(sys.path[0]) and file.endswith('.so') == {compiled}, file")
 
 

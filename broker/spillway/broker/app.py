@@ -18,7 +18,7 @@ from spillway.broker.errors import ConfigError, Unavailable
 from spillway.broker.layout import check_stores, folder_of
 from spillway.broker.ports import check_free
 from spillway.broker.probes import unready_of
-from spillway.broker.runtime.events import Events
+from spillway.broker.runtime.jobs.incident_events import Events
 from spillway.broker.runtime.node import Node
 from spillway.broker.security import clients_tls, peers_tls, protection
 from spillway.broker.services.access import Authenticate, Authorize, Sessions

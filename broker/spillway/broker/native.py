@@ -21,7 +21,9 @@ _PACKAGES = {
     "broker.core": "gates producers queue rows scopes",
     "broker.core.scheduler": "background demands flows index limits names scheduler",
     "broker.core.shard": "effects intake leases queues shard usage",
-    "broker.runtime": "arrivals bundle bundling calls consumers granting inbox leases notes pacing runs settling shard wire",
+    "broker.runtime.base": "calls lease_buffers lease_frames",
+    "broker.runtime.leasing": "bundling granting pacing runs",
+    "broker.runtime.replica": "arrivals bundle inbox leases settling shard side_rows",
     "broker.services": "acks plain",
     "cluster.raft": "group guard journal outgoing progress wire",
 }

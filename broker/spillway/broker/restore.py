@@ -18,7 +18,7 @@ from spillway.broker.config import NodeConfig
 from spillway.broker.core.directory import Directory, names_nodes, succeeds
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.errors import ConfigError, DataDirError
-from spillway.broker.runtime.meta import DIRECTORY_ROWS
+from spillway.broker.runtime.base.meta_group import DIRECTORY_ROWS
 from spillway.cluster.errors import SnapshotInvalid
 from spillway.cluster.raft import restored
 from spillway.cluster.raft.journal import JournalStore

@@ -13,7 +13,7 @@ from spillway.broker.config import NodeConfig, members_of
 from spillway.broker.core import features
 from spillway.broker.cores import processes_of
 from spillway.broker.errors import DataDirError, Unavailable
-from spillway.broker.runtime.links import channel_at
+from spillway.broker.runtime.peers.links import channel_at
 from spillway.broker.security import peers_tls
 from spillway.cluster.transport.tls import TlsFiles
 from spillway.contract.limits import SHARDS_MAX

@@ -16,14 +16,14 @@ from spillway.broker.core.queue import Queue
 from spillway.broker.core.settings import UNSET
 from spillway.broker.core.shard import Shard
 from spillway.broker.core.shard.leases import Leases
-from spillway.broker.runtime import shard as shard_module
-from spillway.broker.runtime.backup import Backups
-from spillway.broker.runtime.calls import Batch
-from spillway.broker.runtime.lease_proxy import LeaseProxy
-from spillway.broker.runtime.reroute import Reroute
-from spillway.broker.runtime.settings import KnownSettings
-from spillway.broker.runtime.shard import ShardRuntime
-from spillway.broker.runtime.wire import run_parts
+from spillway.broker.runtime.base.calls import Batch
+from spillway.broker.runtime.base.lease_frames import run_parts
+from spillway.broker.runtime.jobs.backup import Backups
+from spillway.broker.runtime.peers.lease_proxy import LeaseProxy
+from spillway.broker.runtime.peers.reroute import Reroute
+from spillway.broker.runtime.peers.tenant_cache import KnownSettings
+from spillway.broker.runtime.replica import shard as shard_module
+from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services import produce, replay
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.client.consumer import Consumer as ClientConsumer

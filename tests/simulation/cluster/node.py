@@ -16,11 +16,14 @@ from unittest.mock import patch
 from spillway.broker.config import NodeConfig
 from spillway.broker.core.features import LEVEL_MIN, PROCESSES
 from spillway.broker.core.shard import queues as queues_module
-from spillway.broker.runtime import disk, lease_proxy, links, pacing, upkeep
-from spillway.broker.runtime import shard as shard_module
-from spillway.broker.runtime.members import Members
+from spillway.broker.runtime.base import disk
+from spillway.broker.runtime.jobs import upkeep
+from spillway.broker.runtime.leasing import pacing
 from spillway.broker.runtime.node import Node
-from spillway.broker.runtime.shard import ShardRuntime
+from spillway.broker.runtime.peers import lease_proxy, links
+from spillway.broker.runtime.peers.members import Members
+from spillway.broker.runtime.replica import shard as shard_module
+from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services import produce
 from spillway.broker.services import queue as queue_module
 from spillway.broker.services.admission import Admission

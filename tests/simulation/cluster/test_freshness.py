@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 import pytest
 from spillway.broker.core.features import LEVEL_MAX, PROCESSES
-from spillway.broker.runtime.freshness import GONE_SECONDS, LEADERLESS, LEADERLESS_SECONDS, SILENT, SILENT_SECONDS, STARTING
+from spillway.broker.runtime.membership.freshness import GONE_SECONDS, LEADERLESS, LEADERLESS_SECONDS, SILENT, SILENT_SECONDS, STARTING
 from spillway.cluster.raft.host import RaftHost
 from spillway.contract.processes import address_of
 from spillway.v1 import admin_service_pb2 as pb

@@ -18,7 +18,7 @@ from spillway.broker.core.features import PROCESSES
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.scopes import destination_of
 from spillway.broker.core.shard.kept import REPLAYED
-from spillway.broker.runtime import pacing
+from spillway.broker.runtime.leasing import pacing
 from spillway.broker.services import produce
 from spillway.cluster.placement import place
 from spillway.cluster.raft.configuration import VOTERS_MAX, Configuration

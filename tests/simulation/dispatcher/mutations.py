@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from spillway.broker.core.scheduler.scheduler import Scheduler
-from spillway.broker.runtime.gates import Gates
+from spillway.broker.runtime.replica.gates import Gates
 from spillway.client.dispatcher import slots
 from spillway.client.dispatcher.batch import Batches
 from spillway.client.dispatcher.blame import Blame

@@ -13,8 +13,8 @@ from spillway.broker.core.directory import HttpTarget, Route, Target, destinatio
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.queue import Counters
 from spillway.broker.core.scheduler import Consumer
-from spillway.broker.runtime.calls import Call
-from spillway.broker.runtime.consumers import Sink
+from spillway.broker.runtime.base.calls import Call
+from spillway.broker.runtime.base.lease_buffers import Sink
 from spillway.broker.runtime.node import Node
 from spillway.broker.serving import admin_service, queue_service
 from spillway.cluster.machine import GroupMachine, Role

@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 from node_world import Context, Refused, World
 from spillway.broker.errors import Unavailable
-from spillway.broker.runtime import backup
+from spillway.broker.runtime.jobs import backup
 from spillway.broker.serving import cluster_service
 from spillway.cluster.errors import StorageFailed
 from spillway.cluster.machine import Role

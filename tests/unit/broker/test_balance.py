@@ -15,13 +15,13 @@ from several_nodes import PeersContext, finish
 from spillway.broker.core import directory as d
 from spillway.broker.core import features
 from spillway.broker.errors import NotFound, RequestError, Unavailable
-from spillway.broker.runtime import balance, placement
-from spillway.broker.runtime.balance import ASK_SECONDS, Balance
-from spillway.broker.runtime.joining import Joining, check_addresses, check_departure, check_newcomer
-from spillway.broker.runtime.lull import Lull
-from spillway.broker.runtime.placement import MOVES_MAX, Placement
-from spillway.broker.runtime.presence import Presence
-from spillway.broker.runtime.shards import Shards
+from spillway.broker.runtime.base.idle_timer import Lull
+from spillway.broker.runtime.membership import balance, placement
+from spillway.broker.runtime.membership.balance import ASK_SECONDS, Balance
+from spillway.broker.runtime.membership.joining import Joining, check_addresses, check_departure, check_newcomer
+from spillway.broker.runtime.membership.placement import MOVES_MAX, Placement
+from spillway.broker.runtime.membership.presence import Presence
+from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.serving import cluster_service, member_service
 from spillway.cluster.placement import place
 from spillway.cluster.raft.configuration import Change, ChangeKind, Configuration

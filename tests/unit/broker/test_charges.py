@@ -8,7 +8,7 @@ import pytest
 from node_world import Context, Problem
 from spillway.broker.core.directory import Target
 from spillway.broker.core.policy import Policy, Retention
-from spillway.broker.runtime.budgets import USAGE_MS
+from spillway.broker.runtime.limits.budgets import USAGE_MS
 from spillway.broker.serving import simple_service
 from spillway.cluster.machine import Role
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_OVER_BUDGET, ERROR_CODE_UNAVAILABLE

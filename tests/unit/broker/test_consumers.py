@@ -6,7 +6,7 @@ import asyncio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from spillway.broker.core.scheduler import Consumer
-from spillway.broker.runtime.consumers import Sink
+from spillway.broker.runtime.base.lease_buffers import Sink
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
 
 LONG = 30.0  # limit in seconds; a test that reaches it fails

@@ -8,7 +8,7 @@ from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core import deliveries
 from spillway.broker.core.deliveries import GENERATION_MS, Deliveries
 from spillway.broker.core.incidents import Kind, Notice
-from spillway.broker.runtime.events import event
+from spillway.broker.runtime.jobs.incident_events import event
 from spillway.client import DestinationReport, FailureKind
 from spillway.client.admin_wire import explanation_from_pb, stats_from_pb
 from spillway.client.commands.health import Bounds, Level, judge

@@ -10,8 +10,8 @@ from google.protobuf.duration_pb2 import Duration
 from node_world import World, payloads
 from spillway.broker.core.features import PRODUCERS
 from spillway.broker.core.policy import Limit, Policy
-from spillway.broker.runtime.calls import Call
-from spillway.broker.runtime.pacing import LONG_TURN, SHORT_MS, TURN_BYTES, Pacing
+from spillway.broker.runtime.base.calls import Call
+from spillway.broker.runtime.leasing.pacing import LONG_TURN, SHORT_MS, TURN_BYTES, Pacing
 from spillway.broker.services.origins import Origins
 from spillway.broker.services.principal import current
 from spillway.contract.hashing import queue_key, shard_of

@@ -4,8 +4,8 @@ from __future__ import annotations
 from spillway.broker.core import entry as e
 from spillway.broker.core import rows
 from spillway.broker.core.entry import Enqueue, Entry, encode_entry
-from spillway.broker.runtime import chores, settling, shard
-from spillway.broker.runtime.pacing import LONG_TURN, TURN_BYTES
+from spillway.broker.runtime.leasing.pacing import LONG_TURN, TURN_BYTES
+from spillway.broker.runtime.replica import chores, settling, shard
 from spillway.broker.services.produce import BATCH_BYTES_MAX
 from spillway.cluster.machine import ENTRY_BYTES_MAX
 from spillway.contract.hashing import PART

@@ -13,8 +13,8 @@ from google.protobuf.duration_pb2 import Duration
 from node_world import World
 from spillway.broker.core.incidents import Kind, Notice
 from spillway.broker.errors import NotFound
-from spillway.broker.runtime import events as module
-from spillway.broker.runtime.events import EVENTS, Events, event
+from spillway.broker.runtime.jobs import incident_events as module
+from spillway.broker.runtime.jobs.incident_events import EVENTS, Events, event
 from spillway.peer.v1 import incident_service_pb2 as pb
 from spillway.v1.admin_service_pb2 import ExplainResponse, Failure
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_DOWN, OUTCOME_REJECT, OUTCOME_RETRY, OUTCOME_THROTTLED

@@ -15,7 +15,7 @@ from several_nodes import Peer, PeersContext, finish, service
 from spillway.broker.core.access import ADMIN, Grants, Scope
 from spillway.broker.core.directory import Target
 from spillway.broker.core.policy import Policy, Retention
-from spillway.broker.runtime.spare_time import SpareTime
+from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.services import find as find_module
 from spillway.broker.services.principal import Principal, enter
 from spillway.broker.serving import admin_service

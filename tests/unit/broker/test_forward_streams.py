@@ -11,15 +11,15 @@ import pytest
 from spillway.broker.config import Peer
 from spillway.broker.core.scheduler import Consumer
 from spillway.broker.errors import Unavailable
-from spillway.broker.runtime import links
-from spillway.broker.runtime.calls import Batch, Call
-from spillway.broker.runtime.consumers import Sink
-from spillway.broker.runtime.leaders import Leaders
-from spillway.broker.runtime.lease_proxy import LeaseProxy, Network
-from spillway.broker.runtime.links import Links, OrderedStream, PeerLink
-from spillway.broker.runtime.node_status import NodeStatus
-from spillway.broker.runtime.reroute import Reroute, _Records
-from spillway.broker.runtime.shards import Shards
+from spillway.broker.runtime.base.calls import Batch, Call
+from spillway.broker.runtime.base.lease_buffers import Sink
+from spillway.broker.runtime.peers import links
+from spillway.broker.runtime.peers.leaders import Leaders
+from spillway.broker.runtime.peers.lease_proxy import LeaseProxy, Network
+from spillway.broker.runtime.peers.links import Links, OrderedStream, PeerLink
+from spillway.broker.runtime.peers.node_status import NodeStatus
+from spillway.broker.runtime.peers.reroute import Reroute, _Records
+from spillway.broker.runtime.replica.shards import Shards
 from spillway.contract import answers
 from spillway.peer.v1.forward_service_pb2 import Parcel
 from spillway.v1.cluster_service_pb2 import GetNodeStatusRequest, GetNodeStatusResponse

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 from node_world import Context, World, payloads
-from spillway.broker.runtime.calls import Call
-from spillway.broker.runtime.shard import ShardRuntime
+from spillway.broker.runtime.base.calls import Call
+from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.telemetry.meters import Meters
 from spillway.cluster.machine import Role
 from spillway.contract.limits import SETTLEMENTS_PER_REQUEST_MAX

@@ -10,7 +10,7 @@ from demand_stream import Stream, turns
 from node_world import Refused, World, payloads
 from spillway.broker.core.directory import HttpTarget, destination
 from spillway.broker.core.policy import Limit, Policy
-from spillway.broker.runtime.on_demand import HELP_MS, IDLE_MS
+from spillway.broker.runtime.leasing.on_demand import HELP_MS, IDLE_MS
 from spillway.v1 import queue_service_pb2 as pb
 from spillway.v1.message_pb2 import Message
 

@@ -12,7 +12,7 @@ from google.protobuf.duration_pb2 import Duration
 from node_world import Context, Refused, World
 from several_nodes import Peer, finish, service
 from spillway.broker.core.access import ADMIN, Grants, Scope
-from spillway.broker.runtime import ages
+from spillway.broker.runtime.replica import message_ages
 from spillway.broker.services.principal import Principal, enter
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_REJECT, OUTCOME_RETRY
@@ -118,7 +118,7 @@ async def test_several_nodes_add_up_and_an_older_one_is_asked_for_each(world: Wo
 async def test_ages_of_what_has_many_queues_are_searched_in_slices(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """In a destination with many queues the oldest message is searched in slices. The result is kept until that message is gone, and then
     searched again."""
-    monkeypatch.setattr(ages, "AT_ONCE_MAX", 2)
+    monkeypatch.setattr(message_ages, "AT_ONCE_MAX", 2)
     for key in "abcdefghi":
         await world.put("a", b"x", key=key)
         world.now += 1000

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from spillway.broker.core.limit_parts import pooled_part, weight_of
 from spillway.broker.core.tallies import Tally
-from spillway.broker.runtime import pool
+from spillway.broker.runtime.limits import report_tree
 from spillway.contract.processes import Process, node_of, process_id
 from spillway.peer.v1.share_service_pb2 import PoolRequest
 
@@ -31,7 +31,7 @@ class Tree:
         self.now, self.calls, self.hubs = 100.0, 0, dict.fromkeys(names, "n1")
         context = SimpleNamespace(clock=SimpleNamespace(monotonic=lambda: self.now), instruments=SimpleNamespace(meters=None))
         self.pools = {
-            process_id(node, number): pool.Pool(context, Members(names, node, Process(number, each)),
+            process_id(node, number): report_tree.Pool(context, Members(names, node, Process(number, each)),
                                                 SimpleNamespace(reachable=lambda group, node=node: (self.hubs[node], 1)), self,
                                                 asyncio.Event())
             for node in names for number in range(each)}

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from node_world import payloads
 from raft_world import KEEP_BYTES, SHARD, SYNC_TURNS, Cluster, Replica
-from spillway.broker.runtime.shard import LOG_BYTES_MAX
+from spillway.broker.runtime.replica.shard import LOG_BYTES_MAX
 from spillway.cluster.raft.group import FOLLOWER_ALIVE_SECONDS
 
 PAYLOAD = Random(1).randbytes(64 << 10)

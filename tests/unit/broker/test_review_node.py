@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from google.protobuf.duration_pb2 import Duration
 from node_world import World, field
-from spillway.broker.runtime import leases
+from spillway.broker.runtime.replica import leases
 from spillway.broker.services import meta_leader
 from spillway.cluster.errors import StorageFailed
 from spillway.cluster.machine import ENTRY_BYTES_MAX, Role

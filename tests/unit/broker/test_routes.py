@@ -13,9 +13,9 @@ from spillway.broker.core.message import Message as QueuedMessage
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.policy import Policy, Retention
 from spillway.broker.core.shard import queues
-from spillway.broker.runtime import copier
-from spillway.broker.runtime.calls import Batch
-from spillway.broker.runtime.shard import ShardRuntime
+from spillway.broker.runtime.base.calls import Batch
+from spillway.broker.runtime.replica import outbox_copier
+from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.cluster.machine import Role
 from spillway.v1.message_pb2 import ERROR_CODE_OVER_BUDGET, ERROR_CODE_UNAVAILABLE, Message
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, ProduceRecord
@@ -158,8 +158,8 @@ async def test_a_change_of_leader_makes_no_second_copy_and_loses_none(world: Wor
 async def test_pieces_that_are_lost_on_the_way_are_sent_again(world: World, monkeypatch: pytest.MonkeyPatch, lost: set[int]) -> None:
     """When a piece of the copies is lost on the way, later pieces may still arrive. They are not accepted before the lost one was sent
     again, and none is stored twice."""
-    monkeypatch.setattr(copier, "PIECE_BYTES", 200)
-    monkeypatch.setattr(copier, "RETRY_SECONDS", 0.0)
+    monkeypatch.setattr(outbox_copier, "PIECE_BYTES", 200)
+    monkeypatch.setattr(outbox_copier, "RETRY_SECONDS", 0.0)
     pieces = 0
 
     def lossy(runtime: ShardRuntime) -> Callable[[int, Batch], None]:
@@ -266,14 +266,14 @@ async def test_an_outbox_that_was_put_away_is_still_emptied(world: World, monkey
     """A checkpoint between copying and removing takes the outbox out of memory. It is still emptied afterwards."""
     monkeypatch.setattr(queues, "CACHE_BYTES_MAX", 0)
     world.route("s", "a", "b")
-    copy = copier.Copier._copy
+    copy = outbox_copier.Copier._copy
 
-    async def then_save(self: copier.Copier, messages: list[QueuedMessage]) -> bool:
+    async def then_save(self: outbox_copier.Copier, messages: list[QueuedMessage]) -> bool:
         done = await copy(self, messages)
         for runtime in world.node.shards.values():
             runtime.checkpoint()
         return done
-    monkeypatch.setattr(copier.Copier, "_copy", then_save)
+    monkeypatch.setattr(outbox_copier.Copier, "_copy", then_save)
     call = world.ingest(ProduceRecord(destination="s", message=Message(payload=b"x")))
     await settle_down(world)
     assert call.done.done() and outboxes(world) == 0

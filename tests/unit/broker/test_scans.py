@@ -4,7 +4,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from spillway.broker.runtime.spare_time import AT_ONCE_SECONDS, PAUSES, SCAN_PAGE
+from spillway.broker.runtime.base.spare_time import AT_ONCE_SECONDS, PAUSES, SCAN_PAGE
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import ProduceRecord
 

@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 from node_world import Problem, World, payloads
 from spillway.broker.core.limit_parts import DEMAND_MIN, part_of_limit
 from spillway.broker.core.policy import Limit, Policy, Retention
-from spillway.broker.runtime import gates, peer_reports
+from spillway.broker.runtime.limits import peer_reports
+from spillway.broker.runtime.replica import gates
 from spillway.peer.v1.share_service_pb2 import SharedScope, ShareRequest
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_DOWN
 

@@ -5,7 +5,7 @@ import asyncio
 
 import pytest
 from spillway.broker.errors import Unavailable
-from spillway.broker.runtime.siblings import _Stream
+from spillway.broker.runtime.membership.siblings import _Stream
 from spillway.peer.v1.process_service_pb2 import FollowRequest
 
 

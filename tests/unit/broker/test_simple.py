@@ -6,7 +6,7 @@ import asyncio
 import grpc
 import pytest
 from node_world import Context, Refused, payloads
-from spillway.broker.runtime.calls import Call
+from spillway.broker.runtime.base.calls import Call
 from spillway.broker.services import simple
 from spillway.broker.services.principal import Limits, Principal, enter
 from spillway.broker.services.quotas import Quotas, enter_quota, share_of

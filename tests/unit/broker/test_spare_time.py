@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from node_world import World
 from spillway.broker.core.directory import Target
-from spillway.broker.runtime import reroute
-from spillway.broker.runtime.calls import Batch, Call
-from spillway.broker.runtime.spare_time import AT_ONCE_SECONDS, SpareTime
+from spillway.broker.runtime.base.calls import Batch, Call
+from spillway.broker.runtime.base.spare_time import AT_ONCE_SECONDS, SpareTime
+from spillway.broker.runtime.peers import reroute
 from spillway.broker.services.fanout import FILTERS_MICROSECONDS_MAX, Fanout
 from spillway.broker.serving import intake_of
 from spillway.peer.v1.queue_view_pb2 import ProduceRequestView

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from node_world import World
 from spillway.broker.core.scheduler import Consumer
-from spillway.broker.runtime.consumers import Sink
+from spillway.broker.runtime.base.lease_buffers import Sink
 from spillway.v1.queue_service_pb2 import OUTCOME_RELEASE, LeaseResponse
 
 

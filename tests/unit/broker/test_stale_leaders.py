@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from node_world import World
-from spillway.broker.runtime.calls import Call
+from spillway.broker.runtime.base.calls import Call
 from spillway.cluster.machine import Role
 from spillway.v1.message_pb2 import ERROR_CODE_STALE_TOKEN
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_EXTEND, OUTCOME_RETRY, SETTLEMENT_RESULT_REFUSED, AckRequest, Settlement

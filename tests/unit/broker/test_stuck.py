@@ -13,7 +13,7 @@ from node_world import Context, Refused, World, payloads
 from several_nodes import Peer, finish, service
 from spillway.broker.core import features
 from spillway.broker.core.policy import Policy
-from spillway.broker.runtime import stuck as index
+from spillway.broker.runtime.replica import stuck_queues as index
 from spillway.broker.services import stuck
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_RETRY, OUTCOME_THROTTLED

@@ -3,7 +3,7 @@ from __future__ import annotations
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from spillway.broker.runtime.timers import Timers
+from spillway.broker.runtime.base.timers import Timers
 
 QUEUE = b"d\0t\0k"
 

@@ -9,11 +9,11 @@ from google.protobuf.message import DecodeError
 from spillway.broker.core import entry as e
 from spillway.broker.core.access import Grants, of_patterns
 from spillway.broker.errors import RequestError
-from spillway.broker.runtime.calls import Call
-from spillway.broker.runtime.context import Context
-from spillway.broker.runtime.reroute import NOT_LEADER, Reroute
-from spillway.broker.runtime.shard import ShardRuntime
-from spillway.broker.runtime.shards import Shards
+from spillway.broker.runtime.base.calls import Call
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.peers.reroute import NOT_LEADER, Reroute
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.services.names import duration_ms
 from spillway.contract.limits import DELAY_MS_MAX, SETTLEMENTS_PER_REQUEST_MAX
 from spillway.peer.v1.queue_view_pb2 import AckScope

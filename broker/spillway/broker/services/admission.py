@@ -1,4 +1,4 @@
-"""Sends clients to other nodes while this process's directory may be out of date; `runtime/freshness.py` says when that is.
+"""Sends clients to other nodes while this process's directory may be out of date; `runtime/membership/freshness.py` says when that is.
 
 It comes before tokens are checked: an old directory would call a new token invalid, and clients do not retry that.
 """
@@ -11,8 +11,8 @@ from typing import Any
 
 import grpc
 from spillway.broker.errors import Unavailable
-from spillway.broker.runtime.freshness import STARTING, Freshness
-from spillway.broker.runtime.leaders import WAIT_SECONDS
+from spillway.broker.runtime.membership.freshness import STARTING, Freshness
+from spillway.broker.runtime.peers.leaders import WAIT_SECONDS
 from spillway.broker.services.access import HEALTH, only_reads
 from spillway.broker.services.around import around
 from spillway.broker.services.principal import bears_stored_token

@@ -18,10 +18,10 @@ from spillway.broker.core.queue import Queue
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.scheduler.index import Waiting
 from spillway.broker.core.scheduler.limits import slots
-from spillway.broker.runtime.gates import Closed, Gates, Keeper
-from spillway.broker.runtime.meta import MetaRuntime
-from spillway.broker.runtime.shard import ShardRuntime
-from spillway.broker.runtime.shards import Shards
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.replica.gates import Closed, Gates, Keeper
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.services.failures import told
 from spillway.broker.services.progress import Progress
 from spillway.contract.hashing import PART

@@ -7,15 +7,15 @@ from typing import Any, TypeVar
 
 from spillway.broker.core import directory as d
 from spillway.broker.errors import RequestError, Unavailable
-from spillway.broker.runtime.backup import Backups
-from spillway.broker.runtime.joining import Joining
-from spillway.broker.runtime.leaders import Leaders
-from spillway.broker.runtime.levels import Levels
-from spillway.broker.runtime.links import Links
-from spillway.broker.runtime.members import Members
-from spillway.broker.runtime.node_status import NodeStatus
-from spillway.broker.runtime.placement import Placement
-from spillway.broker.runtime.topology import Topology
+from spillway.broker.runtime.base.topology import Topology
+from spillway.broker.runtime.jobs.backup import Backups
+from spillway.broker.runtime.membership.feature_levels import Levels
+from spillway.broker.runtime.membership.joining import Joining
+from spillway.broker.runtime.membership.placement import Placement
+from spillway.broker.runtime.peers.leaders import Leaders
+from spillway.broker.runtime.peers.links import Links
+from spillway.broker.runtime.peers.members import Members
+from spillway.broker.runtime.peers.node_status import NodeStatus
 from spillway.broker.services.cluster_status import cluster_status
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.names import check_name

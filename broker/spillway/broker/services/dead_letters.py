@@ -9,10 +9,10 @@ import grpc
 from spillway.broker.core import features
 from spillway.broker.core.rows import DEAD, DeadRow, sequence_of
 from spillway.broker.errors import NotFound, RequestError, TooMuch, Unavailable
-from spillway.broker.runtime.budgets import Budgets
-from spillway.broker.runtime.context import Context
-from spillway.broker.runtime.shard import ShardRuntime
-from spillway.broker.runtime.spare_time import SCAN_PAGE
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.spare_time import SCAN_PAGE
+from spillway.broker.runtime.limits.budgets import Budgets
+from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.audit import note
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.names import check_name

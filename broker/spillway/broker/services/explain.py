@@ -11,9 +11,9 @@ from collections.abc import Callable
 from typing import Any
 
 from spillway.broker.core.queue import Queue
-from spillway.broker.runtime.members import Members
-from spillway.broker.runtime.node_status import NodeStatus
-from spillway.broker.runtime.shard import ShardRuntime
+from spillway.broker.runtime.peers.members import Members
+from spillway.broker.runtime.peers.node_status import NodeStatus
+from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.causes import Cause, Causes, command_words, counted
 from spillway.broker.services.cluster_status import resource_problems
 from spillway.broker.services.failures import failure_proto, later

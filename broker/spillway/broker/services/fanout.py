@@ -1,7 +1,7 @@
 """Decides who gets a copy of a message that is produced to the source of a route.
 
 Filters run on the node's only thread, and a request has up to 4096 messages for up to 1024 targets. So filters can be run one by one, in
-`runtime.spare_time`.
+`runtime.base.spare_time`.
 """
 from __future__ import annotations
 

@@ -20,8 +20,8 @@ from spillway.broker.core.rows import DeadRow
 from spillway.broker.core.search import Search, count_ahead, message_in, ways_out
 from spillway.broker.core.shard import SEQUENCE_SHIFT
 from spillway.broker.errors import NotFound, RequestError, Unavailable
-from spillway.broker.runtime.shard import ShardRuntime
-from spillway.broker.runtime.spare_time import SpareTime
+from spillway.broker.runtime.base.spare_time import SpareTime
+from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.explain import Explain
 from spillway.broker.services.failures import told
 from spillway.broker.services.fates import AskedNode, words

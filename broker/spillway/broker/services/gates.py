@@ -12,7 +12,7 @@ from typing import Any
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core.directory import HOLDS_MAX
 from spillway.broker.errors import Unavailable
-from spillway.broker.runtime.gates import Gates
+from spillway.broker.runtime.replica.gates import Gates
 from spillway.broker.services.failures import failure_proto
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.names import check_reason, duration_ms

@@ -3,7 +3,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from spillway.broker.runtime.events import Events
+from spillway.broker.runtime.jobs.incident_events import Events
 from spillway.peer.v1 import incident_service_pb2 as pb
 from spillway.peer.v1 import incident_service_pb2_grpc
 

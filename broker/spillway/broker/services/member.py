@@ -5,12 +5,12 @@ from typing import Any
 
 from spillway.broker.config import is_nowhere, split_address
 from spillway.broker.errors import ConfigError, RequestError
-from spillway.broker.runtime.joining import Joining, said_of
-from spillway.broker.runtime.leaders import Leaders
-from spillway.broker.runtime.levels import Levels
-from spillway.broker.runtime.links import Links
-from spillway.broker.runtime.members import Members
-from spillway.broker.runtime.meta import MetaRuntime
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.membership.feature_levels import Levels
+from spillway.broker.runtime.membership.joining import Joining, said_of
+from spillway.broker.runtime.peers.leaders import Leaders
+from spillway.broker.runtime.peers.links import Links
+from spillway.broker.runtime.peers.members import Members
 from spillway.broker.services.shard_leaders import CALL_SECONDS
 from spillway.broker.services.status import guard
 from spillway.cluster.raft.configuration import NODE_ID_LENGTH_MAX

@@ -5,8 +5,8 @@ import asyncio
 from typing import Any
 
 from spillway.broker.errors import RequestError, Unavailable
-from spillway.broker.runtime.shard import ShardRuntime
-from spillway.broker.runtime.spare_time import SCAN_PAGE
+from spillway.broker.runtime.base.spare_time import SCAN_PAGE
+from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.audit import note
 from spillway.broker.services.failures import failure_proto
 from spillway.broker.services.meta_leader import MetaLeader

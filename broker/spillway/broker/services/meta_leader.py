@@ -12,9 +12,9 @@ import grpc
 from spillway.broker.core.directory import Destination, destination
 from spillway.broker.core.policy import Policy
 from spillway.broker.errors import AlreadyExists, NotFound, RequestError, Unavailable
-from spillway.broker.runtime.leaders import POLL_SECONDS, WAIT_SECONDS, Leaders
-from spillway.broker.runtime.links import Links, PeerLink
-from spillway.broker.runtime.meta import MetaRuntime
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.peers.leaders import POLL_SECONDS, WAIT_SECONDS, Leaders
+from spillway.broker.runtime.peers.links import Links, PeerLink
 from spillway.broker.services.names import check_destination, check_name
 from spillway.broker.services.shard_leaders import CALL_SECONDS
 from spillway.v1 import admin_service_pb2 as pb

@@ -17,9 +17,9 @@ from spillway.broker.core.access import ADMIN
 from spillway.broker.core.queue import Counters
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.errors import RequestError, Unavailable
-from spillway.broker.runtime.gates import Gates
-from spillway.broker.runtime.meta import MetaRuntime
-from spillway.broker.runtime.shard import ShardRuntime
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.replica.gates import Gates
+from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.access import visible
 from spillway.broker.services.names import check_name
 from spillway.broker.services.pages import PAGE_MAX, page_size, token, token_name

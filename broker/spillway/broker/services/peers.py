@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import grpc
-from spillway.broker.runtime.members import Members
+from spillway.broker.runtime.peers.members import Members
 from spillway.broker.services.around import around
 from spillway.broker.services.member import PASSED_ON
 from spillway.broker.services.refusals import Refusals

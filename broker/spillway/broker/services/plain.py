@@ -8,7 +8,7 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-from spillway.broker.runtime.calls import Batch, Call
+from spillway.broker.runtime.base.calls import Batch, Call
 from spillway.contract.hashing import BULK, shards_of
 from spillway.contract.limits import RECORDS_PER_REQUEST_MAX
 

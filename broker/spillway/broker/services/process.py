@@ -4,7 +4,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from spillway.broker.runtime.siblings import Siblings
+from spillway.broker.runtime.membership.siblings import Siblings
 from spillway.broker.services.status import guard
 from spillway.peer.v1 import process_service_pb2 as pb
 from spillway.peer.v1 import process_service_pb2_grpc

@@ -22,16 +22,16 @@ from spillway.broker.core.outbox import OUTBOX, Choice, CopyTo, Promise, encode_
 from spillway.broker.core.policy import UNBOUNDED, Policy
 from spillway.broker.core.settings import BUDGETS
 from spillway.broker.errors import RequestError, Unavailable
-from spillway.broker.runtime.budgets import Budgets
-from spillway.broker.runtime.calls import Batch, Call, joined
-from spillway.broker.runtime.context import Context
-from spillway.broker.runtime.crowding import Crowding
-from spillway.broker.runtime.disk import Disk
-from spillway.broker.runtime.load import Load
-from spillway.broker.runtime.reroute import NOT_LEADER, Reroute
-from spillway.broker.runtime.shards import Shards
-from spillway.broker.runtime.spare_time import SpareTime
-from spillway.broker.runtime.wire import LENGTHS
+from spillway.broker.runtime.base.calls import Batch, Call, joined
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.disk import Disk
+from spillway.broker.runtime.base.lease_frames import LENGTHS
+from spillway.broker.runtime.base.load import Load
+from spillway.broker.runtime.base.spare_time import SpareTime
+from spillway.broker.runtime.limits.budgets import Budgets
+from spillway.broker.runtime.limits.disk_share import Crowding
+from spillway.broker.runtime.peers.reroute import NOT_LEADER, Reroute
+from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.services import plain
 from spillway.broker.services.charges import Charges, Refused
 from spillway.broker.services.fanout import Fanout, dedup_ms_of, filtered_sources

@@ -10,8 +10,8 @@ from spillway.broker.core.deliveries import GENERATION_MS
 from spillway.broker.core.failures import Failure
 from spillway.broker.core.gates import FOR_EVER
 from spillway.broker.core.scheduler import Scheduler
-from spillway.broker.runtime.gates import Gates
-from spillway.broker.runtime.shards import Shards
+from spillway.broker.runtime.replica.gates import Gates
+from spillway.broker.runtime.replica.shards import Shards
 
 MIXED_MS = 2_000  # for this long after a success, a failure is taken as one among successes
 

@@ -21,14 +21,14 @@ from spillway.broker.core.scheduler import Consumer
 from spillway.broker.core.scheduler.flows import Subscription
 from spillway.broker.core.settings import LOGINS
 from spillway.broker.errors import PermissionDenied, RequestError, TooMuch
-from spillway.broker.runtime.calls import Call
-from spillway.broker.runtime.consumers import Sink, session_of
-from spillway.broker.runtime.context import Context
-from spillway.broker.runtime.granting import Granting
-from spillway.broker.runtime.lease_proxy import LeaseProxy, Network
-from spillway.broker.runtime.load import Load
-from spillway.broker.runtime.on_demand import DemandStream, OnDemand
-from spillway.broker.runtime.shards import Shards
+from spillway.broker.runtime.base.calls import Call
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.lease_buffers import Sink, session_of
+from spillway.broker.runtime.base.load import Load
+from spillway.broker.runtime.leasing.granting import Granting
+from spillway.broker.runtime.leasing.on_demand import DemandStream, OnDemand
+from spillway.broker.runtime.peers.lease_proxy import LeaseProxy, Network
+from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.services.access import denied, restricted
 from spillway.broker.services.acks import Acks
 from spillway.broker.services.audit import Audit

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from spillway.broker.runtime.shard import ShardRuntime
-from spillway.broker.runtime.spare_time import SCAN_PAGE
+from spillway.broker.runtime.base.spare_time import SCAN_PAGE
+from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.messages import PEEK_PARTS_MAX
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.pages import no_token, page_size, token, token_bytes

@@ -8,9 +8,9 @@ from typing import NamedTuple
 from spillway.broker.core.rows import DeadRow
 from spillway.broker.core.scopes import tenant_scope_of
 from spillway.broker.errors import TooMuch
-from spillway.broker.runtime.budgets import Budgets
-from spillway.broker.runtime.context import Context
-from spillway.broker.runtime.shard import ShardRuntime
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.limits.budgets import Budgets
+from spillway.broker.runtime.replica.shard import ShardRuntime
 
 SLICE_SECONDS = 0.1
 SLICE_MAX = 1024

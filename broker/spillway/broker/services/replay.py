@@ -15,10 +15,10 @@ from spillway.broker.core.rows import KEPT, KeptRow, numbered_key, sequence_of
 from spillway.broker.core.scopes import tenant_scope_of
 from spillway.broker.core.shard.kept import REPLAYED
 from spillway.broker.errors import RequestError, TooMuch, Unavailable
-from spillway.broker.runtime.budgets import Budgets
-from spillway.broker.runtime.calls import Batch, Call
-from spillway.broker.runtime.context import Context
-from spillway.broker.runtime.disk import Disk
+from spillway.broker.runtime.base.calls import Batch, Call
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.disk import Disk
+from spillway.broker.runtime.limits.budgets import Budgets
 from spillway.broker.services.audit import note
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.names import check_name

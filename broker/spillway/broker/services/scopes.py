@@ -4,7 +4,7 @@ from __future__ import annotations
 from typing import Any
 
 from spillway.broker.core.rows import prefix_end
-from spillway.broker.runtime.shard import ShardRuntime
+from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.contract.hashing import PART, queue_key
 
 

@@ -5,7 +5,7 @@ import itertools
 from collections.abc import Sequence
 
 from spillway.broker.core.access import Grants
-from spillway.broker.runtime.calls import REPETITION, Call
+from spillway.broker.runtime.base.calls import REPETITION, Call
 from spillway.broker.services.produce import Intake
 from spillway.contract.hashing import shards_of
 from spillway.contract.ids import unique_id

@@ -4,8 +4,8 @@ from __future__ import annotations
 from typing import Any
 
 from spillway.broker.core.settings import ALL_TRAITS
-from spillway.broker.runtime.meta import MetaRuntime
-from spillway.broker.runtime.settings import KnownSettings
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.peers.tenant_cache import KnownSettings
 from spillway.broker.services.names import check_destination
 from spillway.broker.services.status import guard
 from spillway.broker.services.values import count

@@ -10,11 +10,11 @@ from typing import Any
 
 import grpc
 from spillway.broker.errors import RequestError, TooMuch, Unavailable
-from spillway.broker.runtime.context import Context
-from spillway.broker.runtime.leaders import Leaders
-from spillway.broker.runtime.links import Links
-from spillway.broker.runtime.shard import ShardRuntime
-from spillway.broker.runtime.shards import Shards
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.peers.leaders import Leaders
+from spillway.broker.runtime.peers.links import Links
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.services.seen import Seen
 
 CALL_SECONDS = 5.0

@@ -3,7 +3,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from spillway.broker.runtime.peer_reports import PeerReports
+from spillway.broker.runtime.limits.peer_reports import PeerReports
 from spillway.peer.v1 import share_service_pb2 as pb
 from spillway.peer.v1 import share_service_pb2_grpc
 

@@ -8,9 +8,9 @@ from typing import Any
 
 from spillway.broker.core.access import LEASE, PRODUCE
 from spillway.broker.errors import RequestError, TooMuch, Unavailable
-from spillway.broker.runtime.context import Context
-from spillway.broker.runtime.leaders import Leaders
-from spillway.broker.runtime.load import Load
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.load import Load
+from spillway.broker.runtime.peers.leaders import Leaders
 from spillway.broker.services.access import denied, restricted
 from spillway.broker.services.acks import Acks
 from spillway.broker.services.audit import Audit

@@ -11,8 +11,8 @@ import grpc
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.scheduler.flows import Subscription
 from spillway.broker.errors import Unavailable
-from spillway.broker.runtime.gates import Gates
-from spillway.broker.runtime.shard import ShardRuntime
+from spillway.broker.runtime.replica.gates import Gates
+from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.failures import failure_proto, later
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.shard_leaders import CALL_SECONDS, SHARDS_METADATA, ShardLeaders, metadata_of, parse_shards

@@ -1,7 +1,7 @@
 """Serves AdminService's calls about stuck queues, whose first message keeps failing: lists them, retries them at once, or dead-letters that
 message.
 
-Each leader answers for its shards, from what it remembers of failures (`runtime.stuck`). So queues that are well need not be looked at.
+Each leader answers for its shards, from what it remembers of failures (`runtime.replica.stuck_queues`). So queues that are well need not be looked at.
 """
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from spillway.broker.core import features
 from spillway.broker.core.entry import DEAD, KEEP, Head
 from spillway.broker.core.queue import Queue
 from spillway.broker.errors import Unavailable
-from spillway.broker.runtime.gates import Gates
-from spillway.broker.runtime.levels import Levels
-from spillway.broker.runtime.shard import ShardRuntime
-from spillway.broker.runtime.stuck import Place
+from spillway.broker.runtime.membership.feature_levels import Levels
+from spillway.broker.runtime.replica.gates import Gates
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.runtime.replica.stuck_queues import Place
 from spillway.broker.services.audit import note
 from spillway.broker.services.failures import failure_proto, told
 from spillway.broker.services.messages import PAGE

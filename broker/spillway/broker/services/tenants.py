@@ -11,7 +11,7 @@ from spillway.broker.core.directory import Destination
 from spillway.broker.core.entry import PutSettings
 from spillway.broker.core.rows import encode_row
 from spillway.broker.errors import RequestError
-from spillway.broker.runtime.settings import KnownSettings
+from spillway.broker.runtime.peers.tenant_cache import KnownSettings
 from spillway.broker.services.audit import note
 from spillway.broker.services.differences import differences
 from spillway.broker.services.endpoints import hide_secrets, no_longer_signed, unreachable

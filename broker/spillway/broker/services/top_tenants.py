@@ -5,7 +5,7 @@ from typing import Any
 
 import grpc
 from spillway.broker.errors import RequestError, Unavailable
-from spillway.broker.runtime.shard import ShardRuntime
+from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.meta_leader import MetaLeader
 from spillway.broker.services.seen import Seen, seen_in
 from spillway.broker.services.shard_leaders import CALL_SECONDS, ShardLeaders

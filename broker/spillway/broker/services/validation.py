@@ -6,7 +6,7 @@ from typing import Any
 
 from spillway.broker.core import directory as d
 from spillway.broker.errors import BrokerError, RequestError, Unavailable
-from spillway.broker.runtime.meta import stored_destination, stored_route
+from spillway.broker.runtime.base.meta_group import stored_destination, stored_route
 from spillway.broker.services.destinations import parse_destination
 from spillway.broker.services.http_target import warnings
 from spillway.broker.services.meta_leader import MetaLeader

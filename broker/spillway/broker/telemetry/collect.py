@@ -14,14 +14,14 @@ from pathlib import Path
 from spillway.broker.core.meter import OUTCOMES, Meter
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.scheduler.flows import INTERNAL
-from spillway.broker.runtime.context import Context
-from spillway.broker.runtime.disk import Disk
-from spillway.broker.runtime.gates import Gates
-from spillway.broker.runtime.leaders import Leaders
-from spillway.broker.runtime.load import Load
-from spillway.broker.runtime.members import Members
-from spillway.broker.runtime.meta import MetaRuntime
-from spillway.broker.runtime.shards import Shards
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.disk import Disk
+from spillway.broker.runtime.base.load import Load
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.peers.leaders import Leaders
+from spillway.broker.runtime.peers.members import Members
+from spillway.broker.runtime.replica.gates import Gates
+from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.telemetry import registry as r
 from spillway.broker.telemetry.fairness import Fairness
 from spillway.broker.telemetry.meters import FIELDS, Meters

@@ -9,9 +9,9 @@ from typing import Any
 import grpc
 from spillway.broker.config import split_address
 from spillway.broker.errors import ConfigError, Unavailable
-from spillway.broker.runtime.context import Context
-from spillway.broker.runtime.links import Links
-from spillway.broker.runtime.members import Members
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.peers.links import Links
+from spillway.broker.runtime.peers.members import Members
 from spillway.broker.telemetry.collect import Collector
 from spillway.contract.cancelling import cancel_all
 from spillway.contract.telemetry.metrics import sample_lines

@@ -10,9 +10,9 @@ import asyncio
 from heapq import heappush, heapreplace, nlargest
 
 from spillway.broker.core.scheduler.flows import INTERNAL
-from spillway.broker.runtime.context import Context
-from spillway.broker.runtime.shard import ShardRuntime
-from spillway.broker.runtime.shards import Shards
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.telemetry.registry import TENANTS_MAX
 
 PAGE = 64  # queues looked at in a row: a fraction of a millisecond

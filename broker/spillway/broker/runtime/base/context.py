@@ -1,0 +1,63 @@
+"""Holds what all parts of a node share: settings, time, chance, policies, and how to ask for a turn."""
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from spillway.broker.config import NodeConfig
+from spillway.broker.core.policy import Policy
+from spillway.broker.core.settings import NO_SETTINGS, Tenancy
+from spillway.broker.runtime.base.idle_timer import Lull
+from spillway.broker.runtime.base.spare_time import SpareTime
+from spillway.broker.telemetry.meters import Meters
+from spillway.broker.telemetry.tracing import Tracing
+from spillway.cluster.clock import Clock
+from spillway.contract.hashing import shard_of
+
+
+class Instruments:
+    """Holds what counts and what traces. Both are None unless a setting asks for them."""
+
+    __slots__ = ("meters", "tracing")
+
+    def __init__(self) -> None:
+        self.meters: Meters | None = None
+        self.tracing: Tracing | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Context:
+    """Holds what all parts of a node share. Each part gets it in its constructor."""
+
+    config: NodeConfig
+    clock: Clock
+    random: Callable[[], float]
+    """Returns a number in [0, 1)."""
+    policy: Callable[[bytes], Policy]
+    """Returns the policy of a destination."""
+    wake: Callable[[int], None]
+    """Asks the Raft host to give a group a turn."""
+    fatal: Callable[[BaseException], None]
+    """Ends the node because of an error."""
+    instruments: Instruments = field(default_factory=Instruments)
+    lull: Lull = field(default_factory=Lull)
+    searches: SpareTime = field(default_factory=lambda: SpareTime(lambda: 0.0))
+    """Paces all scans of backlogs: for ages, lists and dry runs."""
+    tenancy: Callable[[bytes], Tenancy] = NO_SETTINGS.tenancy
+    """Returns how the tenants of a destination differ."""
+    feature: Callable[[int], bool] = lambda level: True
+    """Returns whether the cluster is at a feature level."""
+
+    def now_ms(self) -> int:
+        """Returns milliseconds since 1970: the time that goes into log entries."""
+        return self.clock.unix_ms()
+
+    def shard_of(self, queue: bytes) -> int:
+        """Returns the shard of a queue."""
+        return shard_of(queue, self.config.shards)
+
+    def task_done(self, task: asyncio.Task[None]) -> None:
+        """Ends the node if a task ended with an error. Add it as the task's callback."""
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.fatal(error)

@@ -1,0 +1,1 @@
+"""What a node does beside its traffic: upkeep, backups, and events about incidents."""

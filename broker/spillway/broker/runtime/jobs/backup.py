@@ -1,0 +1,94 @@
+"""Reads the state of a group that this node leads, as of one moment, for a backup.
+
+That moment comes after everything that was acknowledged before the backup was asked for. To be sure, an entry is proposed and committed
+first: a leader that was deposed and does not know it yet never gets that far.
+"""
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.replica.shards import Shards
+from spillway.cluster.errors import StorageFailed
+from spillway.cluster.snapshots import Exporter
+from spillway.cluster.state_store import StateStore
+from spillway.contract.backup import META_GROUP
+from spillway.contract.version import VERSION
+from spillway.v1.cluster_service_pb2 import BackupCluster, BackupResponse
+
+BARRIER_SECONDS = 5.0
+EXPORTS_MAX = 4  # at a time: each keeps the files of its moment from being deleted, and reads as fast as an export may
+STALL_SECONDS = 60.0  # a receiver that takes no chunk for this long loses its export, so that the files can be deleted
+
+
+class Backups:
+    """Serves backups from one node."""
+
+    def __init__(self, context: Context, store: StateStore, meta: MetaRuntime, shards: Shards) -> None:
+        self._context = context
+        self._store = store
+        self._meta = meta
+        self._shards = shards
+        self._open: set[object] = set()  # one object for each export under way
+
+    async def read(self, group: int) -> AsyncIterator[BackupResponse]:
+        """Yields the state of a group that this node leads. Raises Unavailable, also if the receiver takes no part for too long. Ends the
+        node if its state cannot be read."""
+        config = self._context.config
+        if len(self._open) >= EXPORTS_MAX:
+            raise Unavailable(f"node {config.node_id} is sending {EXPORTS_MAX} groups to backups already; try again")
+        place = object()
+        self._open.add(place)
+        exporter: Exporter | None = None
+        loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle | None = None
+        stalled = False
+
+        def give_up() -> None:
+            nonlocal stalled
+            stalled = True
+            self._open.discard(place)
+            if exporter is not None:
+                exporter.close()
+
+        try:
+            exporter = await self._export(group)
+            head = BackupCluster(cluster=config.cluster, shard_count=config.shards, replica_count=config.replicas, version=VERSION)
+            yield BackupResponse(cluster=head)
+            for chunk in exporter:
+                await self._store.pace(len(chunk))
+                timer = loop.call_later(STALL_SECONDS, give_up)
+                yield BackupResponse(chunk=chunk)
+                timer.cancel()
+            if stalled:
+                raise Unavailable(f"nothing was taken for {STALL_SECONDS:.0f} s")
+        except StorageFailed as error:
+            self._context.fatal(error)
+            raise Unavailable("this node cannot read its state") from None
+        finally:
+            if timer is not None:
+                timer.cancel()
+            self._open.discard(place)
+            if exporter is not None:
+                exporter.close()
+
+    async def _export(self, group: int) -> Exporter:
+        if group == META_GROUP:
+            await self._meta.barrier()
+            return self._store.exporter(group)
+        shard = self._shards.get(group)
+        if shard is None:
+            raise Unavailable(f"this node has no replica of shard {group}")
+        try:
+            async with asyncio.timeout(BARRIER_SECONDS):
+                await shard.barrier()
+        except TimeoutError:
+            raise Unavailable(f"shard {group} has no quorum") from None
+        if self._shards.get(group) is not shard:
+            raise Unavailable(f"the replica of shard {group} left this node")
+        if shard.needs_checkpoint():
+            shard.checkpoint()
+        return self._store.exporter(group)

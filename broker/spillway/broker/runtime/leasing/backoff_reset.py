@@ -1,0 +1,32 @@
+"""Ends the backoffs of tenants that have a new endpoint, in the shards that this process leads: the failures were those of the old one."""
+from __future__ import annotations
+
+import asyncio
+
+from spillway.broker.core.entry import KEEP, Head
+from spillway.broker.core.scopes import destination_of, tenant_scope_of
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.runtime.replica.shards import Shards
+
+PAGE = 128  # queues that are opened before others get a turn
+
+
+async def end_backoffs(context: Context, shards: Shards, scopes: set[bytes]) -> None:
+    """Does for these tenants (`destination NUL tenant`) what RetryStuckQueues does. A shard that changes hands meanwhile keeps its
+    backoffs."""
+    for destination in sorted(set(map(destination_of, scopes))):
+        for shard in shards.led():
+            names = [name for name in shard.stuck.names(destination + b"\0") if tenant_scope_of(name) in scopes]
+            for at in range(0, len(names), PAGE):
+                await _end_in(context, shard, names[at:at + PAGE])
+
+
+async def _end_in(context: Context, shard: ShardRuntime, names: list[bytes]) -> None:
+    if not shard.leading:
+        return
+    state, now = shard.state, context.now_ms()
+    ended = [shard.chores.treat_head(Head(name, KEEP, state.head_sequence(queue), "")) for name in names
+             if (queue := state.open(name)) is not None and queue.attempts and not queue.token and queue.not_before > now]
+    context.wake(shard.number)
+    await asyncio.gather(*ended, asyncio.sleep(0), return_exceptions=True)

@@ -1,0 +1,111 @@
+"""Turns a pick into a bundle: leases of many queues of its tenant, for a consumer that sends batches.
+
+A batch fills here, before anything is leased. So a tenant that waits for more messages holds no lease, and no slot of a dispatcher.
+"""
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from spillway.broker.core.queue import Queue
+from spillway.broker.core.scheduler import Pick, Scheduler
+from spillway.broker.core.scheduler.flows import BundleDemand
+from spillway.broker.runtime.base.lease_buffers import Sink
+from spillway.broker.runtime.leasing.runs import Runs
+from spillway.broker.runtime.replica.bundle import Bundle
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.runtime.replica.shards import Shards
+
+BUNDLE_BYTES = 2 << 20  # the most in a bundle of several batches
+WORK_MAX = 2048  # for one bundle; see Runs.work
+LOOK_MS_MIN, LOOK_MS_MAX = 20, 5000  # between looks at a batch that fills; the time doubles
+
+
+class _Part(NamedTuple):
+    shard: ShardRuntime
+    queue: Queue
+    messages: int
+    size: int
+
+
+class Bundling:
+    """Works for all shards that this node leads."""
+
+    def __init__(self, scheduler: Scheduler, runs: Runs, shards: Shards, shard_of: Callable[[bytes], ShardRuntime | None]) -> None:
+        """`shard_of` returns the shard of a queue if this node leads it, and gives that a turn."""
+        self._scheduler = scheduler
+        self._runs = runs
+        self._shards = shards
+        self._shard_of = shard_of
+
+    def grant(self, pick: Pick, demand: BundleDemand, now: int, deadline: int) -> None:
+        """Proposes the leases of a bundle, or lets its tenant wait for more messages."""
+        parts, full = self._gather(pick, demand, now)
+        if not parts:
+            return
+        if not full and demand.wait_ms:
+            policy = pick.tenant.destination.policy
+            waited = now - min([_due_ms(part.queue) for part in parts])
+            left = min([demand.wait_ms - waited, *[at - now for part in parts for at in _half_lives(part, policy.ttl_ms)]])
+            if left > 0 and waited > -demand.wait_ms:  # a clock that was set back must not stop the tenant
+                until = now + min(left, LOOK_MS_MAX, max(LOOK_MS_MIN, waited))
+                self._scheduler.put_off(pick, [part.queue.key for part in parts], until)
+                return
+
+        self._scheduler.charge(pick, sum([part.messages for part in parts]), sum([part.size for part in parts]), now)
+        sink = pick.consumer.sink
+        assert isinstance(sink, Sink)
+        bundle = Bundle(pick, sink, len(parts), self._scheduler, self._shards.release)
+        for shard, queue, messages, _ in parts:
+            queue.granting = True
+            shard.grant(pick.part(queue.key, bundle), messages, deadline)
+
+    def _gather(self, pick: Pick, demand: BundleDemand, now: int) -> tuple[list[_Part], bool]:
+        """Takes queues of the pick's tenant. Returns what could be leased of each, and whether it is no use to wait for more."""
+        runs, policy, wanted = self._runs, pick.tenant.destination.policy, pick.tenant.settings.filter
+        messages_max = _messages_max(pick, demand)
+        depth = max(1, messages_max // demand.messages) if demand.one_per_queue else messages_max
+        bytes_max = max(demand.size, min(demand.size * demand.batches, BUNDLE_BYTES))
+        work_max = runs.work + WORK_MAX
+        parts: dict[bytes, _Part] = {}
+        messages = size = 0
+
+        name: bytes | None = pick.queue
+        while name is not None:
+            runs.work += 1
+            shard = self._shard_of(name)
+            if shard is not None and name not in parts and (queue := shard.open_stored(name)) is not None:
+                # With one message of each queue in a batch, the first queues must leave room for the others.
+                room = bytes_max // demand.messages if demand.one_per_queue else bytes_max - size
+                count, length = runs.of(shard, queue, policy, wanted, min(depth, messages_max - messages), room, now)
+                if count:
+                    parts[name] = _Part(shard, queue, count, length)
+                    messages += count
+                    size += length
+            if len(parts) >= demand.messages or messages >= messages_max or size >= bytes_max or runs.work >= work_max:
+                return list(parts.values()), True
+            name = self._scheduler.another_of(pick)
+        return list(parts.values()), messages >= demand.messages or size >= demand.size
+
+
+def _messages_max(pick: Pick, demand: BundleDemand) -> int:
+    """Returns how many messages a bundle may have. Under a rate limit it may borrow up to a burst, or batches would shrink to single
+    messages as the tokens trickle in."""
+    if pick.probe:
+        return 1
+    tenant = pick.tenant
+    borrowed = min([demand.messages, *[int(bucket.burst) for bucket in (tenant.bucket, tenant.destination.bucket) if bucket is not None]])
+    return min(demand.messages * (1 if tenant.settings.filter else demand.batches), max(pick.messages_max, borrowed))
+
+
+def _due_ms(queue: Queue) -> int:
+    """Returns since when the head of a queue could have been delivered."""
+    head = queue.front[0]
+    return max(head.enqueue_ms, head.deliver_ms, queue.not_before)
+
+
+def _half_lives(part: _Part, ttl_ms: int) -> list[int]:
+    """Returns the times at which messages have used half of their time to live."""
+    messages = part.queue.front[:part.messages]
+    own = [(message.enqueue_ms + message.expire_ms) // 2 for message in messages if message.expire_ms]
+    return [*own, messages[0].enqueue_ms + ttl_ms // 2] if ttl_ms else own

@@ -1,0 +1,234 @@
+"""Grants leases: decides in each turn of the node which queue goes to which consumer.
+
+A turn applies entries first, then chooses the messages of the next entries (`pacing`), then grants, and then collects the entries. So what
+became ready in a turn is granted in the same turn, and a new queue in the entry that creates it (`arrivals`).
+"""
+from __future__ import annotations
+
+from spillway.broker.core.outbox import OUTBOX
+from spillway.broker.core.policy import Policy
+from spillway.broker.core.scheduler import Pick, Scheduler
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.lease_buffers import LeaseStreams, is_over, stream_of
+from spillway.broker.runtime.base.timers import Timers
+from spillway.broker.runtime.leasing.bundling import Bundling
+from spillway.broker.runtime.leasing.credit_hints import Hints
+from spillway.broker.runtime.leasing.on_demand import OnDemand
+from spillway.broker.runtime.leasing.pacing import Pacing
+from spillway.broker.runtime.leasing.runs import Runs
+from spillway.broker.runtime.replica.gates import GATE, Gates
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.runtime.replica.shards import Shards
+from spillway.contract.hashing import shard_of
+from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
+
+PICKS_PER_TURN_MAX = 512  # leases granted in one turn: a turn stays a few milliseconds
+PICKS_IN_A_ROW = 16  # of them for one subscription before the next one gets some
+REBUILD_PER_TURN = 2048  # queues that a new leader schedules per turn
+FOLLOW_SECONDS, FOLLOW_REST = 0.002, 20  # an update of the scheduler that takes longer is followed by a rest of this many times its length
+TIMERS_PER_TICK_MAX = 2048  # many may be due at one moment, midnight for one; the rest follows a tick later
+NO_STREAM = 1 << 64  # higher than the number of any stream
+
+
+class Granting:
+    """Works for all shards that this node leads."""
+
+    def __init__(self, context: Context, scheduler: Scheduler, shards: Shards, unscheduled: list[ShardRuntime], timers: Timers,
+                 gates: Gates, on_demand: OnDemand) -> None:
+        """`unscheduled`: see shard.Surroundings."""
+        self._context = context
+        self._scheduler = scheduler
+        self._shards = shards
+        self._unscheduled = unscheduled
+        self._timers = timers
+        self._gates = gates
+        self._on_demand = on_demand
+        self._shard_count = context.config.shards
+        self._policy_of = context.policy
+        self._pacing = Pacing()
+        self._runs = Runs(timers)
+        self._bundling = Bundling(scheduler, self._runs, shards, self._shard_of)
+        self._behind = False  # the last turn made as many picks as it may
+        self._proposing: dict[int, ShardRuntime] = {}  # shards that got something for their next entry in this turn
+        self.lease_streams = LeaseStreams()
+        self.hints = Hints()
+        self._policies: dict[bytes, Policy] = {}  # those that the scheduler uses
+        self.meta_changed = True
+        """Whether destinations or operators' gates have changed since the scheduler was last told."""
+        self._follow_after = 0.0  # monotonic time before which the scheduler is not told again
+
+    def take_turn(self) -> list[int]:
+        """Tells the scheduler what is new, then grants as long as there are credit and work. Returns the shards that may have
+        something new to propose."""
+        if self.meta_changed and self._context.clock.monotonic() > self._follow_after:
+            self.follow_meta()
+        if self._unscheduled:
+            self._schedule_some()
+
+        now = self._context.now_ms()
+        filling = [shard for shard in self._shards.values() if shard.filling]
+        if self._pacing.stage(filling, now, self._behind):
+            self._shards.take_turn()
+        self._proposing = {shard.number: shard for shard in filling}
+        if not self._shards.stopping and not self._shards.outdated:
+            if filling and self._somebody_waits():
+                for shard in filling:
+                    shard.foresee()
+            self.hints.look(now)
+            self._pick_some(now)
+            self.hints.follow(now)
+            self._on_demand.follow(now)
+        return list(self._proposing)
+
+    def _somebody_waits(self) -> bool:
+        """Returns whether any consumer has credit left, or may ask for leases."""
+        scheduler = self._scheduler
+        return bool(scheduler.demands) or any(one.free > 0 and not one.internal for one in scheduler.subscriptions.values())
+
+    def _pick_some(self, now: int) -> None:
+        """Makes some picks for each subscription in turn, up to what a turn may take. Picks that come to nothing count, too: after a burst
+        of delayed messages there may be a million of them."""
+        scheduler = self._scheduler
+        subscriptions = scheduler.subscriptions
+        runs = self._runs
+        runs.work = 0
+        self._behind = False
+        scheduler.wake_due(now)
+        waiting = [s for s in (*subscriptions.values(), *scheduler.stirred) if s.round and s.heap]
+
+        while waiting:
+            hungry = []
+            for subscription in waiting:
+                if runs.work >= PICKS_PER_TURN_MAX:  # the next turn goes on from here
+                    self._behind = True
+                    self._shards.take_turn()
+                    return
+                enough = runs.work + PICKS_IN_A_ROW
+                while runs.work < enough:
+                    pick = scheduler.pick(subscription, now)
+                    if pick is None:
+                        break
+                    runs.work += 1
+                    self._grant(pick, now)
+                else:
+                    hungry.append(subscription)
+                    scheduler.put_last(subscription)
+            waiting = hungry
+
+    def _shard_of(self, queue: bytes) -> ShardRuntime | None:
+        """Returns the shard of a queue if this node leads it, and notes that it may have something to propose."""
+        number = shard_of(queue, self._shard_count)
+        shard = self._proposing.get(number)
+        if shard is None and (shard := self._shards.leading(number)) is not None:
+            self._proposing[number] = shard
+        return shard
+
+    def _grant(self, pick: Pick, now: int) -> None:
+        """Proposes a lease of the picked queue, if that can be leased."""
+        name, consumer = pick.queue, pick.consumer
+        policy = self._policy_of(pick.tenant.destination.name)
+        deadline = now + min(consumer.lease_ms or policy.lease_ms, policy.lease_ms_max)
+        if consumer.bundle is not None:
+            self._bundling.grant(pick, consumer.bundle, now, deadline)
+            return
+        shard = self._shard_of(name)
+        if shard is None:
+            return
+
+        want = 1 if pick.probe else min(policy.run_messages_max, pick.messages_max)
+        if consumer.run_messages_max:
+            want = min(want, consumer.run_messages_max)
+        if not pick.subscription.on_demand:
+            want = min(want, consumer.messages)
+        bytes_max = min(consumer.bytes, FRAME_BYTES_SOFT_MAX)
+
+        arrival, wanted = shard.arrivals.get(name), pick.tenant.settings.filter
+        if arrival is not None and not wanted:
+            if arrival.granting:
+                return
+            arrival.granting = True
+            messages, size = arrival.run(want, bytes_max)
+        else:
+            queue = shard.open_stored(name)
+            if queue is None:
+                return
+            messages, size = self._runs.of(shard, queue, policy, wanted, want, bytes_max, now)
+            if not messages:
+                return
+            queue.granting = True
+
+        self._scheduler.charge(pick, messages, size, now)
+        shard.grant(pick, messages, deadline)
+
+    def _schedule_some(self) -> None:
+        """Tells the scheduler some of the queues of shards that this node has come to lead."""
+        unscheduled = self._unscheduled
+        budget = REBUILD_PER_TURN
+        now = self._context.now_ms()
+
+        while unscheduled and budget:
+            shard = unscheduled[0]
+            source = shard.rebuild
+            if source is None:
+                unscheduled.pop(0)
+                continue
+            for name, not_before in source:
+                if name == OUTBOX:
+                    shard.copier.wake()
+                elif not_before > now:
+                    self._timers.add(not_before, shard.number, name)
+                else:
+                    self._scheduler.add(name)
+                budget -= 1
+                if not budget:
+                    break
+            else:
+                shard.rebuild = iter(())
+                unscheduled.pop(0)
+
+        if unscheduled:
+            self._context.wake(unscheduled[0].number)
+
+    def follow_meta(self) -> None:
+        """Tells the scheduler which destinations' policies and which operators' gates have changed. It looks at all destinations that the
+        scheduler has. So with very many of them, a storm of changes is followed in few steps, not one by one."""
+        self.meta_changed = False
+        clock = self._context.clock
+        begin = clock.monotonic()
+        self._gates.follow_operators()
+        policies = {}
+        for name in self._scheduler.destinations:
+            policy = policies[name] = self._context.policy(name)
+            if self._policies.get(name) is not policy:
+                self._scheduler.policy_changed(name)
+                self._on_demand.changed(name)
+        self._policies = policies
+        now = clock.monotonic()
+        self._follow_after = now + FOLLOW_REST * (now - begin) if now - begin > FOLLOW_SECONDS else 0.0
+
+    def fire_timers(self, now: int) -> None:
+        """Gives queues and gates that are due back to the scheduler, a limited number at a time."""
+        for number, name in self._timers.pop_due(now, TIMERS_PER_TICK_MAX):
+            if number == GATE:
+                self._gates.due(name, now)
+                continue
+            shard = self._shards.get(number)
+            if shard is not None and shard.leading:
+                self._scheduler.add(name)
+                self._context.wake(number)
+
+    # Consumers that are gone
+
+    def release_lost(self, session: str, stream: int, open_: set[int], held: set[tuple[int, int]]) -> None:
+        """Gives back leases of a session that its consumer does not have, and that can no longer reach it. These were granted over a
+        stream before `stream` that is not among the open ones."""
+        for shard in self._shards.led():
+            for token, queue in shard.state.leases.items():
+                if (queue.consumer.startswith(session) and (shard.number, token) not in held
+                        and (of := stream_of(queue.consumer, session)) is not None and is_over(of, stream, open_)):
+                    shard.release_lease(token)
+                    self._context.wake(shard.number)
+
+    def release_all(self, session: str) -> None:
+        """Gives back all leases of a session."""
+        self.release_lost(session, NO_STREAM, set(), set())

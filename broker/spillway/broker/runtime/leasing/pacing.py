@@ -1,0 +1,56 @@
+"""Decides how many of the waiting messages each shard stores in this turn of the node.
+
+A turn and an entry cost nearly the same however little they carry, so a flood is cheapest in few large ones. But everybody waits for the
+turn under way. Two rules serve both:
+
+- Shards take turns to store a flood, each a large piece. Light streams do not wait for that: their messages are stored in every turn.
+- Turns are short while somebody sends small requests, and long while there are only floods.
+
+Nothing waits for a timer, or for more to come.
+"""
+from __future__ import annotations
+
+from spillway.broker.runtime.replica.shard import ShardRuntime
+
+TURN_BYTES = 128 << 10  # of floods in a short turn, and as much of light streams: bounds what a flood adds to others' latency
+LONG_TURN = 4  # a long turn takes this many times as much
+SHORT_MS = 10_000  # turns are short for this long after a small request
+
+
+class Pacing:
+    """Works for all shards that this node leads."""
+
+    def __init__(self) -> None:
+        self._pieces = 0
+        self._served: dict[int, int] = {}  # shard -> number of its last large piece
+        self._short_until = 0
+
+    def stage(self, shards: list[ShardRuntime], now: int, behind: bool) -> bool:
+        """Fills the next entries of shards that have messages and no entry in flight. Returns whether some got nothing, and need another
+        turn. `behind`: the last turn could not grant all that consumers wait for, so more messages would only pile up."""
+        for shard in shards:
+            if shard.hurried:
+                shard.hurried = False
+                self._short_until = now + SHORT_MS
+
+        left = TURN_BYTES if behind or now < self._short_until else TURN_BYTES * LONG_TURN
+        least = left // 4  # a smaller piece is not worth an entry
+        again = False
+        for shard in self._in_turn(shards):
+            inbox = shard.inbox
+            if left > least:
+                before = inbox.size
+                shard.staged = inbox.take(left)
+                left -= before - inbox.size
+                self._pieces += 1
+                self._served[shard.number] = self._pieces
+            else:
+                shard.staged = inbox.take_light(TURN_BYTES // len(shards))
+                again = again or not shard.staged
+        return again
+
+    def _in_turn(self, shards: list[ShardRuntime]) -> list[ShardRuntime]:
+        """Puts the shard first that has waited longest. Going round would pass over one that is always in flight when its turn comes."""
+        if len(shards) < 2:
+            return shards
+        return sorted(shards, key=lambda shard: self._served.get(shard.number, 0))

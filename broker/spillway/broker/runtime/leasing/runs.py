@@ -1,0 +1,94 @@
+"""Decides which messages at the head of a picked queue may go out together, by their times and by their tenant's filter."""
+from __future__ import annotations
+
+from spillway.broker.core.entry import DEAD, Head
+from spillway.broker.core.filters import FilterError, compile_filter
+from spillway.broker.core.message import count_before
+from spillway.broker.core.policy import Policy
+from spillway.broker.core.queue import Queue
+from spillway.broker.runtime.base.timers import Timers
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.contract.hashing import PART
+from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
+from spillway.contract.text import printable
+from spillway.v1.message_pb2 import Message
+
+UNWANTED_MAX = 64  # messages of a queue that are filtered out at a time
+PICK_MICROSECONDS = 40  # a filter of this cost is as much work as a pick
+
+
+class Runs:
+    """Looks at queues. If nothing of one may go out, it sees to it that the queue comes back to the scheduler later."""
+
+    def __init__(self, timers: Timers) -> None:
+        self._timers = timers
+        self.work = 0
+        """What this turn has cost so far, counted in picks."""
+
+    def of(self, shard: ShardRuntime, queue: Queue, policy: Policy, wanted: str, want: int, bytes_max: int, now: int) -> tuple[int, int]:
+        """Returns how many messages go out together, from 0 up to `want`, and their size. `wanted` is the tenant's filter."""
+        if queue.token or queue.granting or not self._is_due(shard, queue, policy, want, now):
+            return 0, 0
+        if wanted:
+            want = self._passing(shard, queue, wanted, want, policy.discard)
+        return _run(queue, want, bytes_max, now) if want else (0, 0)
+
+    def _is_due(self, shard: ShardRuntime, queue: Queue, policy: Policy, want: int, now: int) -> bool:
+        """Loads the first messages of a queue, and returns whether they may go out now. If not, sees to it that the queue comes back."""
+        front = queue.front
+        if len(front) < want and (queue.cold or not front):
+            shard.state.ensure(queue, want, FRAME_BYTES_SOFT_MAX)  # no run is longer
+            front = queue.front
+
+        if (policy.ttl_ms or front[0].expire_ms) and shard.chores.trim(queue, policy, now):
+            return False  # the queue is ready again once these messages are gone
+        due = max(queue.not_before, front[0].deliver_ms)
+        if due > now:
+            self._timers.add(due, shard.number, queue.key)
+        return due <= now
+
+    def _passing(self, shard: ShardRuntime, queue: Queue, wanted: str, want: int, discard: bool) -> int:
+        """Returns how many of the first `want` messages pass a filter in a row. Proposes to remove those at the head that do not."""
+        _, tenant, key = queue.key.partition(PART)[0].decode().split("\0")
+        passing = unwanted = 0
+        try:
+            test = compile_filter(wanted)
+            self.work += test.unpaid // PICK_MICROSECONDS
+            test.unpaid = 0
+            for stored in queue.front:
+                message = Message.FromString(stored.body)
+                passes = test.matches(message.headers, tenant, key, message.id)
+                self.work += test.cost // PICK_MICROSECONDS
+                if unwanted if passes else passing:
+                    break
+                passing += passes
+                unwanted += not passes
+                if passing == want or unwanted == UNWANTED_MAX:
+                    break
+        except FilterError as error:
+            if not passing and discard:
+                unwanted += 1
+            elif not passing and not unwanted:
+                shard.chores.treat_head(Head(queue.key, DEAD, queue.front[0].sequence, printable(f"the tenant's filter fails: {error}")))
+
+        if unwanted:
+            shard.chores.filter_out(queue, unwanted)
+        return passing
+
+
+def _run(queue: Queue, want: int, bytes_max: int, now: int) -> tuple[int, int]:
+    """Returns how many messages at the head of a queue go out together, up to `want`, and their size. The first one always goes, however
+    large it is."""
+    front = queue.front
+    size = len(front[0].body)
+    messages = 1
+    if want > 1 and len(front) > 1:
+        if queue.gap is not None and front[0].sequence < queue.gap.last:  # the next run says what is missing before it
+            want = min(want, count_before(front, queue.gap.last))
+        for message in front[1:want]:
+            size += len(message.body)
+            if size > bytes_max or message.deliver_ms > now or 0 < message.expire_ms <= now:
+                size -= len(message.body)
+                break
+            messages += 1
+    return messages, size

@@ -1,0 +1,1 @@
+"""Budgets and limits that hold across the cluster, and the reports by which processes share them."""

@@ -1,0 +1,81 @@
+"""Knows how many bytes this node has of destinations and tenants with cluster-wide limits or budgets, and how old their oldest message
+is."""
+from __future__ import annotations
+
+from spillway.broker.core.policy import UNBOUNDED, UNLIMITED, Policy
+from spillway.broker.core.settings import AGES, BUDGETS, LIMITS
+from spillway.broker.runtime.base.idle_timer import Lull
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.base.spare_time import SCAN_PAGE, SpareTime
+from spillway.broker.runtime.replica.shards import Shards
+
+AGES_SECONDS = 1.0
+
+
+def is_shared(policy: Policy) -> bool:
+    """Returns whether a policy has limits or budgets that apply to the whole cluster."""
+    return (policy.limit != UNLIMITED or policy.tenant_limit != UNLIMITED or policy.retention != UNBOUNDED
+            or policy.tenant_retention != UNBOUNDED or bool(policy.tenants) or bool(policy.adaptive.pinned))
+
+
+def has_age(policy: Policy) -> bool:
+    """Returns whether a policy has a budget of age."""
+    return bool(policy.retention.age_ms_max or policy.tenant_retention.age_ms_max
+                or any(t.retention is not None and t.retention.age_ms_max for t in policy.tenants.values()))
+
+
+class Holdings:
+    """Looks at the shards that this node leads. Scopes are `destination` and `destination NUL tenant`."""
+
+    def __init__(self, shards: Shards, meta: MetaRuntime, spare_time: SpareTime) -> None:
+        self._spare_time = spare_time
+        self._shards = shards
+        self._meta = meta
+        self.oldest: dict[bytes, int] = {}
+        """When the oldest message of a scope came, in ms since 1970, as of the last look; only where there is a budget of age."""
+        self._shared: list[tuple[bytes, Policy]] = []
+        self._revision = -1
+
+    def shared(self) -> list[tuple[bytes, Policy]]:
+        """Returns the destinations whose limits or budgets apply to the whole cluster, with their policies."""
+        if self._revision != self._meta.revision:
+            self._revision = self._meta.revision
+            self._shared = [(d.name.encode(), d.policy) for d in self._meta.directory.destinations.values()
+                            if d.traits & (LIMITS | BUDGETS) or is_shared(d.policy)]
+        return self._shared
+
+    def size(self, scope: bytes) -> int:
+        """Returns the bytes of a scope's messages."""
+        states = [shard.state for shard in self._shards.led()]
+        if b"\0" in scope:
+            return sum(state.tenant(scope)[1] for state in states)
+        return sum(state.counters[scope].size for state in states if scope in state.counters)
+
+    async def watch_ages(self, lull: Lull) -> None:
+        """Keeps `oldest` up to date."""
+        while True:
+            await lull.pause(AGES_SECONDS)
+            await self.look_at_ages()
+
+    async def look_at_ages(self) -> None:
+        """Finds the oldest message of every scope with a budget of age, among all its queues, some at a time."""
+        found: dict[bytes, int] = {}
+        for name, policy in self.shared():
+            if not has_age(policy) and not self._meta.tenancy(name).traits & AGES:
+                continue
+            prefix = name + b"\0"
+            for shard in list(self._shards.values()):
+                start = b""
+                while shard.leading:
+                    async with self._spare_time.page():
+                        names = shard.state.queue_names(prefix, start, SCAN_PAGE) if shard.leads() else []
+                        for queue in names:
+                            head = shard.state.head_ms(queue)
+                            scope = queue[:queue.index(b"\0", len(prefix))]
+                            for key in (name, scope):
+                                if head and head < found.get(key, 1 << 62):
+                                    found[key] = head
+                    if len(names) < SCAN_PAGE:
+                        break
+                    start = names[-1] + b"\0"
+        self.oldest = found

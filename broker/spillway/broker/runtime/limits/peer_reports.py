@@ -1,0 +1,267 @@
+"""Tells the other nodes about destinations whose queues they share, several times a second: bytes and ages (for budgets), demand (for
+limits), and closed gates. All of it is a hint. What must survive is in the shards and in the meta group.
+
+Reports are always a little late. So a budget may be exceeded by what comes in between two of them. A limit, which is divided by demand, may
+be exceeded while demand moves between nodes. A node that has not heard from another one for a while forgets what it told.
+
+Reports travel through the `pool`. Below feature level LARGE, every node calls every other one instead.
+"""
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+
+import grpc
+from spillway.broker.core import features, tallies
+from spillway.broker.core.limit_parts import NOBODY, TenantParts, part_of_limit, pooled_part, weight_of
+from spillway.broker.core.policy import UNLIMITED, Adaptive, Policy
+from spillway.broker.core.scheduler import Scheduler
+from spillway.broker.core.settings import LIMITS
+from spillway.broker.core.tallies import Tallies, Tally
+from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.limits.backlog_sizes import Holdings
+from spillway.broker.runtime.limits.report_tree import Pool
+from spillway.broker.runtime.peers.links import Links
+from spillway.broker.runtime.peers.members import Members
+from spillway.broker.runtime.replica.gates import Gates
+from spillway.peer.v1.share_service_pb2 import SharedScope, ShareRequest, ShareResponse
+
+SHARE_SECONDS, SHARE_SECONDS_MAX = 0.25, 1.0
+PAGE = 500  # destinations looked at before others get a turn
+FORGET_MS = 3_000  # without news of a node
+ASKED_MAX = 4_096  # tenants whose bytes the others are asked for
+HUB_SECONDS_MAX = 5.0  # between rounds at the hub, which adds up the reports of all nodes
+
+
+class _Report:
+    """Holds what another node told last."""
+
+    __slots__ = ("at_ms", "number", "scopes")
+
+    def __init__(self) -> None:
+        self.number = 0
+        self.at_ms = 0
+        self.scopes: Tallies = {}
+
+
+class _Question:
+    """Holds the bytes that a tenant has on other nodes, as long as somebody wants to know them."""
+
+    __slots__ = ("answers", "wanted_ms")
+
+    def __init__(self) -> None:
+        self.wanted_ms = 0
+        self.answers: dict[str, tuple[int, int]] = {}  # node -> (bytes, when it said so)
+
+
+class PeerReports:
+    """Makes the reports of this process, and acts on those of the others."""
+
+    def __init__(self, context: Context, holdings: Holdings, scheduler: Scheduler, gates: Gates, members: Members, links: Links,
+                 news: asyncio.Event, pool: Pool, pooled: Callable[[], bool]) -> None:
+        """`news`: is set when the others should hear something soon. `pooled`: returns whether all nodes use the pool."""
+        self.pool = pool
+        self._pooled = pooled
+        self._tenants = TenantParts()
+        self._others: Tallies = {}  # all other processes together, by the pool
+        self._context = context
+        self._holdings = holdings
+        self._scheduler = scheduler
+        self._gates = gates
+        self._members = members
+        self._links = links
+        self._news = news
+        self._number = context.now_ms()  # higher than before any restart
+        self._reports: dict[str, _Report] = {}
+        self._questions: dict[bytes, _Question] = {}
+        self._calls: dict[str, asyncio.Task[None]] = {}
+        self._nothing_said_at = -math.inf  # when the last report without news went out; -inf: the last one had some
+
+    # What is elsewhere
+
+    def _current(self, now: int) -> Iterator[Tallies]:
+        if self._pooled():
+            yield self._others
+            return
+        for report in self._reports.values():
+            if now - report.at_ms < FORGET_MS:
+                yield report.scopes
+
+    def size(self, scope: bytes, now: int) -> int:
+        """Returns the bytes of a scope on all other nodes. Of a tenant it is 0 at first: then the others are asked."""
+        told = sum(report[scope].size for report in self._current(now) if scope in report)
+        if b"\0" not in scope:
+            return told
+        question = self._questions.get(scope)
+        if question is None:
+            if len(self._questions) < ASKED_MAX and len(self._members.processes) > 1:
+                question = self._questions[scope] = _Question()
+                question.wanted_ms = now
+                self._news.set()
+            return told
+        question.wanted_ms = now
+        return told or sum(size for size, at in question.answers.values() if now - at < FORGET_MS)
+
+    def oldest(self, scope: bytes, now: int) -> int:
+        """Returns when the oldest message of a scope came, in ms since 1970, among those on other nodes; 0 if none is known."""
+        ages = [told.oldest_ms for report in self._current(now) if (told := report.get(scope)) is not None]
+        return min((age for age in ages if age), default=0)
+
+    # The exchange
+
+    async def tally(self) -> Tallies:
+        """Returns what this process tells the others now. Lets others have a turn now and then."""
+        own: Tallies = {}
+        demands: dict[bytes, dict[bytes, int]] = {}
+        processes = len(self._members.processes)
+        for i, (name, policy) in enumerate(self._holdings.shared()):
+            if i % PAGE == PAGE - 1:
+                await asyncio.sleep(0)
+            size, demand = self._holdings.size(name) if policy.retention.bytes_max else 0, math.ceil(self._scheduler.demand(name))
+            if size or demand:
+                weight = demand and weight_of(demand, self._others.get(name, NOBODY), processes)
+                own[name] = Tally(size, 0, demand, weight)
+            if self._divides_by_tenant(name, policy):
+                demands[name] = self._scheduler.tenant_demands(name, self._tenants.elsewhere.get(name, ()), self._context.now_ms())
+                if len(demands[name]) > PAGE:
+                    await asyncio.sleep(0)
+
+        for i, scope in enumerate([scope for scope, told in self._others.items() if told.asked and scope.count(b"\0") == 1]):
+            if i % PAGE == PAGE - 1:
+                await asyncio.sleep(0)
+            if size := self._holdings.size(scope):
+                own[scope] = Tally(size)
+
+        now = self._context.now_ms()
+        self._questions = {scope: question for scope, question in self._questions.items() if now - question.wanted_ms < FORGET_MS}
+        tallies.add(own, self._tenants.tell(demands, processes, now))
+        tallies.add(own, dict.fromkeys(self._questions, Tally(asked=1)))
+        tallies.add(own, {scope: Tally(oldest_ms=oldest) for scope, oldest in self._holdings.oldest.items()})
+        tallies.add(own, {scope: Tally(closed=1, until_ms=until) for scope, until in self._gates.closed_for_others()})
+        tallies.add(own, dict.fromkeys(self._gates.opened_lately(), Tally(opened=1)))
+        return own
+
+    async def report(self) -> ShareRequest:
+        """Returns the same as a call to another node."""
+        self._number += 1
+        request = ShareRequest(node_id=self._members.own.node_id, number=self._number)
+        for scope, one in (await self.tally()).items():
+            if one != Tally(asked=1):
+                request.scopes.add(scope=scope, message_bytes=one.size, oldest_unix_ms=one.oldest_ms, demand=one.demand,
+                                   parked_until_unix_ms=one.until_ms, opened=bool(one.opened))
+        request.asked.extend(self._questions)
+        return request
+
+    def told(self, request: ShareRequest) -> ShareResponse:
+        """Takes another node's report, and answers what it asks."""
+        if request.node_id in self._members and request.node_id != self._members.own.node_id:
+            report = self._reports.setdefault(request.node_id, _Report())
+            if request.number > report.number:
+                report.number = request.number
+                report.at_ms = self._context.now_ms()
+                report.scopes = {}
+                for scope in request.scopes:
+                    tallies.add(report.scopes, {scope.scope: _tally_of(scope)})
+                self._follow_gates()
+        response = ShareResponse()
+        for asked in request.asked[:ASKED_MAX]:
+            if asked.count(b"\0") == 1 and (size := self._holdings.size(asked)):
+                response.scopes.append(SharedScope(scope=asked, message_bytes=size))
+        return response
+
+    def _follow_gates(self) -> None:
+        now = self._context.now_ms()
+        closed: dict[bytes, int] = {}
+        opened: set[bytes] = set()
+        for report in self._current(now):
+            for scope, told in report.items():
+                if told.closed and told.until_ms > now:
+                    closed[scope] = max(closed.get(scope, 0), told.until_ms)
+                elif told.opened:
+                    opened.add(scope)
+        self._gates.follow_others(closed, opened)
+
+    async def divide_limits(self) -> None:
+        """Takes this node's part of every limit. Lets others have a turn now and then."""
+        now = self._context.now_ms()
+        for i, (name, policy) in enumerate(self._holdings.shared()):
+            if i % PAGE == PAGE - 1:
+                await asyncio.sleep(0)
+            if policy.limit == UNLIMITED and policy.adaptive == Adaptive() and not self._limits_tenants(name, policy):
+                continue
+            own = self._scheduler.demand(name)
+            if self._pooled():
+                part = pooled_part(own, self._others.get(name, NOBODY), len(self._members.processes))
+            else:
+                others = [report[name].demand for report in self._current(now) if name in report]
+                part = part_of_limit(own, [d for d in others if d > 0], len(self._members))
+            tenants = self._tenants.fractions(name, len(self._members.processes), now) if self._divides_by_tenant(name, policy) else None
+            self._scheduler.set_limit_fraction(name, part, tenants)
+
+    def _limits_tenants(self, name: bytes, policy: Policy) -> bool:
+        return policy.tenant_limit != UNLIMITED or any(t.limit for t in policy.tenants.values()) or bool(
+            self._context.tenancy(name).traits & LIMITS)
+
+    def _divides_by_tenant(self, name: bytes, policy: Policy) -> bool:
+        """Older nodes divide the limits of tenants like that of their destination. Beside them all must, or the parts would not add up."""
+        return len(self._members.processes) > 1 and self._context.feature(features.TENANT_LIMITS) and self._limits_tenants(name, policy)
+
+    async def run(self) -> None:
+        """Tells the others, again and again."""
+        clock = self._context.clock
+        while True:
+            await self._await_round()
+            if len(self._members.processes) == 1 and not self._others and not self._gates.closed_elsewhere:
+                continue
+
+            begin = clock.monotonic()
+            least, most = SHARE_SECONDS / 5, SHARE_SECONDS_MAX
+            if self._pooled():
+                self._others = await self.pool.exchange(await self.tally())
+                self._tenants.hear(self._others)
+                least, most = max(least, self.pool.rest_seconds), most if self.pool.upstream() else HUB_SECONDS_MAX
+            else:
+                self._tell_all(await self.report(), begin)
+            await self.divide_limits()
+            self._follow_gates()
+
+            # Woken often, it still rests; and with very many destinations it takes a small part of the node's time.
+            await asyncio.sleep(min(most, max(least, 20 * (clock.monotonic() - begin))))
+
+    async def _await_round(self) -> None:
+        """Waits for news, or until a regular round is due. An idle process with nothing to report or forget skips regular rounds."""
+        lull = self._context.lull
+        while lull.idle() and self._pooled() and self.pool.silent and not self._news.is_set() and not self._gates.closed_elsewhere:
+            await lull.pause(SHARE_SECONDS)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SHARE_SECONDS_MAX if lull.idle() else SHARE_SECONDS):
+                await self._news.wait()
+        self._news.clear()
+
+    def _tell_all(self, request: ShareRequest, now: float) -> None:
+        has_news = bool(request.scopes or request.asked)
+        if has_news or now - self._nothing_said_at >= SHARE_SECONDS_MAX:  # an idle node should cost little
+            self._nothing_said_at = -math.inf if has_news else now
+            for peer in self._members:
+                if peer != self._members.own.node_id and (peer not in self._calls or self._calls[peer].done()):
+                    self._calls[peer] = asyncio.get_running_loop().create_task(self._tell(peer, request))
+
+    async def _tell(self, peer: str, request: ShareRequest) -> None:
+        try:
+            response: ShareResponse = await self._links.to(peer).share.Share(request, timeout=FORGET_MS / 1000)
+        except (grpc.aio.AioRpcError, Unavailable):
+            return  # it will hear the next one
+        now = self._context.now_ms()
+        told = {scope.scope: scope.message_bytes for scope in response.scopes}
+        for asked in request.asked:
+            if (question := self._questions.get(asked)) is not None:
+                question.answers[peer] = (told.get(asked, 0), now)
+
+
+def _tally_of(told: SharedScope) -> Tally:
+    demand = math.ceil(told.demand) if 0 < told.demand < math.inf else 0
+    return Tally(told.message_bytes, told.oldest_unix_ms, demand, closed=int(told.parked_until_unix_ms > 0),
+                 until_ms=told.parked_until_unix_ms, opened=int(told.opened))

@@ -1,0 +1,1 @@
+"""Who the nodes are, at which feature level they work, and where shards belong."""

@@ -1,0 +1,85 @@
+"""Keeps the cluster at the highest feature level at which all of its nodes can work."""
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from spillway.broker.core import directory as d
+from spillway.broker.core import features
+from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.peers.members import Members
+from spillway.cluster.errors import StoreRefused
+from spillway.cluster.raft.host import RaftHost
+
+log = logging.getLogger(__name__)
+
+
+class Levels:
+    """Knows at which levels this node can work, and at which the others say that they can."""
+
+    def __init__(self, own: features.Range, meta: MetaRuntime, host: RaftHost, members: Members) -> None:
+        self.own = own
+        self._meta = meta
+        self._host = host
+        self._members = members
+        self.keep: Callable[[int], None] = lambda level: None
+        """Stores the cluster's level where a node looks before it reads anything else: an older version must refuse the data."""
+
+    def check(self, level: int) -> None:
+        """Follows the cluster to a level. Raises StoreRefused if this node does not know it."""
+        if why := features.refusal(level, self.own):
+            raise StoreRefused(why)
+        self.keep(level)
+
+    def _of_nodes(self) -> dict[str, features.Range | None]:
+        """Returns the levels at which the nodes say that they can work; None for a node without a connection. Leaves out nodes that are
+        being removed."""
+        members = self._meta.directory.members
+        found: dict[str, features.Range | None] = {}
+        for node_id in [m.node_id for m in members.values() if m.leaving != d.GONE] or self._members:
+            hello = self._host.hello_of(node_id)
+            found[node_id] = None if hello is None else features.said(hello.feature_min, hello.feature_max)
+        found[self._members.own.node_id] = self.own
+        return found
+
+    async def raise_level(self) -> None:
+        """Raises the cluster's level if every node can follow. Works on the meta group's leader.
+
+        What a node said over an earlier connection does not count. It may run another version now, and would be lost with an entry that it
+        cannot read.
+        """
+        nodes = self._of_nodes()
+        found = [levels for levels in nodes.values() if levels is not None]
+        if len(found) < len(nodes):
+            return
+        now = self._meta.directory.level
+        level = features.next_level(now, found)
+        if level != now:
+            log.info("feature level %d: every node knows it", level)
+            await self._meta.raise_level(level)
+
+    def held_below(self, level: int) -> bool:
+        """Returns whether this node or a connected one cannot work at a level."""
+        return any(levels is not None and levels.high < level for levels in self._of_nodes().values())
+
+    def rising(self) -> bool:
+        """Returns whether the cluster's level is about to be raised, as far as this node can tell."""
+        level = self._meta.directory.level
+        return not self._meta.feature(self.own.high) and not self.held_below(level + 1)
+
+    def require(self, level: int, what: str) -> None:
+        """Checks that the cluster has reached a level. Raises Unavailable, which names the nodes that hold it back.
+
+        `what` says in words what the level allows.
+        """
+        if self._meta.feature(level):
+            return
+        behind = [f"{n} (does not answer)" if levels is None else f"{n} (knows up to level {levels.high})"
+                  for n, levels in sorted(self._of_nodes().items()) if levels is None or levels.high < level]
+        raise Unavailable(f"the cluster is at feature level {self._meta.directory.level}, and {what} from {level} on: " + (
+            f"first upgrade every node; it waits for {', '.join(behind)}" if behind else "it is about to be raised; try again"))
+
+    def require_members(self) -> None:
+        """Checks that nodes may come and go at the cluster's level. Raises Unavailable, which names the nodes that hold it back."""
+        self.require(features.MEMBERS, "nodes join, drain and leave")

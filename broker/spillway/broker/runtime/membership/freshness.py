@@ -1,0 +1,146 @@
+"""Knows whether this process's directory may be out of date, and keeps the process from acting on old pauses, policies and tokens.
+
+    the process                                          calls of        are        grants leases   hands over its shards
+    has not caught up since it started                   everybody       held       no              after LEADERLESS_SECONDS
+    lacks the meta group's leader, ELECTION_SECONDS      stored tokens   held       yes             no
+    lacks the meta group's leader, LEADERLESS_SECONDS    stored tokens   refused    yes             yes
+    has not heard its first process, SILENT_SECONDS      stored tokens   held       no              no
+    has not heard its first process, GONE_SECONDS        everybody       refused    no              yes
+
+While new calls are held, open streams go on, so a slow election or a busy first process fails no call. A node without the meta group's
+leader goes on granting: there may be none anywhere, and shards work without one. It steps aside after ELECTION_SECONDS already, and shards
+are handed only to processes that do not. So they stay where they are if all nodes lack the leader.
+
+A new cluster is founded at the lowest feature level, and raises that at once. Until then a process has not caught up: it would store
+records by older rules, or refuse what its version offers.
+"""
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import NamedTuple
+
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.membership.feature_levels import Levels
+from spillway.broker.runtime.peers.members import Members
+from spillway.broker.runtime.replica.shards import Shards
+from spillway.cluster.raft.host import IDLE_SECONDS, RaftHost
+from spillway.contract.backup import META_GROUP
+
+log = logging.getLogger(__name__)
+
+LOOK_SECONDS, START_LOOK_SECONDS = 0.25, 0.02
+SILENT_SECONDS = 2.0  # other nodes give up on a silent process after 1.5 s, so one that is merely busy is heard sooner
+GONE_SECONDS = 4.0  # a process that died is back sooner, and changes of leader would only disturb
+ELECTION_SECONDS = 2.5  # longer than an election that succeeds at once
+LEADERLESS_SECONDS = 5.0  # longer than one with a split vote, and as long as calls wait for any other leader
+RISING_SECONDS = 3.0  # for which a process that starts waits for a higher feature level; a node that is away holds that back for longer
+
+STARTING = "this node has not caught up with the meta group since it started; ask another node"
+LEADERLESS = "this node has no contact with the meta group's leader, so it cannot tell whether a token is revoked; ask another node"
+SILENT = "this process has no news from its node's first process; ask another node"
+
+
+class Doubt(NamedTuple):
+    """Says why the directory may be out of date, and what follows from that. Without a reason, nothing does."""
+
+    why: str = ""
+    concerns_all: bool = False
+    refuses: bool = False
+    grants: bool = True
+    steps_aside: bool = False
+    hands_over: bool = False
+
+
+def doubt_of(caught_up: bool, leaderless_seconds: float, silent_seconds: float) -> Doubt:
+    """Returns what the rows of the module's table that apply add up to."""
+    if silent_seconds >= GONE_SECONDS:
+        return Doubt(SILENT, concerns_all=True, refuses=True, grants=False, steps_aside=True, hands_over=True)
+
+    aside, leaderless = leaderless_seconds >= ELECTION_SECONDS, leaderless_seconds >= LEADERLESS_SECONDS
+    if not caught_up:
+        return Doubt(STARTING, concerns_all=True, grants=False, steps_aside=aside, hands_over=leaderless)
+    silent = silent_seconds >= SILENT_SECONDS
+    why = SILENT if silent else LEADERLESS if aside else ""
+    return Doubt(why, refuses=leaderless, grants=not silent, steps_aside=aside, hands_over=leaderless)
+
+
+class Freshness:
+    """Watches where the directory comes from: the meta group's leader, and in all but the first process, that process."""
+
+    def __init__(self, context: Context, host: RaftHost, members: Members, shards: Shards, levels: Levels) -> None:
+        self._context = context
+        self._levels = levels
+        self._host = host
+        self._members = members
+        self._shards = shards
+        self.doubt = doubt_of(False, 0.0, 0.0)
+        self._caught_up = False
+        """Whether the directory has once had all that was committed. After a start it has only what was saved, which may be nothing."""
+        self.led = False
+        """Whether the node's replica of the meta group keeps up with a leader."""
+        self.on_doubt: Callable[[], None] = lambda: None
+        """Called when `doubt` has changed."""
+        self.on_look: Callable[[], None] = lambda: None
+        """Called regularly, about once a second in an idle process."""
+        self._leaderless_seconds = self._silent_seconds = self._led_seconds = 0.0
+        self._looked_at = self._heard_at = context.clock.monotonic()
+
+    def start(self) -> None:
+        """Call it before the host runs."""
+        self._looked_at = self._context.clock.monotonic()
+        self._shards.outdated = not self.doubt.grants
+
+    async def run(self) -> None:
+        """Looks again and again."""
+        while True:
+            if self.led and self._caught_up and self._silent_seconds <= IDLE_SECONDS + LOOK_SECONDS:
+                await self._context.lull.pause(LOOK_SECONDS)
+            else:
+                await asyncio.sleep(LOOK_SECONDS if self._caught_up or self.doubt.hands_over else START_LOOK_SECONDS)
+            self._look()
+            self.on_look()
+
+    def heard(self, led: bool) -> None:
+        """Notes that the first process has passed on all it knows, and its `led`."""
+        self.led, self._silent_seconds, self._heard_at = led, 0.0, self._context.clock.monotonic()
+        self._decide()
+
+    def _look(self) -> None:
+        host, now = self._host, self._context.clock.monotonic()
+        # Time in which this process stood still does not count: what the others said meanwhile waits in its sockets.
+        # So a machine that is short of CPU time gives them longer.
+        passed = min(now - self._looked_at, IDLE_SECONDS if self._context.lull.idle() else 2 * LOOK_SECONDS)
+        self._looked_at = now
+        if host.process.first:
+            turns = host.turned is not None and now - host.turned < SILENT_SECONDS  # a disk that hangs stops turns, and not the loop
+            self.led = turns and host.is_led(META_GROUP) and (self.led or host.groups[META_GROUP].caught_up)
+
+        self._led_seconds += passed * self.led
+        # A node that is alone misses nothing: without it, nothing changes.
+        if len(self._members) > 1 or not self._caught_up:
+            self._leaderless_seconds += passed
+        if len(self._members) > 1 and not host.process.first:
+            self._silent_seconds += min(passed, now - self._heard_at)
+        self._decide()
+        if not self._shards.stopping:
+            host.step_aside(self.doubt.steps_aside)
+            if self.doubt.hands_over:
+                host.transfer_all()
+
+    def _decide(self) -> None:
+        if self.led:
+            self._leaderless_seconds = 0.0
+            self._caught_up = self._caught_up or self._led_seconds >= RISING_SECONDS or not self._levels.rising()
+        doubt = doubt_of(self._caught_up, self._leaderless_seconds, self._silent_seconds)
+        if doubt == self.doubt:
+            return
+
+        if doubt.refuses and not self._shards.stopping:
+            log.warning("refusing %s: %s", "all clients" if doubt.concerns_all else "stored tokens", doubt.why.partition(";")[0])
+        elif self.doubt.refuses and not doubt.refuses:
+            log.info("serving all clients again")
+        self.doubt, self._shards.outdated = doubt, not doubt.grants
+        self._shards.take_turn()
+        self.on_doubt()

@@ -1,0 +1,266 @@
+"""Keeps the processes of one node informed of each other, over one stream from each to the first.
+
+The first process has the node's replica of the meta group, and passes on the directory and who the nodes are. Every other one knows the
+leaders of its own shards in the whole cluster, and the first passes those on, too. It also sends a heartbeat, without which the others
+stop trusting what they know (see `freshness`). In a cluster of one node, a stream carries nothing while nothing changes.
+"""
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from typing import Any
+
+import grpc
+from spillway.broker.config import Peer
+from spillway.broker.errors import RequestError, Unavailable
+from spillway.broker.runtime.base.meta_group import DIRECTORY_ROWS, MetaRuntime
+from spillway.broker.runtime.base.topology import Topology
+from spillway.broker.runtime.limits.disk_share import Crowding
+from spillway.broker.runtime.membership.freshness import Freshness
+from spillway.broker.runtime.peers.leaders import Leaders, Seen
+from spillway.broker.runtime.peers.links import Links, raise_own_cancellation
+from spillway.broker.runtime.peers.members import Members
+from spillway.cluster.raft.host import RaftHost
+from spillway.contract.processes import Process
+from spillway.peer.v1 import process_service_pb2 as pb
+
+log = logging.getLogger(__name__)
+
+PAUSE_SECONDS = 0.02  # changes within this time are sent together
+AGAIN_SECONDS = 0.1  # before a broken stream is opened again
+MESSAGE_BYTES = 1 << 20
+BEHIND_BYTES_MAX = 64 << 20  # of entries that wait for a process; beyond it, the process starts over with all rows
+
+Write = Callable[[Any], Awaitable[None]]
+
+
+class _Stream:
+    """Remembers what one side of a stream has told, and what it still has to."""
+
+    def __init__(self) -> None:
+        self.news = asyncio.Event()
+        self.ended = False
+        self.entries: deque[tuple[int, bytes]] = deque()
+        self.behind_bytes = 0
+        self.leaders: dict[int, Seen] = {}
+        self.sizes: dict[bytes, int] | None = None
+        self.nodes: object = None
+        self.led: bool | None = None  # as the last heartbeat said; None if the next one is due
+
+    def end(self, *_: object) -> None:
+        self.ended = True
+        self.news.set()
+
+    def add_news(self, message: pb.FollowRequest | pb.FollowResponse, leaders: dict[int, Seen], sizes: dict[bytes, int]) -> None:
+        """Adds the leaders and sizes to a message that differ from those told before."""
+        if leaders is not self.leaders:
+            for group, (node_id, term) in leaders.items():
+                if self.leaders.get(group) != (node_id, term):
+                    message.leaders.add(group=group, node_id=node_id or "", term=term)
+        if sizes != self.sizes:
+            message.sizes.CopyFrom(pb.Sizes(bytes={name.decode(): size for name, size in sizes.items()}))
+        self.leaders, self.sizes = leaders, sizes
+
+    async def tell(self, write: Write, make: Callable[[], pb.FollowRequest | pb.FollowResponse], read: Awaitable[None]) -> None:
+        """Sends a message whenever there is news, and runs `read` beside that, until either side ends."""
+        reader = asyncio.ensure_future(read)
+        reader.add_done_callback(self.end)
+        try:
+            while not self.ended:
+                self.news.clear()
+                if (message := make()).ByteSize():
+                    await write(message)
+                await asyncio.sleep(PAUSE_SECONDS)
+                if not self.entries:
+                    await self.news.wait()
+        finally:
+            # If this task is cancelled, or a write fails, that must not be replaced by the reader's error.
+            failed = None if reader.cancel() or reader.cancelled() else reader.exception()
+        if failed is not None:
+            raise failed
+
+
+class Siblings:
+    """Serves the streams in the first process, and follows in any other."""
+
+    def __init__(self, shards: int, meta: MetaRuntime, host: RaftHost, members: Members, leaders: Leaders, links: Links,
+                 topology: Topology, crowding: Crowding, freshness: Freshness) -> None:
+        self._meta = meta
+        self._host = host
+        self._members = members
+        self._leaders = leaders
+        self._links = links
+        self._topology = topology
+        self._crowding = crowding
+        self._freshness = freshness
+        self._process = members.process
+        self._groups = [group for group in range(shards + 1) if self._process.first or self._process.has(group)]
+
+        self._streams: dict[int, _Stream] = {}  # by the number of the process at the other end
+        self._sizes: dict[int, dict[bytes, int]] = {}
+        self._view: tuple[int, dict[int, Seen]] = (-1, {})  # (revision of the topology, leaders as of that)
+        self.informed = asyncio.Event()
+        """Is set once a following process has the directory and knows the nodes."""
+
+        topology.on_change = crowding.on_change = self._stir
+        meta.applied = self._applied
+        if self._process.first:
+            freshness.on_look = self._beat
+
+    def _stir(self) -> None:
+        for stream in self._streams.values():
+            stream.news.set()
+
+    def _known_leaders(self) -> dict[int, Seen]:
+        if self._view[0] != self._topology.revision:
+            self._view = self._topology.revision, {group: self._leaders.reachable(group) for group in self._groups}
+        return self._view[1]
+
+    def _learn(self, leaders: Iterable[pb.GroupLeader]) -> None:
+        self._leaders.told.update({one.group: (one.node_id or None, one.term) for one in leaders})
+        self._topology.changed()
+        if self._process.first:
+            own = self._members.own.node_id
+            self._host.vouch({group: term for group, (node_id, term) in self._leaders.told.items() if node_id == own})
+
+    # The first process
+
+    async def serve(self, first: pb.FollowRequest, requests: AsyncIterator[pb.FollowRequest], write: Write) -> None:
+        """Serves the stream of another process until it ends. Raises RequestError."""
+        number = first.process
+        if not self._process.first or not 0 < number < self._process.of or first.incarnation != self._host.hello().incarnation:
+            raise RequestError("process", "is not another process of this node; check that the ports of two nodes do not overlap")
+
+        if number in self._streams:
+            self._streams[number].end()
+        stream = self._streams[number] = _Stream()
+        try:
+            if first.applied_index < self._meta.applied_index:
+                await self._send_rows(write)
+            await stream.tell(write, lambda: self._response(number, stream), self._read_requests(number, requests))
+        finally:
+            if self._streams.get(number) is stream:
+                del self._streams[number]
+                for group in filter(Process(number, self._process.of).has, self._groups):
+                    self._leaders.told.pop(group, None)
+                self._learn(())
+
+    def _beat(self) -> None:
+        for stream in self._streams.values():
+            if len(self._members) > 1 or stream.led != self._freshness.led:
+                stream.led = None
+                stream.news.set()
+
+    async def _send_rows(self, write: Write) -> None:
+        index, message, size = self._meta.applied_index, pb.FollowResponse(), 0
+        for key, value in self._meta.rows.scan(*DIRECTORY_ROWS):  # as of now, whatever is applied meanwhile
+            message.rows.add(key=key, value=value)
+            size += len(key) + len(value)
+            if size >= MESSAGE_BYTES:
+                await write(message)
+                message, size = pb.FollowResponse(), 0
+        message.rows_index = index
+        await write(message)
+
+    def _applied(self, index: int, command: bytes | None) -> None:
+        """See MetaRuntime.applied."""
+        for stream in self._streams.values():
+            if command is None or stream.behind_bytes > BEHIND_BYTES_MAX:
+                stream.end()
+            else:
+                stream.entries.append((index, command))
+                stream.behind_bytes += len(command)
+                stream.news.set()
+
+    def _response(self, number: int, stream: _Stream) -> pb.FollowResponse:
+        message, members, size = pb.FollowResponse(), self._members, 0
+        while stream.entries and size < MESSAGE_BYTES:
+            index, command = stream.entries.popleft()
+            message.entries.add(index=index, command=command)
+            size += len(command)
+        stream.behind_bytes -= size
+        if stream.led is None and not stream.entries:
+            stream.led = message.led = self._freshness.led
+
+        if stream.nodes is not members.processes:
+            stream.nodes = members.processes
+            for node_id, node in members.items():
+                message.nodes.add(node_id=node_id, peer_address=node.peer_address, client_address=node.client_address,
+                                  processes=members.counts.get(node_id, 0))
+        self._sizes[0] = self._crowding.largest
+        stream.add_news(message, self._known_leaders(), self._sizes_without(number))
+        return message
+
+    async def _read_requests(self, number: int, requests: AsyncIterator[pb.FollowRequest]) -> None:
+        async for request in requests:
+            if request.leaders:
+                self._learn(request.leaders)
+            if request.HasField("sizes"):
+                self._sizes[number] = _sizes_in(request.sizes)
+                self._crowding.elsewhere = self._sizes_without(0)
+                self._stir()
+
+    def _sizes_without(self, number: int) -> dict[bytes, int]:
+        total: Counter[bytes] = Counter()
+        for other, sizes in self._sizes.items():
+            if other != number:
+                total.update(sizes)
+        return total
+
+    # Any other process
+
+    async def follow(self) -> None:
+        """Follows the first process until cancelled."""
+        while True:
+            try:
+                await self._follow_once()
+            except (grpc.aio.AioRpcError, grpc.aio.UsageError, grpc.aio.InternalError, asyncio.InvalidStateError, Unavailable) as error:
+                log.debug("the stream to the node's first process ended: %s", error)
+            except asyncio.CancelledError:
+                pass
+            raise_own_cancellation()  # gRPC may turn it into an error of the call
+            await asyncio.sleep(AGAIN_SECONDS)
+
+    async def _follow_once(self) -> None:
+        stream = self._streams[0] = _Stream()
+
+        def request() -> pb.FollowRequest:
+            message = pb.FollowRequest()
+            if self._host.turned is not None:  # until then, what other nodes claim is the better guess
+                stream.add_news(message, self._known_leaders(), self._crowding.largest)
+            return message
+
+        call: Any = self._links.to(self._members.own.node_id).process.Follow()
+        try:
+            await call.write(pb.FollowRequest(incarnation=self._host.hello().incarnation, process=self._process.number,
+                                              applied_index=self._meta.applied_index))
+            await stream.tell(call.write, request, self._read_responses(call))
+        finally:
+            call.cancel()
+
+    async def _read_responses(self, call: Any) -> None:
+        rows: list[tuple[bytes, bytes]] = []
+        while (response := await call.read()) is not grpc.aio.EOF:
+            rows += [(row.key, row.value) for row in response.rows]
+            if response.rows_index:
+                self._meta.mirror_rows(response.rows_index, rows)
+                rows = []
+            for entry in response.entries:
+                self._meta.mirror_entry(entry.index, entry.command)
+
+            if response.nodes:
+                self._members.mirror({one.node_id: Peer(one.node_id, one.peer_address, one.client_address) for one in response.nodes},
+                                     {one.node_id: one.processes for one in response.nodes if one.processes})
+                self.informed.set()
+            if response.leaders:
+                self._learn(response.leaders)
+            if response.HasField("sizes"):
+                self._crowding.elsewhere = _sizes_in(response.sizes)
+            if response.HasField("led"):
+                self._freshness.heard(response.led)
+
+
+def _sizes_in(sizes: pb.Sizes) -> dict[bytes, int]:
+    return {name.encode(): size for name, size in sizes.bytes.items()}

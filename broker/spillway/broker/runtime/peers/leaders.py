@@ -1,0 +1,122 @@
+"""Finds the leader of a shard, or of the meta group, and waits for one."""
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+
+from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.peers.members import Members
+from spillway.broker.runtime.replica.shards import Shards
+from spillway.cluster.raft.host import RaftHost
+from spillway.contract.backup import META_GROUP
+
+WAIT_SECONDS = 5.0
+POLL_SECONDS = 0.02
+
+Seen = tuple[str | None, int]
+"""The id of the node that leads a group, if that is known, and the term."""
+
+
+class Leaders:
+    """Knows the leaders as this process sees them."""
+
+    def __init__(self, members: Members, host: RaftHost, shards: Shards, meta: MetaRuntime) -> None:
+        self.own = members.process_id
+        self.told: dict[int, Seen] = {}
+        """What the node's other processes know of their groups."""
+        self._members = members
+        self._host = host
+        self._shards = shards
+        self._meta = meta
+        self._leaderless: dict[int, deque[Callable[[str | None], None]]] = {}
+
+    def seen(self, group: int) -> Seen:
+        """Returns which node leads a group. The process that the group belongs in knows best, unless a later term is claimed."""
+        own = self._host.leader_of(group)
+        told = self.told.get(group)
+        if told is None or self._members.process.has(group):
+            return own
+        return own if own[1] > told[1] or (own[1] == told[1] and told[0] is None) else told
+
+    def reachable(self, group: int) -> Seen:
+        """Returns the same as `seen`, but no node that is out of touch."""
+        node_id, term = self.seen(group)
+        gone = node_id is not None and self._members.process.has(group) and not self._host.in_touch(node_id)
+        return None if gone else node_id, term
+
+    def of(self, shard: int) -> str | None:
+        """Returns the id of the process that leads a shard, as far as known; this one only if it may serve."""
+        runtime = self._shards.get(shard)
+        if runtime is not None and runtime.leading:
+            return self.own
+        node_id = self.seen(shard)[0]
+        leader = node_id and self._members.process_of(node_id, shard)
+        return None if leader == self.own else leader
+
+    def in_touch(self, shard: int) -> str | None:
+        """Returns the id of the process that leads a shard if this node is in touch with it."""
+        leader = self.of(shard)
+        return leader if leader == self.own or self.reachable(shard)[0] is not None else None
+
+    def cut_off(self) -> bool:
+        """Returns whether this process has replicas, and is in touch with none of their leaders."""
+        return bool(self._shards) and not any(map(self.in_touch, self._shards))
+
+    async def find(self, shard: int) -> str:
+        """Returns the id of the process that leads a shard as soon as there is one. Raises Unavailable after a while."""
+        deadline = asyncio.get_running_loop().time() + WAIT_SECONDS
+        while (leader := self.of(shard)) is None:
+            if asyncio.get_running_loop().time() > deadline:
+                raise Unavailable(f"shard {shard} has no leader")
+            await asyncio.sleep(POLL_SECONDS)
+        return leader
+
+    def of_meta(self) -> str:
+        """Returns the node id of the meta group's leader. Raises Unavailable."""
+        if self._meta.leading:
+            return self.own
+        leader = self.seen(META_GROUP)[0]
+        if leader is None or leader == self.own:
+            raise Unavailable("the meta group has no leader")
+        return leader
+
+    async def find_meta(self) -> str:
+        """Returns the node id of the meta group's leader as soon as there is one. Raises Unavailable after a while."""
+        deadline = asyncio.get_running_loop().time() + WAIT_SECONDS
+        while True:
+            try:
+                return self.of_meta()
+            except Unavailable:
+                if asyncio.get_running_loop().time() > deadline:
+                    raise
+            await asyncio.sleep(POLL_SECONDS)
+
+    # In order
+
+    def call(self, shard: int, act: Callable[[str | None], None]) -> bool:
+        """Calls `act` with a shard's leader, if that is another node and nobody waits for a leader. Otherwise keeps `act` for `wait`, so
+        that everything for a shard stays in order. Returns whether the caller has to call `wait` now."""
+        waiting = self._leaderless.get(shard)
+        if waiting is not None:
+            waiting.append(act)
+            return False
+        leader = self.of(shard)
+        if leader is not None and leader != self.own:
+            act(leader)
+            return False
+        self._leaderless[shard] = deque([act])
+        return True
+
+    async def wait(self, shard: int) -> None:
+        """Waits until a shard has a leader, this node or another one. Then calls everything that `call` has kept: with the leader, or with
+        None if there was none for a while."""
+        leader = None
+        for _ in range(int(WAIT_SECONDS / POLL_SECONDS)):
+            leader = self.of(shard)
+            if leader is not None:
+                break
+            await asyncio.sleep(POLL_SECONDS)
+        for act in self._leaderless.pop(shard):
+            act(leader)

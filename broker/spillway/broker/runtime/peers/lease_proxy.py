@@ -1,0 +1,327 @@
+"""Brings the leases of all nodes to a client that has one Lease stream."""
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import grpc
+from spillway.broker.core.scheduler import Consumer, Scheduler
+from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.base.lease_buffers import Sink
+from spillway.broker.runtime.peers.leaders import POLL_SECONDS
+from spillway.broker.runtime.peers.links import Links, raise_own_cancellation
+from spillway.broker.runtime.peers.members import Members
+from spillway.broker.runtime.peers.reroute import Reroute, parsed
+from spillway.cluster.errors import WireInvalid
+from spillway.contract.credits import HINTS_FROM, CreditSplitter
+from spillway.contract.limits import CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX
+from spillway.v1.queue_service_pb2 import Credit, LeasedRun, LeaseRequest, LeaseResponse, Subscribe
+
+log = logging.getLogger(__name__)
+
+WITHDRAWN_SECONDS = 1.0  # how long leases may still come that were granted on credit which the client has taken back since
+LEASES_END_SECONDS = 2.0  # how long other nodes' leases may still come for a consumer that is gone: they are given back
+
+
+class _LeaseStream:
+    """Gives credit to another node. Credit adds up while an earlier one cannot be written, so nobody waits for a node that hangs."""
+
+    def __init__(self, call: Any) -> None:
+        self._call = call
+        self._messages = 0  # credit yet to be given
+        self._bytes = 0
+        self._closing = False
+        self._some = asyncio.Event()
+        self._writer: asyncio.Task[None] | None = None
+
+    def give(self, messages: int, size: int) -> None:
+        """Gives (or takes back) credit."""
+        self._messages += messages
+        self._bytes += size
+        self._wake()
+
+    def close(self) -> None:
+        """Asks for no more. What is granted already still comes, and then the end of the stream."""
+        self._closing = True
+        self._wake()
+
+    def _wake(self) -> None:
+        self._some.set()
+        if self._writer is None:
+            self._writer = asyncio.get_running_loop().create_task(self._write())
+
+    async def _write(self) -> None:
+        while True:
+            await self._some.wait()
+            self._some.clear()
+            messages, size = self._messages, self._bytes
+            self._messages = self._bytes = 0
+            try:
+                if self._closing:
+                    await self._call.done_writing()
+                    return
+                if messages or size:
+                    await self._call.write(LeaseRequest(credit=Credit(messages=messages, bytes=size)).SerializeToString())
+            except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.UsageError, grpc.aio.InternalError):
+                return  # the reader sees the end of the stream
+            except asyncio.CancelledError:
+                raise_own_cancellation()
+                return
+
+    def end(self) -> None:
+        """Ends the stream."""
+        self._call.cancel()
+        if self._writer is not None:
+            self._writer.cancel()
+
+
+class Network(NamedTuple):
+    """Reaches everybody who grants leases: the other nodes, and the scheduler of this one."""
+
+    members: Members
+    links: Links
+    reroute: Reroute
+    scheduler: Scheduler
+
+
+class LeaseProxy:
+    """Leases from every node for one client: splits its credit over the nodes and merges their frames.
+
+    When credit moves from one node to another, both may spend it. Leases beyond the client's credit are given back, and so are those that
+    come after the end.
+    """
+
+    def __init__(self, network: Network, subscribe: Subscribe, numbered: bool, consumer: Consumer, sink: Sink,
+                 give_local: Callable[[Consumer, int, int], None]) -> None:
+        """
+        Args:
+            network: the other nodes.
+            subscribe: the client's request.
+            numbered: whether the client numbers its streams itself.
+            consumer: the client, as this node's scheduler knows it.
+            sink: where its leases go.
+            give_local: gives the consumer credit at this node.
+        """
+        self._network = network
+        self._subscribe = subscribe
+        self._numbered = numbered
+        self._consumer = consumer
+        self._sink = sink
+        self._give_local = give_local
+        self._loop = asyncio.get_running_loop()
+        self._messages = 0  # credit that the client gave in all, less what was delivered
+        self._bytes = 0
+        self._bytes_high = 0  # the highest value that `_bytes` ever had
+        self._withdrawn: deque[tuple[float, int]] = deque()  # (until when, how many messages) may still come on credit taken back
+        self._splitter: CreditSplitter[str] | None = None
+        self._local = network.members.process_id
+        self._streams: dict[str, _LeaseStream] = {}
+        self._leases: dict[str, asyncio.Task[None]] = {}
+        self._rebalancing: asyncio.Task[None] | None = None
+        self._changed = asyncio.Event()
+        self._stopped = False
+        self._dry: set[str] = set()  # nodes that have said that they have no work
+
+    @property
+    def wants_hints(self) -> bool:
+        """Whether the cluster is large enough to ask its processes where work waits."""
+        return len(self._network.members.processes) >= HINTS_FROM
+
+    def dry_here(self, dry: bool) -> None:
+        """Takes a hint of this process."""
+        self._hinted(self._local, dry)
+
+    def _hinted(self, node_id: str, dry: bool) -> None:
+        (self._dry.add if dry else self._dry.discard)(node_id)
+        if self._splitter is not None:
+            self._splitter.hinted(node_id, dry, self._loop.time())
+            self._changed.set()
+
+    def start(self) -> None:
+        """Subscribes here and at all other nodes. Streams that break are opened again."""
+        self._network.scheduler.subscribe(self._consumer, list(self._subscribe.destinations))
+        self._sink.admit = lambda messages, size: self._admit(self._local, messages, size)
+        self._network.members.on_change.append(self._follow_members)
+        self._follow_members()
+        self._rebalancing = self._loop.create_task(self._rebalance())
+        self.credit(self._subscribe.credit.messages, self._subscribe.credit.bytes)
+
+    def _follow_members(self) -> None:
+        """Subscribes at new nodes, and ends the subscriptions at nodes that have left."""
+        peers = self._network.members.processes.keys() - {self._local}
+        for peer in sorted(self._leases.keys() - peers):
+            self._leases.pop(peer).cancel()
+        for peer in sorted(peers - self._leases.keys()):
+            self._leases[peer] = self._network.links.start(self._lease(peer))
+
+    def stop(self) -> None:
+        """Ends all streams, once what was granted over them has come."""
+        if self._stopped or self._rebalancing is None:
+            return
+        self._stopped = True
+        self._network.members.on_change.remove(self._follow_members)
+        self._rebalancing.cancel()
+        for peer, task in self._leases.items():
+            if not self._numbered and peer not in self._streams:
+                task.cancel()  # it must not subscribe late: the client's next stream may be over another node, with a lower number
+            timer = self._loop.call_later(LEASES_END_SECONDS, task.cancel)
+            task.add_done_callback(lambda _, timer=timer: timer.cancel())  # type: ignore[misc]
+        for stream in self._streams.values():
+            stream.close()
+
+    def credit(self, messages: int, size: int) -> None:
+        """Adds credit that the client gives. Negative numbers take credit back; what other nodes have granted on it still comes."""
+        if messages < 0 < self._messages:
+            self._withdraw(min(-messages, self._messages))
+        self._messages = min(self._messages + messages, CREDIT_MESSAGES_MAX)
+        self._bytes = min(self._bytes + size, CREDIT_BYTES_MAX)
+        self._bytes_high = max(self._bytes_high, self._bytes)
+        splitter = self._splitter
+        if splitter is None:
+            if self._messages <= 0 or self._bytes <= 0:
+                return
+            splitter = self._splitter = CreditSplitter(self._messages, self._bytes)
+            splitter.add(self._local, self._loop.time())
+            for peer in self._streams:
+                splitter.add(peer, self._loop.time())
+            for node_id in self._dry:
+                splitter.hinted(node_id, True, self._loop.time())
+        self._split_anew(splitter)
+
+    def _withdraw(self, messages: int) -> None:
+        until, step = self._loop.time() + WITHDRAWN_SECONDS, WITHDRAWN_SECONDS / 16  # in steps, so that the list stays short
+        if self._withdrawn and until < (last := self._withdrawn[-1])[0] + step:
+            self._withdrawn[-1] = last[0], last[1] + messages
+        else:
+            self._withdrawn.append((until, messages))
+        self._forget_withdrawn()
+
+    def _forget_withdrawn(self) -> None:
+        now = self._loop.time()
+        while self._withdrawn and self._withdrawn[0][0] <= now:
+            self._withdrawn.popleft()
+
+    def _split_anew(self, splitter: CreditSplitter[str]) -> None:
+        # For what is delivered the client gives new credit when it is ready. So the total is what is left to deliver.
+        splitter.messages_max = max(0, self._messages)
+        splitter.bytes_max = max(0, self._bytes)
+        self._changed.set()
+
+    def _admit(self, node_id: str, messages: int, size: int) -> bool:
+        """Notes that a node has used some of its credit. Returns whether the client has that much left, so that the run may go to it.
+
+        Bytes may be overdrawn, by as much as the client has given: messages are large or small, and giving back what came a moment too
+        early helps nobody.
+        """
+        splitter = self._splitter
+        self._forget_withdrawn()
+        if splitter is not None:
+            splitter.delivered(node_id, messages, size, self._loop.time())
+            splitter.settled(messages, size)
+        late = max(0, messages - max(0, self._messages))
+        admitted = not self._stopped and late <= sum(n for _, n in self._withdrawn) and self._bytes + self._bytes_high > 0
+        if admitted:
+            while late:
+                until, withdrawn = self._withdrawn.popleft()
+                if withdrawn > late:
+                    self._withdrawn.appendleft((until, withdrawn - late))
+                late -= min(late, withdrawn)
+            self._messages -= messages
+            self._bytes -= size
+        if splitter is not None:
+            self._split_anew(splitter)
+        return admitted
+
+    async def _rebalance(self) -> None:
+        while True:
+            self._changed.clear()
+            splitter = self._splitter
+            timeout = None
+            if splitter is not None:
+                now = self._loop.time()
+                for change in splitter.plan(now):
+                    self._give(change.node, change.messages, change.bytes)
+                if splitter.messages_max and splitter.bytes_max:  # else there is nothing to split until there is more
+                    wake = splitter.wake_time(now)
+                    timeout = None if wake is None else max(0.001, wake - now)
+            try:
+                async with asyncio.timeout(timeout):
+                    await self._changed.wait()
+            except TimeoutError:
+                pass
+
+    def _give(self, node_id: str, messages: int, size: int) -> None:
+        if node_id == self._local:
+            self._give_local(self._consumer, messages, size)
+        elif (stream := self._streams.get(node_id)) is not None:
+            stream.give(messages, size)
+
+    async def _lease(self, peer: str) -> None:
+        subscribe = Subscribe()
+        subscribe.CopyFrom(self._subscribe)
+        subscribe.ClearField("credit")
+        subscribe.local_only = True
+
+        wait = POLL_SECONDS
+        while True:
+            try:
+                channel = self._network.links.to(peer).channel
+            except Unavailable:
+                return
+
+            call: Any = channel.stream_stream("/spillway.v1.QueueService/Lease")()
+            stream = _LeaseStream(call)
+            try:
+                subscribe.hints = self.wants_hints
+                await call.write(LeaseRequest(subscribe=subscribe).SerializeToString())
+                self._streams[peer] = stream
+                if self._splitter is not None:
+                    self._splitter.add(peer, self._loop.time())
+                    self._changed.set()
+                if self._stopped:
+                    stream.close()
+                while True:
+                    frame = await call.read()
+                    if frame is grpc.aio.EOF:
+                        break
+                    self._pass_on(peer, frame)
+                    wait = POLL_SECONDS
+            except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.UsageError):
+                pass
+            except asyncio.CancelledError:
+                raise_own_cancellation()
+            except WireInvalid as error:
+                log.warning("a lease stream to node %s is opened again: %s", peer, error)
+            finally:
+                stream.end()
+                self._streams.pop(peer, None)
+                self._dry.discard(peer)
+                if self._splitter is not None:
+                    self._splitter.remove(peer)
+                    self._changed.set()
+
+            if self._stopped:
+                return
+            subscribe.reopened = True  # this node no longer knows which leases the client holds
+            await asyncio.sleep(wait)
+            if self._stopped:
+                return
+            wait = min(wait * 2, 0.5)
+
+    def _pass_on(self, peer: str, frame: bytes) -> None:
+        response = parsed(LeaseResponse, frame)
+        runs, hinted = response.runs, response.HasField("dry")
+        if hinted:
+            self._hinted(peer, response.dry)
+        admitted: list[LeasedRun] = []
+        rejected: list[LeasedRun] = []
+        for run in runs:
+            if run.messages:
+                fits = self._admit(peer, len(run.messages), sum(m.message.ByteSize() for m in run.messages))
+                (admitted if fits else rejected).append(run)
+        self._network.reroute.give_back(rejected)
+        if admitted:
+            self._sink.push_frame(frame if len(admitted) == len(runs) and not hinted else LeaseResponse(runs=admitted).SerializeToString())

@@ -1,0 +1,359 @@
+"""Connections to the other processes of the cluster, and streams over them whose answers come in the order of the requests."""
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, NamedTuple, Protocol
+
+import grpc
+from google.protobuf.message import DecodeError
+from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.peers.members import Members
+from spillway.cluster.errors import WireInvalid
+from spillway.cluster.transport.grpc import CONNECT_MS_MAX
+from spillway.cluster.transport.tls import TlsFiles, TlsInvalid
+from spillway.contract.answers import WATCH_SECONDS, InFlight
+from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
+from spillway.contract.processes import node_of
+from spillway.peer.v1.forward_service_pb2 import Parcel
+from spillway.peer.v1.incident_service_pb2_grpc import IncidentServiceStub
+from spillway.peer.v1.member_service_pb2 import JoinRequest, JoinResponse
+from spillway.peer.v1.member_service_pb2_grpc import MemberServiceStub
+from spillway.peer.v1.process_service_pb2_grpc import ProcessServiceStub
+from spillway.peer.v1.settings_service_pb2_grpc import SettingsServiceStub
+from spillway.peer.v1.share_service_pb2_grpc import ShareServiceStub
+from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
+from spillway.v1.cluster_service_pb2_grpc import ClusterServiceStub
+
+log = logging.getLogger(__name__)
+
+LINK_GRACE_SECONDS = 5.0  # how long calls over an abandoned link may take to end by themselves: closing it cancels them
+ROTATED_GRACE_SECONDS = 600.0  # how long consumers' streams may stay on a channel with former certificates before they are reopened
+CHANNEL_OPTIONS = [("grpc.max_receive_message_length", 16 << 20), ("grpc.max_send_message_length", 16 << 20),
+                   ("grpc.keepalive_time_ms", 20_000),  # a node that lost its power ends no connection
+                   ("grpc.keepalive_timeout_ms", 10_000),
+                   ("grpc.initial_reconnect_backoff_ms", 50), ("grpc.min_reconnect_backoff_ms", CONNECT_MS_MAX),
+                   ("grpc.max_reconnect_backoff_ms", 500),
+                   ("grpc.dns_min_time_between_resolutions_ms", 500),  # one that starts again may have another address
+                   ("grpc.enable_http_proxy", 0),  # nodes reach each other directly, even if the environment names a proxy
+                   ("grpc.use_local_subchannel_pool", 1)]
+
+
+class Work(Protocol):
+    """Something for a shard on its way to another node. Exactly one of the methods is called, once."""
+
+    @property
+    def shard(self) -> int:
+        """The shard that it is for."""
+
+    def answered(self, data: bytes) -> None:
+        """Takes the answer. If that is not valid, raises WireInvalid before doing anything."""
+
+    def lost(self, why: str) -> None:
+        """It was sent, and nobody knows what became of it."""
+
+    def unsent(self) -> None:
+        """It was not sent."""
+
+
+class Standing(Protocol):
+    """Knows whether it is worth waiting for another node, and what it understands."""
+
+    def in_touch(self, node_id: str) -> bool:
+        """Returns whether Raft hears from a node."""
+
+    def leader_of(self, shard: int) -> str | None:
+        """Returns the node id of a shard's leader, as far as known."""
+
+    def takes_parcels(self) -> bool:
+        """Returns whether all nodes have ForwardService."""
+
+
+class _Way(NamedTuple):
+    """Says how requests travel. When that changes, a call finishes what it has sent, and the next one begins."""
+
+    channel: grpc.aio.Channel
+    parcels: bool
+
+
+class OrderedStream:
+    """Sends requests over one call after the other. A node that hangs leaves its connections open. So a call also ends when the node stays
+    silent, and sooner if another node leads the shard now or Raft does not hear from the node either."""
+
+    def __init__(self, link: PeerLink, method: str, standing: Standing) -> None:
+        self._link = link
+        self._method = method
+        self._standing = standing
+        self._out: deque[tuple[bytes, Work]] = deque()
+        self._in_flight: InFlight[Work] = InFlight()
+        self._some = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+        self._watch: asyncio.TimerHandle | None = None
+        self._hangs: asyncio.Future[str] | None = None  # of the present call: done with the reason to give it up
+
+    def send(self, request: bytes, work: Work) -> None:
+        """Sends a request; `work` is told what becomes of it."""
+        self._out.append((request, work))
+        self._some.set()
+        loop = asyncio.get_running_loop()
+        if self._task is None or self._task.done():
+            self._task = loop.create_task(self._run())
+        if self._watch is None:
+            self._watch = loop.call_later(WATCH_SECONDS, self._look)
+
+    def _look(self) -> None:
+        """Gives up a call that will not be answered."""
+        loop = asyncio.get_running_loop()
+        self._watch = loop.call_later(WATCH_SECONDS, self._look) if self._in_flight or self._out else None
+        if self._hangs is not None and not self._hangs.done():
+            alive = self._standing.in_touch(self._link.node_id)
+            if why := self._in_flight.given_up(loop.time(), self._moved, alive=alive):
+                self._hangs.set_result(f"it {why}")
+
+    def _moved(self, work: Work) -> str:
+        """Returns which other node leads the shard that some work is for, or ""."""
+        leader = self._standing.leader_of(work.shard)
+        return "" if leader in (None, self._link.node_id) else f"node {leader} leads shard {work.shard} now"
+
+    async def _run(self) -> None:
+        while await self._serve():
+            pass
+
+    def _way(self) -> _Way:
+        return _Way(self._link.channel, self._standing.takes_parcels())
+
+    async def _serve(self) -> bool:
+        """Makes one call and waits for its end. Returns True if everything was answered and there is a new way by now."""
+        way = self._way()
+        service = "spillway.peer.v1.ForwardService" if way.parcels else "spillway.v1.QueueService"
+        why, moved = "the stream ended", False
+        tasks: list[asyncio.Task[None]] = []
+        call: Any = None
+
+        try:
+            call = way.channel.stream_stream(f"/{service}/{self._method}")()
+            hangs = self._hangs = asyncio.get_running_loop().create_future()
+            reader, writer = tasks = [asyncio.create_task(self._read(call, way)), asyncio.create_task(self._write(call, way))]
+            await asyncio.wait((reader, writer, hangs), return_when=asyncio.FIRST_COMPLETED)
+            moved = not reader.done() and not hangs.done() and not writer.cancelled() and writer.exception() is None
+            if hangs.done():
+                why = hangs.result()
+        except grpc.aio.UsageError as error:  # the channel is closed
+            why = str(error)
+        finally:
+            self._hangs = None
+            if call is not None:
+                call.cancel()
+            for task in tasks:
+                task.cancel()
+
+            for ended in reversed(await asyncio.gather(*tasks, return_exceptions=True)):  # the reader knows better
+                if isinstance(ended, grpc.aio.AioRpcError):
+                    why = ended.details() or "broken"
+                elif isinstance(ended, Exception):
+                    why = str(ended)
+                    if not isinstance(ended, (asyncio.InvalidStateError, grpc.aio.UsageError, WireInvalid)):
+                        log.error("bug in the stream to node %s", self._link.node_id, exc_info=ended)
+            if not moved:
+                self._give_back(why)
+        return moved
+
+    def _give_back(self, why: str) -> None:
+        waiting, out = self._in_flight.take_all(), [work for _, work in self._out]
+        self._out.clear()
+        for work in waiting:
+            work.lost(f"node {self._link.node_id}: {why}; the outcome is unknown")
+        for work in out:
+            work.unsent()
+
+    async def _write(self, call: Any, way: _Way) -> None:
+        """Sends requests until there is a new way and everything sent is answered, so that no request overtakes another one on the new
+        way."""
+        while True:
+            while self._out and self._way() == way:
+                requests = self._take(FRAME_BYTES_SOFT_MAX if way.parcels else 0)
+                await call.write(Parcel(items=requests).SerializeToString() if way.parcels else requests[0])
+            if self._way() != way and not self._in_flight:
+                return
+            self._some.clear()
+            await self._some.wait()
+
+    def _take(self, room: int) -> list[bytes]:
+        """Returns the next requests, up to the one that fills `room` bytes. They count as sent."""
+        requests: list[bytes] = []
+        now = asyncio.get_running_loop().time()
+        while self._out and (room > 0 or not requests):
+            request, work = self._out.popleft()
+            self._in_flight.sent(work, now)
+            requests.append(request)
+            room -= len(request)
+        return requests
+
+    async def _read(self, call: Any, way: _Way) -> None:
+        while True:
+            data = await call.read()
+            if data is grpc.aio.EOF:
+                return
+            self._in_flight.heard(asyncio.get_running_loop().time())
+            for answer in _items_of(data) if way.parcels else (data,):
+                if not self._in_flight:
+                    raise WireInvalid("it answered what it was not asked")
+                self._in_flight.oldest.answered(answer)  # what raises stays in line, and is lost with all others
+                self._in_flight.take_oldest()
+            if not self._in_flight and self._way() != way:
+                self._some.set()
+
+    def move(self) -> None:
+        """Goes on over the link's new channel."""
+        self._some.set()
+
+    def stop(self) -> None:
+        """Ends the stream; what waits is lost."""
+        if self._watch is not None:
+            self._watch.cancel()
+            self._watch = None
+        if self._task is not None:
+            self._task.cancel()
+
+
+def _items_of(parcel: bytes) -> Sequence[bytes]:
+    """Returns what a parcel carries. Raises WireInvalid."""
+    try:
+        return Parcel.FromString(parcel).items
+    except DecodeError:
+        raise WireInvalid(f"it sent bytes that do not parse as {Parcel.DESCRIPTOR.full_name}") from None
+
+
+class PeerLink:
+    """Carries all calls to one other node."""
+
+    def __init__(self, node_id: str, address: str, standing: Standing, tls: TlsFiles | None = None) -> None:
+        self.node_id = node_id
+        self.address = address
+        self._tls = tls
+        self._connect()
+        self.produce = OrderedStream(self, "Produce", standing)
+        # Copies of routes have a stream of their own: what is forwarded on the other may wait for copies that come back here.
+        self.copies = OrderedStream(self, "Produce", standing)
+        self.ack = OrderedStream(self, "Ack", standing)
+
+    def _connect(self) -> None:
+        self.channel = _channel(node_of(self.node_id), self.address, self._tls)
+        self.admin = AdminServiceStub(self.channel)
+        self.settings = SettingsServiceStub(self.channel)
+        self.share = ShareServiceStub(self.channel)
+        self.cluster = ClusterServiceStub(self.channel)
+        self.member = MemberServiceStub(self.channel)
+        self.process = ProcessServiceStub(self.channel)
+        self.incidents = IncidentServiceStub(self.channel)
+
+    def rotate(self) -> grpc.aio.Channel:
+        """Makes a channel with new certificates for all calls that begin from now on. Returns the former one, to be closed when its calls
+        have ended."""
+        former = self.channel
+        self._connect()
+        for stream in (self.produce, self.copies, self.ack):
+            stream.move()
+        return former
+
+    async def close(self, grace: float | None = None) -> None:
+        """Ends all calls; those that are answered within `grace` seconds are not cancelled."""
+        self.produce.stop()
+        self.copies.stop()
+        self.ack.stop()
+        await self.channel.close(grace)
+
+
+def raise_own_cancellation() -> None:
+    """Raises CancelledError if this task was cancelled. Call it when a gRPC call raised that: a link that closes cancels only the call."""
+    task = asyncio.current_task()
+    if task is None or task.cancelling():
+        raise asyncio.CancelledError
+
+
+def _channel(node_id: str, address: str, tls: TlsFiles | None) -> grpc.aio.Channel:
+    if tls is None:
+        return grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS)
+    return tls.channel(address, node_id, CHANNEL_OPTIONS)
+
+
+async def channel_at(address: str, tls: TlsFiles | None) -> grpc.aio.Channel:
+    """Returns a channel to whichever node is at an address: any that the authority vouches for will do. Raises Unavailable."""
+    if tls is None:
+        return _channel("", address, None)
+    try:
+        names = await tls.names_at(address)
+    except TlsInvalid as error:
+        raise Unavailable(str(error)) from None
+    if not names:
+        raise Unavailable(f"nobody answers at {address}" if names is None else f"the certificate at {address} names nobody")
+    return _channel(names[0], address, tls)
+
+
+class Links:
+    """Opens a link to a node when it is needed, and closes it when the node leaves or moves."""
+
+    def __init__(self, members: Members, in_touch: Callable[[str], bool], leader_of: Callable[[int], str | None],
+                 takes_parcels: Callable[[], bool], tls: TlsFiles | None = None) -> None:
+        """`in_touch`, `leader_of`, `takes_parcels`: see Standing."""
+        self._members = members
+        self.in_touch = in_touch
+        self.leader_of = leader_of
+        self.takes_parcels = takes_parcels
+        self._tls = tls
+        self._links: dict[str, PeerLink] = {}
+        self._tasks: dict[asyncio.Task[None], None] = {}
+        self.closed = False
+        members.on_change.append(self._follow_members)
+
+    def to(self, node_id: str) -> PeerLink:
+        """Returns the link to another process. Raises Unavailable if that has left the cluster, or this one stops."""
+        if self.closed:
+            raise Unavailable("this node stops")
+        link = self._links.get(node_id)
+        if link is None:
+            member = self._members.processes.get(node_id)
+            if member is None:
+                raise Unavailable(f"node {node_id} has left the cluster")
+            link = self._links[node_id] = PeerLink(node_id, member.peer_address, self, self._tls)
+        return link
+
+    def _follow_members(self) -> None:
+        """Closes links to nodes that left the cluster or changed address; what waits there is passed on or fails."""
+        for node_id, link in list(self._links.items()):
+            if (known := self._members.processes.get(node_id)) is None or known.peer_address != link.address:
+                del self._links[node_id]
+                self.start(link.close(LINK_GRACE_SECONDS))
+
+    def rotate(self) -> None:
+        """Takes new certificates into use; what is under way is not lost."""
+        for link in self._links.values():
+            self.start(link.rotate().close(ROTATED_GRACE_SECONDS))
+
+    def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Runs work in the background, until the node stops at the latest."""
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks[task] = None
+        task.add_done_callback(lambda done: self._tasks.pop(done, None))
+        return task
+
+    async def close(self) -> None:
+        """Ends all links."""
+        self.closed = True
+        for task in list(self._tasks):
+            task.cancel()
+        for link in list(self._links.values()):
+            await link.close()
+
+    async def join_at(self, address: str, request: JoinRequest, timeout: float) -> JoinResponse | grpc.aio.AioRpcError:
+        """Returns the answer of the node at an address, which need not be in the cluster. Raises Unavailable if it cannot be trusted."""
+        channel = await channel_at(address, self._tls)
+        try:
+            answer: JoinResponse = await MemberServiceStub(channel).Join(request, timeout=timeout)
+            return answer
+        except grpc.aio.AioRpcError as error:
+            return error
+        finally:
+            await channel.close()

@@ -1,0 +1,344 @@
+"""Brings pieces of Produce and Ack requests to the leaders of their shards, whichever node received them.
+
+They travel over the peers' port as ordinary requests. Each link has one stream for each kind, so what one node passes on to another stays
+in order.
+
+When a shard's leader changes, the new one gets what certainly was not stored, and what may be repeated: settlements, and messages of a
+producer with an id. A plain client notices nothing, unless this takes longer than a bounded time. Only messages without a producer id whose
+outcome is unknown come back as UNAVAILABLE at once.
+"""
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from google.protobuf.message import DecodeError
+from spillway.broker.core.entry import Option
+from spillway.broker.core.outbox import decode_promise
+from spillway.broker.runtime.base.calls import Batch, Call, Release
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.peers.leaders import POLL_SECONDS, WAIT_SECONDS, Leaders
+from spillway.broker.runtime.peers.links import Links
+from spillway.broker.runtime.peers.members import Members
+from spillway.broker.runtime.replica.shards import Shards
+from spillway.cluster.errors import WireInvalid
+from spillway.contract.hashing import BULK, PART
+from spillway.peer.v1.queue_view_pb2 import AckScope, ProduceRecordView, ProduceRequestView, RouteChoice
+from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE, ItemError
+from spillway.v1.queue_service_pb2 import (
+    LANE_BULK,
+    OUTCOME_RELEASE,
+    SETTLEMENT_RESULT_REFUSED,
+    AckRequest,
+    AckResponse,
+    LeasedRun,
+    LeaseResponse,
+    ProduceResponse,
+    Settlement,
+)
+
+Answer = TypeVar("Answer", ProduceResponse, AckResponse, LeaseResponse)
+
+CHOICES_BYTES_MAX = 256 << 10  # of the filters' choices in one request; for further messages the receiver runs the filters again
+RELEASES_MAX = 1024  # leases given back in one request
+NOT_LEADER = "leader"  # field of an ItemError between nodes that means: refused before anything was done
+_NO_OPTION = Option(0, 0, b"", 0)
+
+
+class Reroute:
+    """Passes work on for one node. Implements calls.Reroutes."""
+
+    def __init__(self, context: Context, shards: Shards, leaders: Leaders, links: Links, members: Members) -> None:
+        self._context = context
+        self._shards = shards
+        self._leaders = leaders
+        self._links = links
+        self._members = members
+        self.take_in: Callable[[int, bytes], Any]
+        """Takes in a ProduceRequest of another node: (stream, bytes) -> Call, or an awaitable of one. `serving` sets it."""
+
+    # What a shard gives back
+
+    def pass_on(self, shard: int, batch: Batch) -> None:
+        """See calls.Reroutes. Nothing of the batch is stored, or it may be repeated.
+
+        Another node's batch goes back to that node, which asks the new leader. Streams answer in order, so two nodes that passed each
+        other's batches back and forth could wait for ever.
+        """
+        batch.call.repeated = True
+        if not batch.call.peer:
+            self.produce(shard, batch)
+            return
+        # NOT_LEADER tells the sender that nothing of its request is stored, and it sends all of it again. That must not happen if only a
+        # part of the request comes back here, unless a producer id makes repetitions harmless.
+        certain = batch.producer or len(batch.positions) == len(batch.call.results)
+        for position in batch.positions:
+            batch.call.fail(position, ERROR_CODE_UNAVAILABLE, NOT_LEADER if certain else "",
+                            f"shard {shard}: the leader changed; the outcome is unknown")
+        batch.call.release()
+
+    def pass_on_settlement(self, shard: int, call: Call, index: int, settlement: Settlement) -> None:
+        """See calls.Reroutes."""
+        if not call.peer:
+            self.ack(shard, call, {index: settlement})
+            return
+        call.results[index] = SETTLEMENT_RESULT_REFUSED
+        call.fail(index, ERROR_CODE_UNAVAILABLE, NOT_LEADER, f"this node does not lead shard {shard}")
+        call.release()
+
+    def copy(self, source: int, shard: int, piece: Batch) -> None:
+        """See calls.Reroutes."""
+        here = self._shards.get(shard)
+        if here is not None and here.leading:
+            here.enqueue(-source, piece)
+            self._context.wake(shard)
+        else:
+            self.pass_on(shard, piece)
+
+    # Produce and Ack
+
+    def _with_leader(self, shard: int, act: Callable[[str | None], None]) -> None:
+        """Calls `act` with the shard's leader as soon as there is one, or with None after a while. Keeps the order of calls for a shard."""
+        if self._links.closed:
+            act(None)
+        elif self._leaders.call(shard, act):
+            self._links.start(self._leaders.wait(shard))
+
+    def produce(self, shard: int, batch: Batch) -> None:
+        """Sends a batch to its shard's leader. Answers through the batch's call."""
+        now = asyncio.get_running_loop().time()
+        records = _Records(self, shard, batch)
+        if not batch.give_up:
+            batch.give_up = now + WAIT_SECONDS
+        elif now > batch.give_up:
+            records.failed(f"shard {shard}: its leader keeps changing, or does not answer")
+            return
+
+        def act(leader: str | None) -> None:
+            if leader is None:
+                records.failed(f"shard {shard} has no leader")
+            elif leader == self._leaders.own:
+                if batch.copies is None:
+                    self._take_in(records)
+                else:
+                    self._shards[shard].enqueue(0, batch)
+                    self._context.wake(shard)
+            elif leader not in self._members.processes:
+                records.unsent()
+            else:
+                link = self._links.to(leader)
+                (link.produce if batch.copies is None else link.copies).send(_encode(batch), records)
+
+        self._with_leader(shard, act)
+
+    def _take_in(self, records: _Records) -> None:
+        """Takes a batch in as if it came from another node. This node leads the shard only since a moment ago, so what a leader decides
+        (routes, budgets) has not been decided for the batch."""
+        taken = self.take_in(0, _encode(records.batch))
+
+        async def answer() -> None:
+            call = taken if isinstance(taken, Call) else await taken
+            await call.done
+            errors = [ItemError(index=i, code=code, field=field, description=text)
+                      for i, code, field, text in sorted(call.errors)]
+            records.answered(ProduceResponse(sequences=call.results, errors=errors, duplicates=call.duplicates).SerializeToString())
+
+        self._links.start(answer())
+
+    def ack(self, shard: int, call: Call, settlements: dict[int, Settlement], give_up: float = 0.0) -> None:
+        """Sends settlements of one shard, by their index in the call, to its leader. Answers through the call, which waits for one
+        release."""
+        now = asyncio.get_running_loop().time()
+        acks = _Acks(self, shard, call, settlements, give_up or now + WAIT_SECONDS)
+        if now > acks.give_up:
+            acks.failed(f"shard {shard}: its leader keeps changing, or does not answer")
+            return
+
+        def act(leader: str | None) -> None:
+            if leader is None:
+                acks.failed(f"shard {shard} has no leader")
+            elif leader == self._leaders.own:
+                here = self._shards[shard]
+                for index, s in settlements.items():
+                    delay = s.delay.ToMilliseconds() if s.HasField("delay") else -1
+                    here.settling.add(call, index, s.fencing_token, s.sequence, s.outcome, delay, s.reason)
+                self._context.wake(shard)
+                call.release()
+            elif leader not in self._members.processes:
+                acks.unsent()
+            else:
+                scope = b"" if call.grants is None else AckScope(destinations=call.grants.lease_patterns()).SerializeToString()
+                request = AckRequest(settlements=settlements.values())
+                self._links.to(leader).ack.send(scope + request.SerializeToString(), acks)
+
+        self._with_leader(shard, act)
+
+    def give_back(self, runs: Iterable[LeasedRun]) -> None:
+        """Releases leases that will not reach their consumer, without counting an attempt. If nobody leads the shard, they just expire."""
+        shards: dict[int, list[LeasedRun]] = {}
+        for run in runs:
+            if run.messages and 1 <= run.shard <= self._context.config.shards:
+                shards.setdefault(run.shard, []).append(run)
+        for shard, lost in ((s, all_[i:i + RELEASES_MAX]) for s, all_ in shards.items() for i in range(0, len(all_), RELEASES_MAX)):
+            call = Release(len(lost), asyncio.get_running_loop())
+            here = self._shards.get(shard)
+            if here is not None and here.leading:
+                for i, run in enumerate(lost):
+                    here.settling.add(call, i, run.fencing_token, run.messages[0].sequence, OUTCOME_RELEASE, -1, "")
+                self._context.wake(shard)
+            else:
+                self.ack(shard, call, {i: Settlement(shard=shard, fencing_token=run.fencing_token, sequence=run.messages[0].sequence,
+                                                     outcome=OUTCOME_RELEASE) for i, run in enumerate(lost)})
+
+
+@dataclass(frozen=True, slots=True)
+class _Records:
+    """Follows a batch on its way to another node. Implements links.Work."""
+
+    reroute: Reroute
+    shard: int
+    batch: Batch
+
+    def answered(self, data: bytes) -> None:
+        batch = self.batch
+        response = parsed(ProduceResponse, data)
+        _check_answer(len(batch.positions), len(response.sequences), response.errors)
+        if response.errors and response.errors[0].field == NOT_LEADER:  # then nothing of it was stored
+            self.unsent()
+            return
+
+        call = batch.call
+        for position, sequence in zip(batch.positions, response.sequences, strict=True):
+            call.results[position] = sequence
+        call.duplicates += [batch.positions[index] for index in response.duplicates if index < len(batch.positions)]
+        for error in response.errors:
+            position = batch.positions[error.index]
+            field = error.field.replace(f"records[{error.index}]", f"records[{position}]", 1)
+            call.fail(position, error.code, field, error.description)
+        call.release()
+
+    def lost(self, why: str) -> None:
+        if self.batch.producer:  # may be repeated
+            self.unsent()
+        else:
+            self.failed(why)
+
+    def unsent(self) -> None:
+        """Sends the batch again soon, to the leader that the shard has then."""
+        self.batch.call.repeated = True
+        asyncio.get_running_loop().call_later(POLL_SECONDS, self.reroute.produce, self.shard, self.batch)
+
+    def failed(self, why: str) -> None:
+        """Tells the producer that the batch failed."""
+        for position in self.batch.positions:
+            self.batch.call.fail(position, ERROR_CODE_UNAVAILABLE, "", why)
+        self.batch.call.release()
+
+
+@dataclass(frozen=True, slots=True)
+class _Acks:
+    """Follows settlements of one shard on their way to another node. They may be repeated. Implements links.Work."""
+
+    reroute: Reroute
+    shard: int
+    call: Call
+    settlements: dict[int, Settlement]
+    give_up: float
+
+    def answered(self, data: bytes) -> None:
+        call, indexes = self.call, list(self.settlements)
+        response = parsed(AckResponse, data)
+        _check_answer(len(indexes), len(response.results), response.errors)
+        moved = {indexes[e.index]: self.settlements[indexes[e.index]] for e in response.errors if e.field == NOT_LEADER}
+        if moved:
+            call.waiting += 1
+            self._again(moved)
+
+        for index, result in zip(indexes, response.results, strict=True):
+            call.results[index] = result
+        for error in response.errors:
+            index = indexes[error.index]
+            if index in moved:
+                continue
+            field = error.field.replace(f"settlements[{error.index}]", f"settlements[{index}]", 1)
+            call.fail(index, error.code, field, error.description)
+        call.release()
+
+    def lost(self, why: str) -> None:
+        self._again(self.settlements)
+
+    def unsent(self) -> None:
+        self._again(self.settlements)
+
+    def _again(self, settlements: dict[int, Settlement]) -> None:
+        asyncio.get_running_loop().call_later(POLL_SECONDS, self.reroute.ack, self.shard, self.call, settlements, self.give_up)
+
+    def failed(self, why: str) -> None:
+        """Tells the consumer that the settlements failed."""
+        for index in self.settlements:
+            self.call.results[index] = SETTLEMENT_RESULT_REFUSED
+            self.call.fail(index, ERROR_CODE_UNAVAILABLE, "", why)
+        self.call.release()
+
+
+def _encode(batch: Batch) -> bytes:
+    """Returns a batch as a request to another node."""
+    request = ProduceRequestView(producer_id=batch.producer)
+    copies, options, promised = batch.copies, batch.options, batch.promised
+    told: dict[bytes, int] = {}  # choices -> their number
+    if copies is not None:
+        request.copy_epoch = batch.epoch
+        request.copy_previous = batch.first
+
+    for i, (name, body) in enumerate(zip(batch.names, batch.bodies, strict=True)):
+        option = options.get(i, _NO_OPTION) if options else _NO_OPTION
+        deliver, expire = option.deliver_ms, option.expire_ms
+        if promised and i in promised:
+            promise = decode_promise(body)
+            deliver, expire = promise.deliver, promise.expire
+            name, body = promised[i]
+        names = name.partition(PART)[0].decode().split("\0")
+        record = ProduceRecordView(destination=names[0], tenant=names[1], key=names[2], message=body)
+        if BULK in name:
+            record.lane = LANE_BULK
+
+        if copies is not None:
+            record.copy_sequence = copies[i]
+        elif batch.producer:
+            record.producer_sequence = batch.first + i
+        if batch.choices and i in batch.choices:
+            chosen, failed = batch.choices[i]
+            choice = RouteChoice(targets=[c.destination for c in chosen if not c.skip_over_budget],
+                                 skipping=[c.destination for c in chosen if c.skip_over_budget], failed=failed)
+            number = told.get(key := choice.SerializeToString())
+            if number is None and sum(map(len, told)) + len(key) <= CHOICES_BYTES_MAX:
+                request.choices.append(choice)
+                number = told[key] = len(told) + 1
+            record.choice = number or 0
+        if deliver or expire:
+            record.deliver_unix_ms = deliver
+            record.expire_unix_ms = expire
+        if option.digest:
+            record.dedup_digest = option.digest
+            record.dedup_until_unix_ms = option.remember_ms
+        request.records.append(record)
+    return request.SerializeToString()
+
+
+def parsed(kind: type[Answer], data: bytes) -> Answer:
+    """Returns what another node sent. Raises WireInvalid."""
+    try:
+        return kind.FromString(data)
+    except DecodeError:
+        raise WireInvalid(f"it sent bytes that do not parse as {kind.DESCRIPTOR.full_name}") from None
+
+
+def _check_answer(asked: int, answered: int, errors: Sequence[ItemError]) -> None:
+    """Raises WireInvalid if an answer does not fit a request of `asked` items."""
+    if answered != asked:
+        raise WireInvalid(f"it answered {answered} items of {asked}")
+    for error in errors:
+        if error.index >= asked:
+            raise WireInvalid(f"it refused item {error.index} of {asked}")

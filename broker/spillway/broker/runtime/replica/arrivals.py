@@ -1,0 +1,78 @@
+"""Foresees which queues the next entry of a shard will create, so that the same entry can lease them.
+
+An entry applies its messages before its grants. So a message that finds its queue empty and a consumer waiting is stored and delivered with
+one commit. Such queues go through the scheduler as all others do, only earlier. Replicas know nothing of this: they check each grant as
+always, and refuse it if its messages did not come.
+"""
+from __future__ import annotations
+
+from spillway.broker.core.outbox import OUTBOX
+from spillway.broker.core.producers import id_of
+from spillway.broker.core.shard import Shard
+from spillway.broker.runtime.base.calls import Batch
+from spillway.contract.hashing import PART
+
+
+class Arrival:
+    """A queue that is about to be created."""
+
+    __slots__ = ("granting", "sizes")
+
+    def __init__(self, size: int) -> None:
+        self.sizes = [size]  # bytes of its first messages
+        self.granting = False  # as in a Queue
+
+    def run(self, want: int, bytes_max: int) -> tuple[int, int]:
+        """Returns how many messages go out together, up to `want`, and their size. The first one always goes."""
+        messages = total = 0
+        for size in self.sizes:
+            if messages and (messages >= want or total + size > bytes_max):
+                break
+            messages += 1
+            total += size
+        return messages, total
+
+
+def foresee(state: Shard, batches: list[Batch]) -> dict[bytes, Arrival]:
+    """Returns the queues that these batches will create if they are applied next, by name.
+
+    Leaves out a queue whose first message may be a repetition, or that gets one with a delay, a time to live or a dedup id. Also leaves out
+    the queues of unordered destinations, whose names depend on the entry's place in the log."""
+    arrivals: dict[bytes, Arrival] = {}
+    unsure: set[bytes] = {OUTBOX}  # queues whose further messages cannot be foreseen
+    for batch in batches:
+        if batch.options:
+            unsure.update([batch.names[i] for i in batch.options])
+
+    numbers: dict[str, tuple[str, int]] = {}
+    for batch in batches:
+        if batch.copies is not None or not _is_new(state, batch, numbers):
+            unsure.update(batch.names)
+            continue
+
+        for i, name in enumerate(batch.names):
+            if name in state.queues or name in unsure:
+                continue
+            arrival = arrivals.get(name)
+            if arrival is not None:
+                arrival.sizes.append(len(batch.bodies[i]))
+            elif not name.endswith(PART) and state.open(name) is None:
+                arrivals[name] = Arrival(len(batch.bodies[i]))
+    return arrivals
+
+
+def _is_new(state: Shard, batch: Batch, numbers: dict[str, tuple[str, int]]) -> bool:
+    """Returns whether a batch goes on exactly where its producer is. `numbers` has the producers of earlier batches by id: their name,
+    and their next number, or -1 if that is not certain."""
+    producer = batch.producer
+    if not producer:
+        return True
+    own_id = id_of(producer)
+    earlier = numbers.get(own_id)
+    if earlier is None:
+        found = state.producers.find(producer, batch.first)
+        new = found is not None and batch.first == found[1] + 1
+    else:
+        new = earlier == (producer, batch.first)  # another name may be the same producer after a reconnect
+    numbers[own_id] = (producer, batch.first + len(batch.names) if new else -1)
+    return new

@@ -1,0 +1,49 @@
+"""Sends the leases of a bundle in one piece, though each shard commits its own at another moment."""
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from spillway.broker.core.scheduler import Pick, Scheduler
+from spillway.broker.runtime.base.lease_buffers import Sink
+from spillway.broker.runtime.base.lease_frames import extend_run
+
+
+class Bundle:
+    """Collects runs until every lease is granted or refused."""
+
+    def __init__(self, pick: Pick, sink: Sink, leases: int, scheduler: Scheduler, release: Callable[[int, int], None]) -> None:
+        """`release` gives back a lease, by its shard and token."""
+        self._pick = pick
+        self._sink = sink
+        self._missing = leases
+        self._scheduler = scheduler
+        self._release = release
+        self._leases: list[tuple[int, int]] = []
+        self._parts: list[bytes] = []
+        self._size = 0
+        self._first_size = 0
+
+    def add(self, shard: int, token: int, parts: list[bytes], size: int) -> None:
+        """Takes an encoded run."""
+        self._leases.append((shard, token))
+        self._parts += parts
+        self._size += size
+        self._first_size = self._first_size or size
+        self.count_one()
+
+    def count_one(self) -> None:
+        """Notes that one more lease has come, or never will. Sends all after the last."""
+        self._missing -= 1
+        if self._missing:
+            return
+
+        pick, sink = self._pick, self._sink
+        parts, self._parts = self._parts, []
+        if not self._leases:
+            self._scheduler.credit(pick.consumer, pick.credit, 0)
+        elif sink.closed:
+            for shard, token in self._leases:
+                self._release(shard, token)
+        else:
+            endpoint = pick.endpoint if sink.endpoints else b""
+            sink.push(parts, self._size + extend_run(parts, self._first_size, endpoint, len(self._leases) - 1))

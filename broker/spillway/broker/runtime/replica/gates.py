@@ -1,0 +1,313 @@
+"""Merges everything that stops the deliveries of a destination or a tenant: failures, operators, and other nodes.
+
+A scope (`destination`, or `destination NUL tenant`) has one gate in the scheduler for failures and one for all others. This is the one
+place that opens and closes them:
+
+- Failures: a shard's log says that the gate closed. After a while it is half open and lets a probe through; that one opens or closes it.
+- Operators pause and park; the meta group knows it.
+- Another node that keeps a gate closed says so several times a second, and probes. This one delivers nothing there meanwhile.
+  If that lasts, it probes, too: the other node may have only messages that will never succeed.
+"""
+from __future__ import annotations
+
+import asyncio
+import enum
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import NamedTuple, Protocol
+
+from spillway.broker.core.directory import Hold
+from spillway.broker.core.gates import CLOSED, FOR_EVER, HALF_OPEN, OPEN, Event, after
+from spillway.broker.core.policy import park_ms
+from spillway.broker.core.scheduler import Pick, Scheduler
+from spillway.broker.core.scopes import destination_of, tenant_scope_of
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.timers import Timers
+
+GATE = 0  # in place of a shard's number in timers
+TOLD_MS = 3_000  # how long other nodes are told that a gate was opened
+LINGER_MS = 1_500  # how long a gate stays closed after other nodes stop reporting it: its shard may be changing hands
+GRACE_MS = 2_000  # how much longer another node's gate stays closed here than there, unless that node reports that it is open
+ADOPT_MS = 3_000  # how long messages wait here for another node's probes to succeed
+PROBE_MS = 1_000  # how long a half-open gate without a probe is still reported to other nodes
+
+
+class Keeper(enum.Enum):
+    """Who keeps a gate closed."""
+
+    PAUSE = enum.auto()
+    PARKING = enum.auto()
+    FAILURES = enum.auto()
+    OTHER_NODE = enum.auto()
+
+
+class Closed(NamedTuple):
+    """Why a gate is closed."""
+
+    keeper: Keeper
+    until_ms: int = 0
+    reason: str = ""  # an operator's
+    step: int = 0  # of FAILURES: how often in a row
+    state: int = CLOSED  # of FAILURES
+
+
+class GateShard(Protocol):
+    """A shard, as far as gates need one."""
+
+    number: int
+    leading: bool
+
+    @property
+    def gates(self) -> Mapping[bytes, tuple[int, int]]:
+        """The gates that its log keeps closed."""
+
+    def open_gate(self, scope: bytes) -> None:
+        """Proposes to open one of them."""
+
+    def has_messages(self, scope: bytes) -> bool:
+        """Returns whether a destination or a tenant has messages in it."""
+
+
+class Gates:
+    """Knows every gate that is not simply open."""
+
+    def __init__(self, context: Context, scheduler: Scheduler, timers: Timers, shards: Mapping[int, GateShard],
+                 holds: Callable[[], Mapping[bytes, Hold]], alone: Callable[[], bool], news: asyncio.Event,
+                 take_turn: Callable[[], None]) -> None:
+        """
+        Args:
+            context: what the parts of a node share.
+            scheduler: where gates take effect.
+            timers: where a closed gate waits to be half open.
+            shards: those of this node.
+            holds: returns the operators' gates.
+            alone: returns whether this is the only node of its cluster.
+            news: is set when the other nodes should hear something soon.
+            take_turn: has the node look for leases to grant.
+        """
+        self._context = context
+        self._scheduler = scheduler
+        self._timers = timers
+        self._shards = shards
+        self._holds = holds
+        self._alone = alone
+        self._news = news
+        self._take_turn = take_turn
+
+        self.failed: dict[bytes, tuple[int, int]] = {}
+        """Closed by failures, of all shards that this node leads: scope -> (until in ms since 1970, how often in a row)."""
+        self._stepped_ms: dict[bytes, int] = {}  # those of them whose steps are counted here -> when the last one was
+        self._emptied: set[bytes] = set()  # those of them that may have no messages left
+        self._followed: dict[bytes, Hold] = {}  # operators' gates that the scheduler knows
+
+        self._elsewhere: dict[bytes, int] = {}  # closed by other nodes -> until, as the scheduler knows it
+        self._heard_ms: dict[bytes, int] = {}  # closed by other nodes -> when one of them last said so
+        self._probed_ms: dict[bytes, int] = {}  # closed by other nodes -> when their first probe was due
+        self._overruled: set[bytes] = set()  # closed by other nodes, while a probe from here has succeeded
+        self._opened_ms: dict[bytes, int] = {}  # opened here -> when
+
+    # Failures
+
+    def park_until(self, scope: bytes, now: int, delay_ms: int, granted_ms: int) -> int:
+        """Returns until when a lease parks a scope that was throttled or down; with `delay_ms` < 0 the policy decides."""
+        until, step = self.failed.get(scope, (0, 0))
+        if delay_ms >= 0:
+            return max(until, now + delay_ms)
+        if until > now or (until and self._is_counted(scope, granted_ms)):
+            return until
+        return now + park_ms(self._context.policy(scope.split(b"\0")[0]), step, self._context.random())
+
+    def count_failure(self, scope: bytes, granted_ms: int) -> None:
+        """Counts a step of a gate's backoff for a failed lease. All leases that were out together make one step, however late they end.
+        Shards count steps, too, for their next leader; but each sees only its own leases."""
+        if not self._is_counted(scope, granted_ms):
+            until, step = self.failed.get(scope, (0, 0))
+            self.failed[scope] = (until, step + 1)
+            self._stepped_ms[scope] = self._context.now_ms()
+
+    def _is_counted(self, scope: bytes, granted_ms: int) -> bool:
+        return scope in self._stepped_ms and granted_ms <= self._stepped_ms[scope]
+
+    def close(self, scope: bytes, until: int, step: int) -> None:
+        """Closes a gate because of failures, here or in a shard that this node now leads."""
+        known_until, known_step = self.failed.get(scope, (0, 0))
+        until = max(until, known_until)
+        self.failed[scope] = (until, known_step if scope in self._stepped_ms else max(step, known_step))
+        self._overruled.discard(scope)
+        self._tell(scope, Event.FAILED)
+        self._timers.add(until, GATE, scope)
+        if self._elsewhere.get(scope):
+            self._hold_elsewhere(scope, 0)  # from now on this node probes, too
+        self._news.set()
+
+    def due(self, scope: bytes, now: int) -> None:
+        """Half-opens a gate that is due: the scheduler lets one probe through."""
+        until, _ = self.failed.get(scope, (0, 0))
+        if until and until <= now and self._scheduler.gate(scope) == CLOSED:
+            self._tell(scope, Event.DUE)
+            self._take_turn()
+
+    def probe_succeeded(self, pick: Pick) -> None:
+        """Opens the gates that let a probe through, which was acknowledged."""
+        destination = pick.tenant.destination.name
+        for scope in (destination, destination + b"\0" + pick.tenant.name):
+            state = self._scheduler.gate(scope)
+            if scope in self.failed and state != OPEN and after(state, Event.PROBE_ACKNOWLEDGED) == OPEN:
+                self.open(scope)
+                if scope in self._heard_ms:
+                    self._overruled.add(scope)
+
+    def open(self, scope: bytes) -> bool:
+        """Opens a gate that failures closed, on this node; returns whether it was closed."""
+        found = self.failed.pop(scope, None) is not None
+        self._stepped_ms.pop(scope, None)
+        self._tell(scope, Event.RESET)
+        for shard in self._shards.values():
+            if shard.leading and scope in shard.gates:
+                shard.open_gate(scope)
+                self._context.wake(shard.number)
+        self._opened_ms[scope] = self._context.now_ms()
+        self._news.set()
+        self._take_turn()
+        return found
+
+    def queue_removed(self, queue: bytes) -> None:
+        """Notes that a queue is gone without a delivery, so that its gates may hold nothing back any more."""
+        self._emptied.update(scope for scope in (destination_of(queue), tenant_scope_of(queue)) if scope in self.failed)
+
+    def open_unused(self) -> None:
+        """Opens the gates that are due and have nothing to probe with, as after a purge. They would be remembered for ever."""
+        now = self._context.now_ms()
+        for scope in [scope for scope, (until, _) in self.failed.items() if until <= now and not self._has_messages(scope)]:
+            self.open(scope)
+        self._emptied &= self.failed.keys()
+
+    def _has_messages(self, scope: bytes) -> bool:
+        led = [shard for shard in self._shards.values() if shard.leading]
+        # A shard that closed the gate nearly always has some, and to ask the others may cost a read each.
+        return any(shard.has_messages(scope) for shard in led if scope in shard.gates) or any(shard.has_messages(scope) for shard in led)
+
+    def _tell(self, scope: bytes, event: Event) -> None:
+        self._scheduler.set_gate(scope, after(self._scheduler.gate(scope), event))
+
+    def hand_over(self, scopes: Iterable[bytes]) -> None:
+        """Gives up the gates of a shard that another node leads now. A gate that no shard here keeps closed must not stay closed for
+        failures, as nothing here would ever probe it. It counts as closed by the other node, which will report it in a moment."""
+        for scope in scopes:
+            if scope in self.failed and not any(shard.leading and scope in shard.gates for shard in self._shards.values()):
+                until, _ = self.failed.pop(scope)
+                self._stepped_ms.pop(scope, None)
+                self._tell(scope, Event.RESET)
+                if not self._alone():
+                    now = self._context.now_ms()
+                    self._heard_ms[scope] = now
+                    self._hold_elsewhere(scope, max(until, now) + GRACE_MS)
+
+    # Operators
+
+    def follow_operators(self) -> None:
+        """Tells the scheduler which operators' gates have changed."""
+        holds = self._holds()
+        for scope in self._followed.keys() | holds.keys():
+            if self._followed.get(scope) != holds.get(scope):
+                self._hold(scope)
+        self._followed = dict(holds)
+
+    def _hold(self, scope: bytes) -> None:
+        hold = self._holds().get(scope)
+        elsewhere = self._elsewhere.get(scope, 0)
+        if hold is None:
+            until = elsewhere
+        elif hold.paused is not None:
+            until = FOR_EVER
+        else:
+            until = max(hold.parked_until, elsewhere)
+        self._scheduler.hold(scope, until)
+
+    # Other nodes
+
+    @property
+    def closed_elsewhere(self) -> bool:
+        """Whether any gate is closed here because another node said so."""
+        return bool(self._heard_ms)
+
+    def closed_for_others(self) -> list[tuple[bytes, int]]:
+        """Returns the gates that other nodes must keep closed, too, and until when. Leaves out a half-open gate for which this node finds
+        no probe, so that each node can probe for itself."""
+        now = self._context.now_ms()
+        found = []
+        for scope, (until, _) in self.failed.items():
+            state = self._scheduler.gate(scope)
+            if state != OPEN and not (state == HALF_OPEN and now > until + PROBE_MS):
+                found.append((scope, max(until, now) + GRACE_MS))
+        return found
+
+    def opened_lately(self) -> Collection[bytes]:
+        """Returns gates that were opened here, for the other nodes to hear of."""
+        now = self._context.now_ms()
+        self._opened_ms = {scope: at for scope, at in self._opened_ms.items() if now - at < TOLD_MS and scope not in self.failed}
+        return self._opened_ms
+
+    def follow_others(self, closed: Mapping[bytes, int], opened: Collection[bytes]) -> None:
+        """Closes the gates that other nodes keep `closed`, until the times that they give. Opens those that they have opened or no longer
+        report."""
+        now = self._context.now_ms()
+        for scope, at in list(self._heard_ms.items()):
+            if scope not in closed and (scope in opened or now - at > LINGER_MS):
+                del self._heard_ms[scope]
+                self._probed_ms.pop(scope, None)
+                self._overruled.discard(scope)
+                self._hold_elsewhere(scope, 0)
+        for scope, until in closed.items():
+            self._heard_ms[scope] = now
+            # A node that has closed the gate itself probes. Were it held by the others, nobody would.
+            held = self._scheduler.gate(scope) == OPEN and scope not in self._overruled
+            self._hold_elsewhere(scope, until if held else 0)
+            due = max(now, until - GRACE_MS)
+            if held and now - self._probed_ms.setdefault(scope, due) > ADOPT_MS and self._scheduler.has_ready(scope):
+                self._probed_ms[scope] = due
+                self.close(scope, due, 1)
+
+    def _hold_elsewhere(self, scope: bytes, until: int) -> None:
+        if until == self._elsewhere.get(scope, 0):
+            return
+        if until:
+            self._elsewhere[scope] = until
+        else:
+            del self._elsewhere[scope]
+        self._hold(scope)
+        self._take_turn()
+
+    # For people
+
+    def failing(self) -> list[bytes]:
+        """Returns the scopes whose messages wait behind a gate that failures closed. What has no messages left does not fail."""
+        return [scope for scope in self.failed if scope not in self._emptied or self._has_messages(scope)]
+
+    def closed_scopes(self) -> set[bytes]:
+        """Returns every scope that anybody keeps closed, as far as this node knows."""
+        now = self._context.now_ms()
+        return {*self.failing(), *self._elsewhere, *(scope for scope, hold in self._holds().items() if _holds_now(hold, now))}
+
+    def closed_by_failures_or_operators(self) -> set[bytes]:
+        """Returns the same without those that only other nodes keep closed."""
+        now = self._context.now_ms()
+        return {*self.failing(), *(scope for scope, hold in self._holds().items() if _holds_now(hold, now))}
+
+    def why_closed(self, scope: bytes) -> Closed | None:
+        """Returns what keeps a gate closed: operators first, then failures, then other nodes."""
+        now = self._context.now_ms()
+        hold = self._holds().get(scope)
+        if hold is not None and hold.paused is not None:
+            return Closed(Keeper.PAUSE, 0, hold.paused)
+        if hold is not None and hold.parked_until > now:
+            return Closed(Keeper.PARKING, hold.parked_until, hold.parked_why)
+        state = self._scheduler.gate(scope)
+        if scope in self.failed and state != OPEN:
+            until, step = self.failed[scope]
+            return Closed(Keeper.FAILURES, until, "", step, state)
+        held = self._scheduler.waiting(scope).hold_until
+        return Closed(Keeper.OTHER_NODE, held) if held > now else None
+
+
+def _holds_now(hold: Hold, now: int) -> bool:
+    return hold.paused is not None or hold.parked_until > now

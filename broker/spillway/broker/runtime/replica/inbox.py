@@ -1,0 +1,76 @@
+"""Holds the messages that wait for a shard's next entries. The streams that brought them take turns."""
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from typing import Final
+
+from spillway.broker.runtime.base.calls import Batch
+
+LIGHT_BYTES: Final = 8 << 10  # a stream with no more than this for a shard, or with one batch, is light
+
+
+class _Line:
+    """What one stream has waiting."""
+
+    __slots__ = ("batches", "size")
+
+    def __init__(self) -> None:
+        self.batches: deque[Batch] = deque()
+        self.size = 0
+
+
+class Inbox:
+    """Keeps the batches of each stream in order."""
+
+    def __init__(self) -> None:
+        self._lines: OrderedDict[int, _Line] = OrderedDict()  # by stream; the first one is next
+        self.size = 0
+        """Bytes of all batches."""
+
+    def __bool__(self) -> bool:
+        return bool(self._lines)
+
+    def add(self, stream: int, batch: Batch) -> None:
+        """Adds a batch behind the others of its stream."""
+        line = self._lines.get(stream)
+        if line is None:
+            line = self._lines[stream] = _Line()
+        line.batches.append(batch)
+        line.size += batch.size
+        self.size += batch.size
+
+    def take(self, budget: int) -> list[Batch]:
+        """Takes a batch of each stream in turn, as long as they fit into `budget` bytes. The first one always does."""
+        taken: list[Batch] = []
+        while self._lines:
+            stream = next(iter(self._lines))
+            line = self._lines[stream]
+            size = line.batches[0].size
+            if taken and size > budget:
+                break
+
+            taken.append(line.batches.popleft())
+            budget -= size
+            line.size -= size
+            self.size -= size
+            if line.batches:
+                self._lines.move_to_end(stream)
+            else:
+                del self._lines[stream]
+        return taken
+
+    def take_light(self, budget: int) -> list[Batch]:
+        """Takes all batches of light streams, until they have `budget` bytes."""
+        light: list[int] = []
+        for stream, line in self._lines.items():
+            if line.size <= LIGHT_BYTES or len(line.batches) == 1:
+                light.append(stream)
+                self.size -= line.size
+                budget -= line.size
+                if budget <= 0:
+                    break
+        return [batch for stream in light for batch in self._lines.pop(stream).batches]
+
+    def batches(self) -> list[Batch]:
+        """Returns all that waits."""
+        return [batch for line in self._lines.values() for batch in line.batches]

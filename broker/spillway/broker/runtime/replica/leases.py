@@ -1,0 +1,85 @@
+"""Knows which leases of a shard are out: what the scheduler charged for each, and when it ends."""
+from __future__ import annotations
+
+from spillway.broker.core import entry as e
+from spillway.broker.core.policy import dead_reason
+from spillway.broker.core.queue import Queue
+from spillway.broker.core.scheduler import Pick
+from spillway.broker.core.scopes import destination_of
+from spillway.broker.core.shard import Shard
+from spillway.broker.runtime.base.context import Context
+
+OVER_MAX = 16_384  # ended leases that may stay listed until their deadline, in addition to as many as there are live ones
+
+
+class Leases:
+    """Follows the leases of one shard while this node leads it."""
+
+    def __init__(self, state: Shard, context: Context) -> None:
+        self._state = state
+        self._context = context
+        self.picks: dict[int, Pick] = {}
+        """What the scheduler charged, by fencing token."""
+        self.expired: list[e.Expire] = []
+        """Leases that the next entry should end."""
+        self._by_second: dict[int, list[int]] = {}  # second of the deadline -> tokens, also of ended leases
+        self._listed = 0  # how many tokens are in there, at most
+
+    def take_over(self) -> None:
+        """Begins with the leases that an earlier leader granted."""
+        self.picks.clear()
+        self._list()
+
+    def _list(self) -> None:
+        self._by_second.clear()
+        self._listed = len(self._state.leases)
+        for token, queue in self._state.leases.items():
+            self._by_second.setdefault(queue.deadline // 1000, []).append(token)
+
+    def granted(self, queue: Queue, pick: Pick) -> None:
+        """Notes a new lease."""
+        token = queue.token
+        self.picks[token] = pick
+        second = queue.deadline // 1000
+        bucket = self._by_second.get(second)
+        if bucket is None:
+            self._by_second[second] = [token]
+        else:
+            bucket.append(token)
+        self._listed += 1
+
+    def tidy(self) -> None:
+        """Forgets ended leases if there are too many: a lease may be granted for hours and end after a millisecond."""
+        if self._listed > 2 * len(self._state.leases) + OVER_MAX:
+            self._list()
+
+    @property
+    def watched(self) -> bool:
+        """Whether `expire_due` has anything to look at."""
+        return bool(self._by_second)
+
+    def expire_due(self, now: int) -> bool:
+        """Proposes to end expired leases. Returns whether there are any."""
+        second = now // 1000
+        found = False
+        for bucket in [b for b in self._by_second if b < second]:
+            for token in self._by_second.pop(bucket):
+                queue = self._state.leases.get(token)
+                if queue is None:
+                    continue
+                if queue.deadline > now:
+                    self._by_second.setdefault(queue.deadline // 1000, []).append(token)
+                    continue
+                self.expired.append(self._end_of(token, queue, now))
+                self._by_second.setdefault(second + 1, []).append(token)  # looked at again, until the lease is gone
+                found = True
+        return found
+
+    def _end_of(self, token: int, queue: Queue, now: int) -> e.Expire:
+        """Returns what an expired lease does with the message at its head: the policy decides."""
+        policy = self._context.policy(destination_of(queue.key))
+        self._state.ensure(queue, 1)
+        dead = dead_reason(policy, queue.attempts + 1, now - queue.front[0].enqueue_ms)
+        if dead is None:
+            return e.Expire(token, e.KEEP, 0, "")
+        return e.Expire(token, e.GONE if policy.discard else e.DEAD, 0, dead)

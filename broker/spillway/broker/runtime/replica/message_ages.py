@@ -1,0 +1,109 @@
+"""Finds out how old the oldest messages of a shard's destinations are, on its leader.
+
+No counter knows that, so it takes a look at every queue of a destination. But new messages are younger than all that are there: once found,
+the oldest message stays the oldest until it is gone, and only then the search is repeated. With many queues the search runs in slices, and
+goes on after the caller has given up.
+"""
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from spillway.broker.core.shard import Shard
+from spillway.broker.runtime.base.spare_time import SCAN_PAGE, SpareTime
+
+AT_ONCE_MAX = 256  # queues of a destination that are looked at in a row
+LOOK_MS = 1000  # a search is not repeated sooner
+
+
+class _Found(NamedTuple):
+    """Says which message of a destination was the oldest."""
+
+    queue: bytes
+    enqueue_ms: int
+    looked_ms: int
+
+
+class Ages:
+    """Remembers what was found in one shard."""
+
+    def __init__(self, state: Shard, leads: Callable[[], bool], now_ms: Callable[[], int], spare_time: SpareTime) -> None:
+        """`leads`: returns whether this node still leads the shard."""
+        self._state = state
+        self._leads = leads
+        self._spare_time = spare_time
+        self._now_ms = now_ms
+        self._found: dict[bytes, _Found] = {}
+        self._searches: dict[bytes, asyncio.Task[None]] = {}
+
+    def clear(self) -> None:
+        """Forgets everything, as another node leads the shard."""
+        self._found.clear()
+        for search in self._searches.values():
+            search.cancel()
+        self._searches.clear()
+
+    def bound(self, destination: bytes) -> int:
+        """Returns a time in ms since 1970 before which no message of a destination came; 0 if nobody has looked."""
+        found = self._found.get(destination)
+        return 0 if found is None else found.enqueue_ms
+
+    def nothing(self, destination: bytes, now: int) -> None:
+        """Notes that a destination has no messages now."""
+        self._found[destination] = _Found(b"", now, now)
+
+    async def oldest(self, destination: bytes, seconds: float) -> int:
+        """Returns when a destination's oldest message came, in ms since 1970; 0 if it has none, or if the search takes longer than
+        `seconds`."""
+        state = self._state
+        counters = state.counters.get(destination)
+        if counters is None or not counters.messages:
+            return 0
+        now = self._now_ms()
+        found = self._found.get(destination)
+        if found is not None and found.queue and (
+                now - found.looked_ms < LOOK_MS or state.holds_since(found.queue, found.enqueue_ms)):
+            return found.enqueue_ms
+
+        if counters.queues <= AT_ONCE_MAX:
+            self._note(destination, state.oldest(destination), now)
+        else:
+            search = self._searches.get(destination)
+            if search is None:
+                search = self._searches[destination] = asyncio.get_running_loop().create_task(self._search(destination))
+            if not (await asyncio.wait((search,), timeout=seconds))[0] or search.cancelled():
+                return 0
+            search.result()
+
+        found = self._found.get(destination)
+        return found.enqueue_ms if found is not None and found.queue else 0
+
+    async def _search(self, destination: bytes) -> None:
+        try:
+            await self._spare_time.finish(self._steps(destination))
+        finally:
+            self._searches.pop(destination, None)
+
+    def _steps(self, destination: bytes) -> Iterator[None]:
+        state = self._state
+        begun = self._now_ms()
+        best: tuple[bytes, int] | None = None
+        start = b""
+        while self._leads():
+            names = state.queue_names(destination + b"\0", start, SCAN_PAGE)
+            for name in names:
+                head = state.head_ms(name)
+                if head and (best is None or head < best[1]):
+                    best = name, head
+            if len(names) < SCAN_PAGE:
+                self._note(destination, best, begun)
+                return
+            start = names[-1] + b"\0"
+            yield
+
+    def _note(self, destination: bytes, found: tuple[bytes, int] | None, now: int) -> None:
+        if found is None:
+            self.nothing(destination, now)
+        else:
+            self._found[destination] = _Found(*found, now)

@@ -1,0 +1,209 @@
+"""Empties the outbox of a shard: copies what was produced to routes' sources to the shards of the targets.
+
+One chunk is under way at a time. Each start of a copier, and each retry, begins a higher epoch. Within an epoch each piece for a shard
+names the number of the copy before it, and the shard accepts only what follows. So a piece that comes twice, or was sent by an earlier
+leader, is neither stored twice nor hides one that was lost.
+"""
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+
+from spillway.broker.core.covered import told
+from spillway.broker.core.entry import Option
+from spillway.broker.core.message import Message, count_before
+from spillway.broker.core.outbox import OUTBOX, copy_number, decode_promise
+from spillway.broker.core.shard import Shard
+from spillway.broker.runtime.base.calls import Batch, Call, Reroutes
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.replica.chores import Chores
+from spillway.contract.hashing import PART
+from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE
+
+log = logging.getLogger(__name__)
+
+CHUNK_BYTES = 512 << 10  # of copies under way
+CHUNK_COPIES = 4096
+CHUNK_MESSAGES = 1024
+PIECE_BYTES = 16 << 10  # of copies for one shard in one piece; batches of producers have the same limit
+COPY_BYTES = 48  # what a copy takes beside its body and name, roughly
+RETRY_SECONDS = 0.02
+RETRY_SECONDS_MAX = 1.0
+EPOCH_SHIFT = 20  # epoch = term << 20 | retries in that term
+
+
+class Copier:
+    """Works for one shard while this node leads it."""
+
+    def __init__(self, number: int, state: Shard, chores: Chores, context: Context, reroute: Reroutes) -> None:
+        """`number`: the shard's. `chores`: where it proposes to remove what is copied."""
+        self._number = number
+        self._state = state
+        self._chores = chores
+        self._context = context
+        self._reroute = reroute
+        self._epoch = 0
+        self._chain: dict[int, int] = {}  # target shard -> number of the last copy sent in this epoch
+        self._done = 0  # sequence up to which everything is copied
+        self._partial = 0  # copies made of the message behind it
+        self._trimming = 0  # sequence up to which a removal is proposed; 0: none is
+        self._waiting: deque[tuple[int, Batch]] = deque()  # (sequence, batch whose call waits for it)
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self, term: int) -> None:
+        """Goes on where the last leader stopped, as this node leads the shard now."""
+        self._epoch = term << EPOCH_SHIFT
+        self._chain.clear()
+        self._done = self._partial = self._trimming = 0
+        if self._state.open(OUTBOX) is not None:
+            self.wake()
+
+    def stop(self) -> None:
+        """Stops, as this node no longer leads the shard. The new leader gets the batches that wait if it can recognise a repetition; the
+        others fail."""
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+        waiting, self._waiting = self._waiting, deque()
+        for _, batch in waiting:
+            if batch.producer:
+                self._reroute.pass_on(self._number, batch)
+            else:
+                for position in batch.positions:
+                    batch.call.fail(position, ERROR_CODE_UNAVAILABLE, "",
+                                    f"shard {self._number}: the leader changed; the outcome is unknown")
+                batch.call.release()
+
+    def wait(self, sequence: int, batch: Batch) -> None:
+        """Answers the batch's call once everything up to a sequence is copied."""
+        self._waiting.append((sequence, batch))
+        self.wake()
+
+    def wake(self) -> None:
+        """Starts to copy if nothing does, as the outbox has something."""
+        if self._task is None or self._task.done():
+            self._task = asyncio.get_running_loop().create_task(self._run())
+            self._task.add_done_callback(self._context.task_done)
+
+    def trimmed(self) -> None:
+        """Notes that the proposed removal is applied, and proposes the next one."""
+        self._trimming = 0
+        self._trim()
+
+    async def _run(self) -> None:
+        wait = RETRY_SECONDS
+        while True:
+            chunk = self._chunk()
+            if not chunk:
+                self._release(1 << 64)
+                return
+            if await self._copy(chunk):
+                wait = RETRY_SECONDS
+                self._trim()
+                self._release(self._done)
+            else:
+                self._epoch += 1
+                self._chain.clear()
+                await asyncio.sleep(wait)
+                wait = min(wait * 2, RETRY_SECONDS_MAX)
+
+    def _chunk(self) -> list[Message]:
+        """Returns the next messages of the outbox."""
+        state = self._state
+        queue = state.open(OUTBOX)
+        if queue is None:
+            return []
+        state.ensure(queue, CHUNK_MESSAGES, CHUNK_BYTES)
+        start = count_before(queue.front, self._done + 1)
+        if start == len(queue.front):
+            state.ensure(queue, start + CHUNK_MESSAGES, CHUNK_BYTES)
+        return queue.front[start:start + CHUNK_MESSAGES]
+
+    async def _copy(self, messages: list[Message]) -> bool:
+        """Copies some of the messages; returns False if not all of these copies are certain to be stored."""
+        context = self._context
+        call = Call(CHUNK_COPIES, 0, asyncio.get_running_loop(), lambda call: None)
+        pieces: dict[int, Batch] = {}
+        closed: list[tuple[int, Batch]] = []
+        chain = dict(self._chain)
+        producer = f"\2{self._number}"
+        done, partial = self._done, self._partial
+        size = copies = 0
+
+        for message in messages:
+            promise = decode_promise(message.body)
+            targets = promise.targets
+            while partial < len(targets) and copies < CHUNK_COPIES and size < CHUNK_BYTES:
+                target = targets[partial].encode()
+                name = target + b"\0" + promise.rest
+                shard = context.shard_of(name)
+                if not context.policy(target).ordered:
+                    name += PART
+
+                piece = pieces.get(shard)
+                if piece is None or piece.size > PIECE_BYTES:
+                    if piece is not None:
+                        closed.append((shard, piece))
+                    piece = pieces[shard] = Batch(call, producer, chain.get(shard, 0))
+                    piece.epoch = self._epoch
+                    piece.copies = []
+                assert piece.copies is not None
+                if promise.deliver or promise.expire:
+                    piece.options = piece.options or {}
+                    piece.options[len(piece.names)] = Option(promise.deliver, promise.expire, b"", 0)
+
+                number = chain[shard] = copy_number(message.sequence, partial)
+                piece.copies.append(number)
+                piece.names.append(name)
+                piece.bodies.append(promise.body)
+                piece.positions.append(copies)
+                piece.size += len(promise.body) + len(name) + COPY_BYTES
+                size += len(promise.body)
+                partial += 1
+                copies += 1
+            if partial < len(targets):
+                break
+            done, partial = message.sequence, 0
+
+        closed += pieces.items()
+        call.waiting += len(closed)
+        for shard, piece in closed:
+            self._reroute.copy(self._number, shard, piece)
+        call.release()
+        await call.done
+
+        if call.errors:
+            log.info("shard %d: copies of a route are tried again: %s", self._number, told(call.errors[0][3]))
+            return False
+        self._chain = chain
+        self._done, self._partial = done, partial
+        return True
+
+    def _trim(self) -> None:
+        """Proposes to remove what is copied."""
+        state = self._state
+        queue = state.open(OUTBOX)
+        if self._trimming or queue is None:
+            return
+        state.ensure(queue, 1)  # a checkpoint may have left nothing of it in memory
+        if queue.front[0].sequence > self._done:
+            return
+        count = count_before(queue.front, self._done + 1)
+        overflows: dict[bytes, int] = {}
+        for message in queue.front[:count]:
+            for name in decode_promise(message.body).overflowed:
+                overflows[name.encode()] = overflows.get(name.encode(), 0) + 1
+        self._trimming = queue.front[count - 1].sequence
+        self._chores.copied(count, self._trimming, list(overflows.items()))
+        self._context.wake(self._number)
+
+    def _release(self, sequence: int) -> None:
+        waiting = self._waiting
+        while waiting and waiting[0][0] <= sequence:
+            waiting.popleft()[1].call.release()
+
+    def backlog(self) -> int:
+        """Returns how many messages of the outbox are not copied yet, as far as they are in memory."""
+        queue = self._state.queues.get(OUTBOX)
+        return 0 if queue is None else queue.count - count_before(queue.front, self._done + 1)

@@ -1,0 +1,199 @@
+"""Turns what consumers say of their leases into settlements of the log: checks them, and lets the policy decide."""
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+
+from msgspec.structs import replace
+from spillway.broker.core import entry as e
+from spillway.broker.core.entry import Settle
+from spillway.broker.core.failures import REASON_CHARACTERS_MAX
+from spillway.broker.core.message import count_before
+from spillway.broker.core.outcomes import OUTCOMES
+from spillway.broker.core.policy import backoff_ms, dead_reason
+from spillway.broker.core.queue import Queue
+from spillway.broker.core.scopes import destination_of
+from spillway.broker.core.settings import URLS
+from spillway.broker.core.shard import Shard
+from spillway.broker.runtime.base.calls import Call, Release, Reroutes
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.replica.gates import Gates
+from spillway.broker.runtime.replica.leases import Leases
+from spillway.broker.telemetry.tracing import TracedLeases
+from spillway.contract.limits import REASON_BYTES_MAX
+from spillway.contract.text import cut, printable
+from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_PERMISSION_DENIED, ERROR_CODE_STALE_TOKEN
+from spillway.v1.queue_service_pb2 import SETTLEMENT_RESULT_ALREADY_SETTLED, SETTLEMENT_RESULT_REFUSED, Settlement
+
+PER_ENTRY_BYTES = 256 << 10  # of settlements, with their reasons
+SETTLE_BYTES = 64  # of one without its reason
+BEYOND = 1 << 20  # position for a settlement whose run is not known here: greater than any real one
+STALE = "the lease is over: its fencing token is not current"
+
+Asked = tuple[Call, int]
+"""Who settles: a call, and which of its settlements this is."""
+
+
+class Settling:
+    """Collects the settlements of one shard until an entry takes them."""
+
+    def __init__(self, state: Shard, leases: Leases, context: Context, gates: Gates, traced: TracedLeases,
+                 led_since_ms: Callable[[], int]) -> None:
+        """`traced`: leases of sampled messages. `led_since_ms`: returns since when this node leads the shard."""
+        self._state = state
+        self._leases = leases
+        self._context = context
+        self._gates = gates
+        self._traced = traced
+        self._led_since_ms = led_since_ms
+        self.clear()
+
+    def clear(self) -> None:
+        """Forgets what waits."""
+        self._settles: list[Settle] = []
+        self._asked: list[Asked] = []
+
+    def __bool__(self) -> bool:
+        return bool(self._settles)
+
+    def waiting(self) -> tuple[list[Settle], list[Asked]]:
+        """Returns all that waits."""
+        return self._settles, self._asked
+
+    def take(self, now_ms: int) -> tuple[list[Settle], list[Asked]]:
+        """Takes as much as an entry of this time has room for."""
+        size = taken = 0
+        now_ms = max(now_ms, self._state.now_ms)
+        for settle in self._settles:
+            size += SETTLE_BYTES + len(settle.reason)
+            if size > PER_ENTRY_BYTES:
+                break
+            # Keep the gate closed at the entry's time. Otherwise the shard counts one backoff step for each lease of a failed batch.
+            if 0 < settle.until_ms <= now_ms and OUTCOMES[settle.outcome].closes is not None:
+                self._settles[taken] = replace(settle, until_ms=now_ms + 1)
+            taken += 1
+        settles, asked = self._settles[:taken], self._asked[:taken]
+        self._settles, self._asked = self._settles[taken:], self._asked[taken:]
+        return settles, asked
+
+    def add(self, call: Call, index: int, token: int, sequence: int, outcome: int, delay_ms: int, reason: str) -> None:
+        """Takes one settlement; `delay_ms` < 0 means unset. Answers through the call, and at once if the answer is certain already."""
+        if reason:  # made printable here, so that it can be shown wherever it ends up
+            reason = cut(printable(cut(reason, REASON_BYTES_MAX)), REASON_BYTES_MAX)
+        queue = self._state.leases.get(token)
+        if queue is None:
+            self._add_unknown(call, index, token, sequence, outcome, delay_ms, reason)
+            return
+        if call.grants is not None and not call.grants.settles(queue.key):
+            _refuse(call, index, ERROR_CODE_PERMISSION_DENIED, "fencing_token",
+                    "is a lease from a destination that the token has no lease scope for")
+            return
+
+        position = argument = 0
+        if outcome == e.EXTEND:
+            argument = self._extended(token, queue, delay_ms)
+            if not argument:
+                _refuse(call, index, ERROR_CODE_INVALID_ARGUMENT, "delay",
+                        "the lease would last longer than the destination's policy allows (lease_duration_max)")
+                return
+            reason = ""
+        else:
+            position = self._position(queue, sequence)
+            if not position:
+                if sequence < queue.front[0].sequence and outcome == e.ACK:
+                    call.results[index] = SETTLEMENT_RESULT_ALREADY_SETTLED
+                else:
+                    _refuse(call, index, ERROR_CODE_INVALID_ARGUMENT, "sequence", f"{sequence} is not an unsettled message of this lease")
+                return
+            if outcome != e.ACK:
+                outcome, position, argument, reason = self._decide(queue, position, outcome, delay_ms, reason)
+
+        call.waiting += 1
+        self._settles.append(Settle(token, position, sequence, outcome, argument, reason))
+        self._asked.append((call, index))
+        if self._traced and (lease := self._traced.get(token)) is not None:
+            lease.settling_ns = time.time_ns()
+
+    def _add_unknown(self, call: Call, index: int, token: int, sequence: int, outcome: int, delay_ms: int, reason: str) -> None:
+        """Takes a settlement of a lease that has ended, or that this node does not know yet."""
+        state = self._state
+        if state.settled_before(token, sequence, outcome):
+            call.results[index] = SETTLEMENT_RESULT_ALREADY_SETTLED
+        elif token in state.settled:
+            _refuse(call, index, ERROR_CODE_STALE_TOKEN, "fencing_token", STALE)
+            meters = self._context.instruments.meters
+            if meters is not None and call.asked:
+                meters.stale += 1
+        else:
+            # Another node may lead the shard by now, and have granted this lease. Only the log tells.
+            call.waiting += 1
+            until = self._context.now_ms() + delay_ms if delay_ms >= 0 else 0
+            self._settles.append(Settle(token, BEYOND, sequence, outcome, until, reason))
+            self._asked.append((call, index))
+
+    def _position(self, queue: Queue, sequence: int) -> int:
+        """Returns the place of an unsettled message in the queue's run, counted from 1; 0 if the run has no such message."""
+        remaining = queue.lease_size - queue.lease_acked
+        front = queue.front
+        if len(front) < remaining:
+            self._state.ensure(queue, remaining)
+        if front[0].sequence == sequence:
+            return queue.lease_acked + 1
+        i = count_before(front, sequence)
+        return queue.lease_acked + i + 1 if i < remaining and front[i].sequence == sequence else 0
+
+    def _extended(self, token: int, queue: Queue, delay_ms: int) -> int:
+        """Returns until when EXTEND makes a lease last, in ms since 1970; 0 if that is longer than the policy allows."""
+        policy = self._context.policy(destination_of(queue.key))
+        until = self._context.now_ms() + (delay_ms if delay_ms > 0 else policy.lease_ms)
+        pick = self._leases.picks.get(token)
+        since = pick.since_ms if pick is not None else self._led_since_ms()
+        return until if until <= since + policy.lease_ms_max else 0
+
+    def _decide(self, queue: Queue, position: int, outcome: int, delay_ms: int, reason: str) -> tuple[int, int, int, str]:
+        """Returns what the policy makes of an outcome other than ACK and EXTEND: (outcome, position, argument, reason)."""
+        context = self._context
+        now = context.now_ms()
+        position -= 1  # how many messages of the run must be acknowledged before this one
+        if outcome == e.RETRY:
+            policy = context.policy(destination_of(queue.key))
+            at_head = position == queue.lease_acked
+            attempts = queue.attempts + 1 if at_head else 1
+            dead = dead_reason(policy, attempts, now - queue.front[position - queue.lease_acked].enqueue_ms)
+            if dead is not None:
+                return (e.DISCARD if policy.discard else e.REJECT), position, 0, f"{dead}: {reason}" if reason else dead
+            wait = delay_ms if delay_ms >= 0 else backoff_ms(policy, attempts - 1, context.random())
+            return outcome, position, now + wait, reason[:REASON_CHARACTERS_MAX]
+        if outcome == e.DOWN and context.tenancy(queue.counters.name).traits & URLS:
+            outcome = e.THROTTLED  # other tenants have other endpoints
+        if (scope_of := OUTCOMES[outcome].closes) is not None:
+            pick = self._leases.picks.get(queue.token)
+            until = self._gates.park_until(scope_of(queue.key), now, delay_ms, now if pick is None else pick.since_ms)
+            return outcome, position, until, reason[:REASON_CHARACTERS_MAX]
+        if outcome == e.REJECT and context.policy(destination_of(queue.key)).discard:
+            outcome = e.DISCARD
+        return outcome, position, 0, reason
+
+    def release(self, token: int) -> None:
+        """Gives back a lease that never reached its consumer, without counting an attempt."""
+        queue = self._state.leases.get(token)
+        if queue is not None:
+            self._state.ensure(queue, 1)
+            # If this node is deposed before the log has it, the next leader gets it, like any settlement.
+            self.add(Release(1, asyncio.get_running_loop()), 0, token, queue.front[0].sequence, e.RELEASE, -1, "")
+
+
+def pass_on(shard: int, settles: list[Settle], asked: list[Asked], reroute: Reroutes, now: int) -> None:
+    """Hands settlements to the shard's new leader, which knows what became of their leases. They may be repeated."""
+    for settle, (call, index) in zip(settles, asked, strict=True):
+        again = Settlement(shard=shard, fencing_token=settle.token, sequence=settle.sequence, reason=settle.reason)
+        again.outcome = OUTCOMES[settle.outcome].public  # type: ignore[assignment]
+        if settle.until_ms:
+            again.delay.FromMilliseconds(max(0, settle.until_ms - now))
+        reroute.pass_on_settlement(shard, call, index, again)
+
+
+def _refuse(call: Call, index: int, code: int, field: str, why: str) -> None:
+    call.results[index] = SETTLEMENT_RESULT_REFUSED
+    call.fail(index, code, f"settlements[{index}].{field}", why)

@@ -1,0 +1,631 @@
+"""One shard's replica on this node: the state machine under a Raft group and, on its leader, the entries that it proposes and what comes of
+them.
+
+While one entry is in flight the next one fills (group commit): latency when idle, batches under load.
+"""
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from spillway.broker.core import entry as e
+from spillway.broker.core import features
+from spillway.broker.core.deliveries import Deliveries
+from spillway.broker.core.entry import Enqueue, Entry, HeadsEntry, decode_entry, encode_entry
+from spillway.broker.core.outbox import OUTBOX
+from spillway.broker.core.outcomes import OUTCOMES
+from spillway.broker.core.producers import id_of
+from spillway.broker.core.queue import Queue
+from spillway.broker.core.scheduler import Pick, Scheduler
+from spillway.broker.core.shard import Effects, SettleStatus, Shard
+from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.base.calls import REPETITION, Batch, Call, Reroutes, joined
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.lease_buffers import Sink
+from spillway.broker.runtime.base.lease_frames import extend_run, run_parts
+from spillway.broker.runtime.base.timers import Timers
+from spillway.broker.runtime.base.topology import Topology
+from spillway.broker.runtime.replica import settling
+from spillway.broker.runtime.replica.arrivals import Arrival, foresee
+from spillway.broker.runtime.replica.bundle import Bundle
+from spillway.broker.runtime.replica.checkpoints import Checkpoints
+from spillway.broker.runtime.replica.chores import Chores, Flight
+from spillway.broker.runtime.replica.gates import Gates
+from spillway.broker.runtime.replica.inbox import Inbox
+from spillway.broker.runtime.replica.leases import Leases
+from spillway.broker.runtime.replica.message_ages import Ages
+from spillway.broker.runtime.replica.outbox_copier import Copier
+from spillway.broker.runtime.replica.settling import STALE, Asked, Settling
+from spillway.broker.runtime.replica.side_rows import Noting
+from spillway.broker.runtime.replica.stuck_queues import Stuck
+from spillway.broker.telemetry.tracing import TracedLeases
+from spillway.cluster.errors import StorageFailed
+from spillway.cluster.machine import Role
+from spillway.cluster.state_store import GroupRows
+from spillway.v1.message_pb2 import (
+    ERROR_CODE_INVALID_ARGUMENT,
+    ERROR_CODE_OUT_OF_SEQUENCE,
+    ERROR_CODE_STALE_TOKEN,
+    ERROR_CODE_UNAVAILABLE,
+)
+from spillway.v1.queue_service_pb2 import (
+    SETTLEMENT_RESULT_ALREADY_SETTLED,
+    SETTLEMENT_RESULT_OK,
+    SETTLEMENT_RESULT_REFUSED,
+)
+
+GRANTS_BYTES_MAX = 224 << 10  # of the grants of one entry
+GRANT_BYTES: Final = 128  # of one without the name of its queue, at most
+SMALL_REQUEST_BYTES: Final = 16 << 10  # the sender of such a request probably waits for it
+EXPIRES_PER_ENTRY_MAX = 4096
+UNSAVED_BYTES_MAX = 512 << 10  # a checkpoint is due: keeps memory bounded and one checkpoint a few milliseconds
+UNSAVED_QUEUES_MAX = 1024
+LOG_BYTES_MAX = 3 << 20  # log applied since the last checkpoint; bounds the replay at start
+SAMPLES = 7  # of what was acknowledged, five seconds apart
+
+
+@dataclass(frozen=True, slots=True)
+class Surroundings:
+    """What the shards of a node share."""
+
+    context: Context
+    scheduler: Scheduler
+    timers: Timers
+    deliveries: Deliveries
+    gates: Gates
+    checkpoints: Checkpoints
+    topology: Topology
+    reroute: Reroutes
+    ttl_destinations: Callable[[], Iterable[bytes]]
+    unscheduled: list[ShardRuntime]
+    """Shards that this node has come to lead, and whose queues the scheduler does not know yet."""
+
+
+class InFlight:
+    """A proposed entry, and who waits for it."""
+
+    __slots__ = ("batches", "entry", "flight", "picks", "settlers")
+
+    def __init__(self, entry: Entry, batches: list[Batch], settlers: list[Asked], picks: list[Pick], flight: Flight) -> None:
+        self.entry = entry
+        self.batches = batches
+        self.settlers = settlers
+        self.picks = picks
+        self.flight = flight
+
+
+class Granted:
+    """A lease that the next entry should have."""
+
+    __slots__ = ("deadline_ms", "messages", "pick")
+
+    def __init__(self, pick: Pick, messages: int, deadline_ms: int) -> None:
+        self.pick = pick
+        self.messages = messages
+        self.deadline_ms = deadline_ms
+
+
+class ShardRuntime:
+    """Owns one `Shard`. It is a GroupMachine, see spillway.cluster.machine."""
+
+    def __init__(self, number: int, rows: GroupRows, around: Surroundings) -> None:
+        self.number = number
+        self.rows = rows
+        self.state = Shard(rows)
+        self.applied = rows.applied_index
+        self.applied_term = rows.applied_term
+        self.log_bytes = 0  # applied since the last checkpoint
+        self.leading = False
+        self.term = 0
+        self.led_since_ms = 0
+        self.rebuild: Iterator[tuple[bytes, int]] | None = None  # queues that the scheduler does not know yet
+        self.traced: TracedLeases = {}  # leases of sampled messages, if anybody makes spans
+
+        self._around = around
+        self._context = context = around.context
+        self._instruments = context.instruments
+        self.stuck = Stuck(lambda: self.state.failures, context.now_ms)
+        self.ages = Ages(self.state, self.leads, context.now_ms, context.searches)
+        self.chores = Chores(self.state, self.leads, context.policy, around.ttl_destinations)
+        self.noting = Noting(self.state, context)
+        self.copier = Copier(number, self.state, self.chores, context, around.reroute)
+        self.leases = Leases(self.state, context)
+        self.picks = self.leases.picks
+        self.settling = Settling(self.state, self.leases, context, around.gates, self.traced, lambda: self.led_since_ms)
+        self.release_lease = self.settling.release
+
+        self._samples: deque[tuple[int, dict[bytes, int]]] = deque(maxlen=SAMPLES)
+        self._barriers: list[asyncio.Future[None]] = []
+        self._barriers_in_flight: list[asyncio.Future[None]] = []
+        self._in_flight: deque[InFlight] = deque()
+        self._proposed_at = 0.0  # when the entry in flight was made; only for metrics
+        self._clear_pending()
+
+    def _clear_pending(self) -> None:
+        self.inbox = Inbox()
+        self.hurried = False  # a small request has come; `pacing` takes note
+        self.staged: list[Batch] = []  # what `pacing` took from the inbox for the next entry
+        self.arrivals: dict[bytes, Arrival] = {}  # queues that the scheduler knows already, until their entry is applied
+        self._gate_changes: list[e.GateChange] = []
+        self._grants: list[Granted] = []
+        self.settling.clear()
+        self.leases.expired = []
+
+    def leads(self) -> bool:
+        """Returns whether this node leads the shard."""
+        return self.leading
+
+    @property
+    def gates(self) -> Mapping[bytes, tuple[int, int]]:
+        """The gates that its log keeps closed: scope -> (until in ms since 1970, how often in a row)."""
+        return self.state.gates
+
+    def has_messages(self, scope: bytes) -> bool:
+        """Returns whether a destination or a tenant has messages here."""
+        if b"\0" in scope:
+            return self.state.tenant(scope)[0] > 0
+        counters = self.state.counters.get(scope)
+        return counters is not None and counters.messages > 0
+
+    # What waits for the next entry
+
+    def enqueue(self, stream: int, batch: Batch) -> None:
+        """Takes messages of a producer's stream."""
+        self.inbox.add(stream, batch)
+        if batch.call.size <= SMALL_REQUEST_BYTES:
+            self.hurried = True
+
+    def foresee(self) -> None:
+        """Tells the scheduler now of the queues that the staged messages will create, so that their entry can lease them."""
+        if not self.chores.waiting:  # they may change the same queues
+            self.arrivals = foresee(self.state, self.staged)
+            scheduler = self._around.scheduler
+            for name in self.arrivals:
+                scheduler.add(name)
+
+    def open_stored(self, name: bytes) -> Queue | None:
+        """Returns a picked queue if its messages are stored. One that was only foreseen comes back to the scheduler once they are."""
+        arrival = self.arrivals.get(name)
+        if arrival is None:
+            return self.state.open(name)
+        if not arrival.granting:
+            del self.arrivals[name]
+        return None
+
+    def grant(self, pick: Pick, messages: int, deadline: int) -> None:
+        """Takes a lease that the scheduler chose."""
+        self._grants.append(Granted(pick, messages, deadline))
+
+    def open_gate(self, scope: bytes) -> None:
+        """Proposes to open a gate that failures closed."""
+        self._gate_changes.append(e.GateChange(scope, 0, 0))
+
+    async def barrier(self) -> None:
+        """Returns when an entry that is proposed after the call is applied here: everything that any leader acknowledged before the
+        call is in the state then. Raises Unavailable if this node does not lead, or not for long enough."""
+        if not self.leading:
+            raise Unavailable(f"this node does not lead shard {self.number}")
+        passed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._barriers.append(passed)
+        self._context.wake(self.number)
+        await passed
+
+    @property
+    def filling(self) -> bool:
+        """Whether messages wait, and the next entry can take them now."""
+        return self.leading and bool(self.inbox) and not self.staged and not self._in_flight
+
+    @property
+    def waiting(self) -> bool:
+        """Whether anything is ready for the next entry."""
+        return bool(self.staged or self.settling or self._grants or self.leases.expired or self._gate_changes or self._barriers
+                    or self.chores.waiting or self.noting.waiting)
+
+    # GroupMachine
+
+    def durable_index(self) -> int:
+        """See GroupMachine."""
+        return self.rows.durable_index
+
+    def collect(self) -> bytes | None:
+        """See GroupMachine. One entry in flight: a second one would only make both smaller."""
+        if self._in_flight or not self.waiting:
+            return None
+
+        batches, self.staged = self.staged, []
+        now = self._context.now_ms()
+        settles, settlers = self.settling.take(now)
+        grants, picks, consumers = self._take_grants()
+        enqueues = [Enqueue(b.producer, b.first, b.names, b.bodies, None, b.options, b.copies, b.epoch) for b in batches]
+        expired = self.leases.expired
+        notes = self.noting.take(settles, self._barriers)
+
+        kind, version = (HeadsEntry, e.VERSION_OF_HEADS) if self.chores.heads_wait or notes is not None else (Entry, e.VERSION)
+        made = kind(version, now, enqueues, settles, expired[:EXPIRES_PER_ENTRY_MAX], self._gate_changes, grants, consumers)
+        if isinstance(made, HeadsEntry):
+            made.notes = notes
+            if notes is not None and notes.keeps and self._context.feature(features.KEPT_SHARES):
+                made.version = e.VERSION_OF_SHARES
+        del expired[:EXPIRES_PER_ENTRY_MAX]
+        self._gate_changes = []
+        self._barriers, self._barriers_in_flight = [], self._barriers
+        self._in_flight.append(InFlight(made, batches, settlers, picks, self.chores.fill(made)))
+        if self._instruments.meters is not None:
+            self._proposed_at = self._context.clock.monotonic()
+        return encode_entry(made)
+
+    def _take_grants(self) -> tuple[list[e.Grant], list[Pick], list[str]]:
+        grants: list[e.Grant] = []
+        consumers: dict[str, int] = {}
+        picks: list[Pick] = []
+        room = GRANTS_BYTES_MAX
+        for granted in self._grants:
+            pick = granted.pick
+            room -= GRANT_BYTES + len(pick.queue)
+            if room < 0:
+                break
+            session = pick.consumer.session
+            grants.append(e.Grant(pick.queue, granted.messages, granted.deadline_ms, consumers.setdefault(session, len(consumers))))
+            picks.append(pick)
+        del self._grants[:len(picks)]
+        return grants, picks, list(consumers)
+
+    def apply(self, index: int, term: int, command: bytes) -> None:
+        """See GroupMachine."""
+        self.applied = index
+        self.applied_term = term
+        self.log_bytes += len(command)
+        if self.leading and term == self.term and self._in_flight:
+            self._apply_own(index, self._in_flight.popleft())
+        else:
+            self.state.apply(index, decode_entry(command))
+        if (self.state.unsaved_bytes > UNSAVED_BYTES_MAX or self.log_bytes > LOG_BYTES_MAX
+                or self.state.unsaved > UNSAVED_QUEUES_MAX):
+            self._around.checkpoints.add(self)
+
+    def _apply_own(self, index: int, proposed: InFlight) -> None:
+        """Applies an entry of this leader, and tells those who wait for it."""
+        made, batches, flight = proposed.entry, proposed.batches, proposed.flight
+        effects = Effects()
+        self.state.apply(index, made, effects)
+        meters, tracing = self._instruments.meters, self._instruments.tracing
+        if meters is not None:
+            meters.commits.add(int((self._context.clock.monotonic() - self._proposed_at) * 1e6))
+
+        self._answer_producers(effects, batches)
+        self._answer_settlers(effects, proposed.settlers)
+        if tracing is not None:
+            for batch, skipped in zip(batches, effects.enqueued, strict=True):
+                if skipped >= 0:
+                    tracing.stored(self.number, batch, skipped, made.now_ms)
+            if self.traced:
+                tracing.applied(self.number, self.traced, made, effects)
+        if (made.trims or flight) and self.chores.applied(made, flight, effects):
+            self.copier.trimmed()
+        self._schedule(effects, proposed.picks)
+        if effects.acked:
+            self._around.deliveries.note(effects.acked, effects.now_ms)
+        if made.trims or flight:
+            self._follow_chores(made, effects)
+        for passed in self._barriers_in_flight:
+            if not passed.done():
+                passed.set_result(None)
+
+    def configured(self, index: int, term: int, configuration: bytes) -> None:
+        """See GroupMachine."""
+        self.applied, self.applied_term = index, term
+        self.rows.configure(index, configuration)
+        self._around.checkpoints.add(self)
+
+    def role_changed(self, role: Role, term: int, leader: str | None) -> None:
+        """See GroupMachine."""
+        was = self.leading
+        self.leading = role is Role.LEADER
+        if was and (not self.leading or term != self.term):
+            self._resign()
+        self.term = term
+        if self.leading and (not was or self.rebuild is None):
+            self._take_over()
+        self._around.topology.changed()
+
+    def ended(self) -> None:
+        """Ends everything, as this node no longer has a replica."""
+        self.leading = False
+        self._resign()
+
+    def reload(self) -> None:
+        """See GroupMachine."""
+        self._resign()
+        self.state.reload()
+        self.applied, self.applied_term = self.rows.applied_index, self.rows.applied_term
+        self.log_bytes = 0
+
+    # Leader
+
+    def _take_over(self) -> None:
+        """Starts to lead: with gates and leases now, with waiting queues in slices (see granting)."""
+        context = self._context
+        self.leases.take_over()
+        for queue in self.state.queues.values():
+            queue.granting = False
+        for scope, (until, step) in self.state.gates.items():
+            self._around.gates.close(scope, until, step)
+        self.rebuild = self.state.ready_queues(self.stuck.failed)
+        self._around.unscheduled.append(self)
+
+        self.led_since_ms = context.now_ms()
+        self._samples.clear()
+        self.sample(self.led_since_ms)
+        self.copier.start(self.term)
+        if self._instruments.meters is not None:
+            self._instruments.meters.took_over(self.number, self.state)
+
+    def _resign(self) -> None:
+        """Stops leading. What was proposed may still commit. The rest never will: callers repeat it, or the new leader gets it."""
+        around, context = self._around, self._context
+        if self._instruments.meters is not None:
+            self._instruments.meters.resigned(self.number, self.state)
+        self.traced.clear()  # another node will see how they end
+        self.rebuild = None
+
+        unknown: set[Call] = set()
+        for proposed in self._in_flight:
+            self.chores.lost(proposed.flight)
+            for batch in proposed.batches:
+                if batch.producer:  # a repetition is recognised
+                    around.reroute.pass_on(self.number, batch)
+                else:
+                    unknown.add(batch.call)
+                    self._fail(batch, "the leader changed; the outcome is unknown")
+            settling.pass_on(self.number, proposed.entry.settles, proposed.settlers, around.reroute, context.now_ms())
+            for pick in proposed.picks:
+                self._return_credit(pick)
+        self._in_flight.clear()
+        for passed in (*self._barriers_in_flight, *self._barriers, *self.noting.clear()):
+            if not passed.done():
+                passed.set_exception(Unavailable(f"shard {self.number}: the leader changed"))
+        self._barriers, self._barriers_in_flight = [], []
+
+        pieces = self.staged + self.inbox.batches()
+        whole = joined(pieces)
+        for batch in pieces:  # a call waits once for each batch, and there are fewer now
+            batch.call.waiting -= 1
+        for batch in whole:
+            batch.call.waiting += 1
+        for batch in whole:
+            if batch.call in unknown:
+                self._fail(batch, "the leader changed, and this must not overtake the records before it")
+            else:
+                around.reroute.pass_on(self.number, batch)
+        settling.pass_on(self.number, *self.settling.waiting(), around.reroute, context.now_ms())
+        for granted in self._grants:
+            self._return_credit(granted.pick)
+        for pick in self.picks.values():
+            around.scheduler.settled(pick, context.now_ms(), None)
+        self.picks.clear()
+        self._clear_pending()
+
+        self.chores.clear()
+        self.stuck.clear()
+        self.ages.clear()
+        self.copier.stop()
+        for queue in self.state.queues.values():
+            queue.granting = False
+        around.scheduler.remove_shard({self.number}, context.shard_of)
+        if not self.leading:
+            around.gates.hand_over(self.state.gates)
+        around.timers.remove_shard(self.number)
+
+    def _fail(self, batch: Batch, why: str) -> None:
+        call = batch.call
+        for position in batch.positions:
+            call.fail(position, ERROR_CODE_UNAVAILABLE, "", f"shard {self.number}: {why}")
+        call.release()
+
+    def _return_credit(self, pick: Pick) -> None:
+        """Undoes the charge of a pick that came to nothing."""
+        self._around.scheduler.settled(pick, self._context.now_ms(), None)
+        self._around.scheduler.credit(pick.consumer, pick.credit, pick.bytes)
+        if isinstance(pick.bundle, Bundle):
+            pick.bundle.count_one()
+
+    # What comes of an entry
+
+    def _answer_producers(self, effects: Effects, batches: list[Batch]) -> None:
+        sequence = effects.base
+        for batch, skipped in zip(batches, effects.enqueued, strict=True):
+            call = batch.call
+            if skipped < 0:
+                for position in batch.positions:
+                    call.fail(position, ERROR_CODE_OUT_OF_SEQUENCE, f"records[{position}].producer_sequence",
+                              f"shard {self.number}: an earlier record of producer {id_of(batch.producer)!r} is missing, or several "
+                              "producers have this id")
+            else:
+                self._tell_sequences(effects, batch, skipped, sequence)
+            sequence += len(batch.positions)
+            if batch.promised and skipped >= 0:
+                self.copier.wait(sequence, batch)
+            else:
+                call.release()
+
+    def _tell_sequences(self, effects: Effects, batch: Batch, skipped: int, sequence: int) -> None:
+        """Notes the sequences of stored records, from `sequence` on. The first `skipped` were stored before."""
+        call = batch.call
+        results = call.results
+        for i, position in enumerate(batch.positions):
+            results[position] = sequence + i
+        if skipped:
+            if self._instruments.meters is not None:
+                self._instruments.meters.duplicates += skipped
+            for position in batch.positions[:skipped]:
+                results[position] = REPETITION
+        if batch.options:
+            for i, option in batch.options.items():
+                if option.digest and (first := effects.duplicates.get(sequence + i)):
+                    results[batch.positions[i]] = first
+                    call.duplicates.append(batch.positions[i])
+                elif option.expire_ms:
+                    self.chores.note(batch.names[i])
+
+    def _answer_settlers(self, effects: Effects, settlers: list[Asked]) -> None:
+        for i, status in enumerate(effects.settled):
+            call, index = settlers[i]
+            if status == SettleStatus.OK:
+                call.results[index] = SETTLEMENT_RESULT_OK
+            elif status == SettleStatus.ALREADY:
+                call.results[index] = SETTLEMENT_RESULT_ALREADY_SETTLED
+            else:
+                self._refuse(call, index, status)
+            call.release()
+
+    def _refuse(self, call: Call, index: int, status: int) -> None:
+        call.results[index] = SETTLEMENT_RESULT_REFUSED
+        if status == SettleStatus.STALE:
+            if self._instruments.meters is not None and call.asked:
+                self._instruments.meters.stale += 1
+            call.fail(index, ERROR_CODE_STALE_TOKEN, f"settlements[{index}].fencing_token", STALE)
+        else:
+            call.fail(index, ERROR_CODE_INVALID_ARGUMENT, f"settlements[{index}].sequence",
+                      "not the lease's first unsettled message: acknowledge the ones before it")
+
+    def _schedule(self, effects: Effects, picks: list[Pick]) -> None:
+        """Delivers what was granted, and tells the scheduler what became of leases and queues."""
+        around = self._around
+        scheduler, gates = around.scheduler, around.gates
+        now = self._context.now_ms()
+
+        if picks:
+            scheduler.background.committed(now - picks[0].since_ms)
+        for i, queue in enumerate(effects.granted):
+            pick = picks[i]
+            if queue is None:
+                self._return_credit(pick)
+                if (left := self.state.queues.get(pick.queue)) is not None and not left.token:  # fewer messages came than were foreseen
+                    scheduler.add(pick.queue)
+                continue
+            self.leases.granted(queue, pick)
+            if not self.deliver(pick, queue):
+                self.release_lease(queue.token)
+        self.leases.tidy()
+
+        stuck = self.stuck
+        some_stuck = bool(stuck)
+        parked: set[bytes] = set()
+        for token, name, outcome in effects.released:
+            rules = OUTCOMES[outcome]
+            if some_stuck or rules.is_attempt:
+                some_stuck = True
+                left = self.state.queues.get(name)
+                (stuck.failed if left is not None and left.attempts else stuck.well)(name)
+            ended = self.picks.pop(token, None)
+            if rules.closes is not None:
+                parked.add(name)
+                gates.count_failure(rules.closes(name), self.led_since_ms if ended is None else ended.since_ms)
+            if ended is not None:
+                scheduler.settled(ended, now, rules.destination_failed)
+                if outcome == e.EXPIRED:
+                    scheduler.expired(ended, now)
+                if ended.probe and outcome == e.ACK:
+                    gates.probe_succeeded(ended)
+
+        for scope, until, step in effects.gates:
+            if until:
+                gates.close(scope, until, step)
+        self._schedule_ready(effects.ready, parked)
+        for due, name in effects.delayed:
+            around.timers.add(due, self.number, name)
+
+    def _follow_chores(self, made: Entry, effects: Effects) -> None:
+        """Stops counting queues as stuck, delayed or parked whose head was removed or replaced without a lease."""
+        names = made.purges + [trim.queue for trim in made.trims]
+        if isinstance(made, HeadsEntry):
+            names += [head.queue for head in made.heads]
+        if made.redrives:
+            names += effects.ready + [name for _, name in effects.delayed]
+        for name in names:
+            if name == OUTBOX:
+                continue
+            queue = self.state.queues.get(name)
+            if queue is None:
+                self._around.gates.queue_removed(name)
+            if queue is None or not queue.attempts:
+                self.stuck.well(name)
+            if queue is None or max(queue.not_before, queue.front[0].deliver_ms if queue.front else 0) <= effects.now_ms:
+                self._around.timers.forget(name)
+
+    def _schedule_ready(self, ready: list[bytes], parked: set[bytes]) -> None:
+        """Tells the scheduler of queues that have become ready, unless they were foreseen. Those that have `parked` their tenant or
+        destination keep their turn: probes try others, and these come first when the gate opens."""
+        scheduler = self._around.scheduler
+        arrivals, self.arrivals = self.arrivals, {}
+        for name in ready:
+            if name == OUTBOX:
+                self.copier.wake()
+            elif name not in arrivals:
+                scheduler.add(name, name in parked)
+        for granted in self._grants:  # some were picked while their messages were in flight
+            if granted.pick.queue in arrivals and (queue := self.state.queues.get(granted.pick.queue)) is not None:
+                queue.granting = True
+
+    def deliver(self, pick: Pick, queue: Queue) -> bool:
+        """Sends a granted run to its consumer. Returns False if the consumer is gone, or its credit no longer covers the run."""
+        sink = pick.consumer.sink
+        if not isinstance(sink, Sink) or sink.closed or (sink.admit is not None and not sink.admit(pick.credit, pick.bytes)):
+            if isinstance(pick.bundle, Bundle):
+                pick.bundle.count_one()
+            return False
+        if len(queue.front) < queue.lease_size:
+            self.state.ensure(queue, queue.lease_size)
+        messages = queue.front[:queue.lease_size]
+        parts, size = run_parts(self.number, queue, messages, self.state.now_ms)
+        if isinstance(pick.bundle, Bundle):
+            pick.bundle.add(self.number, queue.token, parts, size)
+        elif pick.endpoint and sink.endpoints:
+            sink.push(parts, size + extend_run(parts, size, pick.endpoint, 0))
+        else:
+            sink.push(parts, size)
+
+        instruments = self._instruments
+        if instruments.meters is not None:
+            instruments.meters.delivered(queue.counters, messages, queue.attempts, self.state.now_ms)
+        if instruments.tracing is not None:
+            instruments.tracing.delivered(self.number, self.traced, queue, messages)
+        return True
+
+    # Upkeep
+
+    @property
+    def unsaved_bytes(self) -> int:
+        """See checkpoints.Saved."""
+        return self.state.unsaved_bytes
+
+    def needs_checkpoint(self) -> bool:
+        """See checkpoints.Saved."""
+        return self.applied > self.rows.applied_index
+
+    def checkpoint(self) -> None:
+        """Commits the state as of the applied index to the store; durable once the store is synced. Raises StorageFailed; the node ends
+        then, and no turn comes before that: memory has let go of what the store was to hold."""
+        made = self.state.checkpoint()
+        try:
+            self.rows.commit(self.applied, self.applied_term, made.puts, made.deletes, made.ranges)
+        except StorageFailed as error:
+            self._context.fatal(error)
+            raise
+        self.log_bytes = 0
+
+    def sample(self, now: int) -> None:
+        """Remembers how many messages were acknowledged so far, for `acked_per_second`."""
+        self._samples.append((now, {name: c.acked for name, c in self.state.counters.items()}))
+
+    def acked_per_second(self, destination: bytes) -> float:
+        """Returns how many messages of a destination were acknowledged per second, over the last half minute or as long as this node
+        leads."""
+        counters = self.state.counters.get(destination)
+        if counters is None or not self._samples:
+            return 0.0
+        since, acked = self._samples[0]
+        return (counters.acked - acked.get(destination, 0)) * 1000 / max(1000, self._context.now_ms() - since)

@@ -1,0 +1,68 @@
+"""Knows the replicas of shards on this node."""
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from spillway.broker.core.deliveries import Deliveries
+from spillway.broker.core.failures import Failure
+from spillway.broker.runtime.base.timers import Timers
+from spillway.broker.runtime.replica.shard import ShardRuntime
+
+
+class Shards(dict[int, ShardRuntime]):
+    """Maps the number of a shard to its replica."""
+
+    def __init__(self, wake: Callable[[int], None], started_ms: int = 0) -> None:
+        """`wake`: asks the Raft host to give a group a turn."""
+        super().__init__()
+        self._wake = wake
+        self.timers = Timers()
+        self.deliveries = Deliveries(started_ms)
+        self.stopping = False
+        """Whether the node is stopping, and grants no new leases while it hands over its leaderships."""
+        self.outdated = False
+        """Whether pauses, policies and the homes of shards may have changed unheard, so that nothing is granted or moved by them."""
+
+    def led(self) -> list[ShardRuntime]:
+        """Returns the shards that this node leads."""
+        return [shard for shard in self.values() if shard.leading]
+
+    def take_turn(self) -> None:
+        """Makes the node look for leases to grant, as there may be some."""
+        if self:
+            self._wake(next(iter(self)))
+
+    def leading(self, number: int) -> ShardRuntime | None:
+        """Returns a shard if this node leads it."""
+        shard = self.get(number)
+        return shard if shard is not None and shard.leading else None
+
+    def release(self, number: int, token: int) -> None:
+        """Gives back a lease that did not reach its consumer, if this node still leads its shard."""
+        if (shard := self.leading(number)) is not None:
+            shard.release_lease(token)
+            self._wake(number)
+
+    # For people: how a destination or a tenant (`destination NUL tenant`) stands in the shards that this node leads
+
+    def has_messages(self, scope: bytes) -> bool:
+        """Returns whether any message waits or is leased."""
+        return any(shard.has_messages(scope) for shard in self.led())
+
+    def has_stuck(self, scope: bytes) -> bool:
+        """Returns whether the first message of any queue has failed."""
+        return any(shard.stuck.has(scope) for shard in self.led())
+
+    def delayed(self, scope: bytes) -> int:
+        """Returns how many queues wait for the end of a backoff or a delay."""
+        return self.timers.waiting(scope)
+
+    def delivered_ms(self, scope: bytes, now_ms: int) -> int:
+        """Returns when a message was last acknowledged, in ms since 1970; 0 if that is not known."""
+        if b"\0" in scope:
+            return self.deliveries.last_ms(scope, now_ms)
+        return max((c.acked_ms for shard in self.led() if (c := shard.state.counters.get(scope)) is not None), default=0)
+
+    def last_failure(self, scope: bytes) -> Failure | None:
+        """Returns the last failure of a destination, a tenant or a queue; None if none is known."""
+        return max((failure for shard in self.led() if (failure := shard.state.failures.of(scope)) is not None), default=None)

@@ -1,0 +1,95 @@
+"""Proposes what a shard stores beside its queues: the settings and attempts of tenants, and which delivered messages to keep."""
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+
+from spillway.broker.core import features
+from spillway.broker.core.entry import Attempted, Keep, Notes, PutSettings, Settle
+from spillway.broker.core.policy import KEPT_BYTES
+from spillway.broker.core.shard import Shard
+from spillway.broker.runtime.base.context import Context
+
+NOTES_BYTES_MAX = 128 << 10  # an entry that has this much of settings and attempts takes no more
+ATTEMPTS_BYTES_MAX = 2 << 20  # that may wait; more are dropped
+TRIMS_MAX = 8  # destinations of which one entry drops old messages
+UNSURE_MS = 60_000  # for this long, a new leader may not have heard that a destination keeps messages
+
+
+class Noting:
+    """Collects the notes of one shard until an entry takes them."""
+
+    def __init__(self, state: Shard, context: Context) -> None:
+        self._state = state
+        self._context = context
+        self._settings: deque[tuple[PutSettings, asyncio.Future[None] | None]] = deque()
+        self._attempts: deque[Attempted] = deque()
+        self._attempts_bytes = 0
+        self._trims: deque[bytes] = deque()
+
+    @property
+    def waiting(self) -> bool:
+        """Whether something waits for an entry."""
+        return bool(self._settings or self._attempts or self._trims)
+
+    def clear(self) -> list[asyncio.Future[None]]:
+        """Drops all that waits, and returns the futures that must fail."""
+        futures = [done for _, done in self._settings if done is not None]
+        self._settings.clear()
+        self._attempts.clear()
+        self._trims.clear()
+        self._attempts_bytes = 0
+        return futures
+
+    def put_settings(self, puts: list[PutSettings]) -> asyncio.Future[None]:
+        """Proposes settings, at least one. The future is done when all are applied."""
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._settings.extend([(put, done if put is puts[-1] else None) for put in puts])
+        return done
+
+    def add_attempts(self, attempted: Attempted) -> None:
+        """Proposes attempts, unless too many wait."""
+        if self._attempts_bytes < ATTEMPTS_BYTES_MAX:
+            self._attempts.append(attempted)
+            self._attempts_bytes += _size(attempted)
+
+    def sweep(self, now: int, led_since_ms: int) -> bool:
+        """Proposes to drop kept messages that are beyond their limits. Returns whether there are any."""
+        kept, sure = self._state.kept, now - led_since_ms > UNSURE_MS
+        shared = self._context.feature(features.KEPT_SHARES)
+        self._trims = deque([keep.destination for keep in map(self._keep, kept.destinations())
+                             if (keep.age_ms or sure) and kept.needs_trim(keep, now, shared)])
+        return bool(self._trims)
+
+    def take(self, settles: list[Settle], done: list[asyncio.Future[None]]) -> Notes | None:
+        """Returns the notes for an entry with these settlements, if it needs any. Adds the futures that wait for it to `done`."""
+        leases = self._state.leases
+        settled = {leases[settle.token].counters.name for settle in settles if settle.token in leases}
+        keeping = [name for name in settled if self._context.policy(name).keep_delivered_ms]
+        if not keeping and not self.waiting:
+            return None
+
+        keeping += [self._trims.popleft() for _ in range(min(TRIMS_MAX, len(self._trims)))]
+        notes = Notes([], [], [self._keep(name) for name in sorted(set(keeping))])
+        room = NOTES_BYTES_MAX
+        while self._settings and room > 0:
+            put, future = self._settings.popleft()
+            notes.settings.append(put)
+            room -= len(put.scope) + len(put.row)
+            if future is not None:
+                done.append(future)
+        while self._attempts and room > 0:
+            notes.attempts.append(self._attempts.popleft())
+            size = _size(notes.attempts[-1])
+            room -= size
+            self._attempts_bytes -= size
+        return notes
+
+    def _keep(self, destination: bytes) -> Keep:
+        policy = self._context.policy(destination)
+        return Keep(destination, policy.keep_delivered_ms, (policy.keep_delivered_bytes_max or KEPT_BYTES) // self._context.config.shards)
+
+
+def _size(attempted: Attempted) -> int:
+    """Returns about how many bytes an operation takes, also if its attempts are empty."""
+    return 16 + len(attempted.scope) + sum([4 + len(one) for one in attempted.succeeded + attempted.failed])
