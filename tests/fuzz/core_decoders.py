@@ -53,9 +53,9 @@ from spillway.broker.core.settings import Settings
 from spillway.broker.core.shard import Shard
 from spillway.broker.core.view import Checkpoint, MemoryView
 from spillway.broker.runtime.base.lease_frames import run_parts
-from spillway.broker.services.destinations import destination_proto
-from spillway.broker.services.routes import route_proto
-from spillway.broker.services.tokens import token_proto
+from spillway.broker.services.admin.convert.destination import destination_proto
+from spillway.broker.services.admin.routes import route_proto
+from spillway.broker.services.admin.tokens import token_proto
 from spillway.contract.hashing import BULK, PART
 from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import LeaseResponse

@@ -26,13 +26,15 @@ from spillway.broker.runtime.base.lease_buffers import Sink
 from spillway.broker.runtime.leasing.pacing import TURN_BYTES
 from spillway.broker.runtime.peers.lease_proxy import LeaseProxy
 from spillway.broker.runtime.peers.reroute import _Acks, _Records
-from spillway.broker.services import gates, names, pages
-from spillway.broker.services.destinations import destination_proto, parse_destination
-from spillway.broker.services.pages import shard_position
-from spillway.broker.services.produce import Intake
-from spillway.broker.services.queue import QueueService, _ack_response, _check_subscribe, _parse_lease, _produce_response
-from spillway.broker.services.routes import parse_route, route_proto
-from spillway.broker.services.shard_leaders import SHARDS_METADATA, ShardLeaders
+from spillway.broker.services.admin import gates
+from spillway.broker.services.admin.convert.destination import destination_proto, parse_destination
+from spillway.broker.services.admin.routes import parse_route, route_proto
+from spillway.broker.services.rpc import fields as names
+from spillway.broker.services.rpc import pages
+from spillway.broker.services.rpc.pages import shard_position
+from spillway.broker.services.rpc.shard_leaders import SHARDS_METADATA, ShardLeaders
+from spillway.broker.services.traffic.produce import Intake
+from spillway.broker.services.traffic.streams import QueueService, _ack_response, _check_subscribe, _parse_lease, _produce_response
 from spillway.broker.serving import queue_service
 from spillway.cluster.errors import WireInvalid
 from spillway.contract.limits import LEASE_MS_MAX, LEASE_MS_MIN

@@ -14,9 +14,9 @@ from spillway.broker.core import directory as d
 from spillway.broker.core.access import ADMIN, LEASE, PRODUCE, Grants, Scope, Token
 from spillway.broker.errors import ConfigError, RequestError, Unauthenticated
 from spillway.broker.native_log import explained
-from spillway.broker.services.jwt import Keys, scopes_of
-from spillway.broker.services.principal import AdminFile, Authenticator, digest_of
-from spillway.broker.services.tokens import parse_token, token_proto
+from spillway.broker.services.admin.tokens import parse_token, token_proto
+from spillway.broker.services.auth.jwt import Keys, scopes_of
+from spillway.broker.services.rpc.principal import AdminFile, Authenticator, digest_of
 from spillway.v1 import token_pb2 as pb
 
 from tests.fuzz.decoder import Decode, Decoder, Rewritten, expect, plain

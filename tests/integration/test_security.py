@@ -28,7 +28,7 @@ from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
 from grpc_status import rpc_status
 from plain_client import record
-from spillway.broker.services.principal import TOKEN_CHARACTERS_MAX
+from spillway.broker.services.rpc.principal import TOKEN_CHARACTERS_MAX
 from spillway.client import Client, NotFound, PermissionDenied, SendTimeout, TokenScope, Unavailable
 from spillway.cluster.transport.grpc import PROTOCOL
 from spillway.peer.v1.peer_service_pb2 import ExchangeRequest, FetchSnapshotRequest, Hello

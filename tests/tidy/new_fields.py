@@ -10,7 +10,7 @@ import pytest
 from spillway.broker.core.directory import Directory, PutDestination, destination, encode_command
 from spillway.broker.core.policy import Policy, level_of
 from spillway.broker.errors import RequestError
-from spillway.broker.services.destinations import destination_proto, parse_destination
+from spillway.broker.services.admin.convert.destination import destination_proto, parse_destination
 from spillway.client import DeliveryPolicy, Destination
 from spillway.client.admin_wire import destination_from_pb, destination_to_pb, ignored, python_field
 from spillway.client.policy_export import as_tables

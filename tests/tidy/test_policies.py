@@ -13,7 +13,7 @@ import pytest
 from google.protobuf.descriptor import FieldDescriptor
 from spillway.broker.core.directory import PutDestination, destination, encode_command
 from spillway.broker.core.policy import Adaptive, Limit, Policy, Retention, TenantPolicy, stored_name
-from spillway.broker.services.destinations import destination_proto, parse_destination
+from spillway.broker.services.admin.convert.destination import destination_proto, parse_destination
 from spillway.client.admin_wire import destination_from_pb
 from spillway.client.policy_defaults import DEFAULT_POLICY
 from spillway.contract.policy import BYTES, COUNT, FIELDS, NACK_POLICY, NUMBER, SWITCH, TENANTS

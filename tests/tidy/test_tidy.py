@@ -93,9 +93,9 @@ def test_no_contract_is_asleep(tmp_path: Path) -> None:
     for path, line in (("protos/spillway/contract/limits.py", "import spillway.cluster.clock"),
                        ("client/spillway/client/errors.py", "import spillway.peer.v1.raft_pb2"),
                        ("broker/spillway/broker/core/policy.py", "import time"),
-                       ("broker/spillway/broker/runtime/base/calls.py", "import spillway.broker.services.names"),
+                       ("broker/spillway/broker/runtime/base/calls.py", "import spillway.broker.services.rpc.fields"),
                        ("broker/spillway/broker/runtime/replica/shard.py", "import spillway.broker.runtime.leasing.granting"),
-                       ("broker/spillway/broker/services/names.py", "import spillway.broker.runtime.node"),
+                       ("broker/spillway/broker/services/rpc/fields.py", "import spillway.broker.runtime.node"),
                        ("cluster/spillway/cluster/clock.py", "import pysyncobj")):
         with (tmp_path / path).open("a") as f:
             f.write(line + "\n")

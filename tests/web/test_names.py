@@ -4,7 +4,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 from spillway.broker.errors import RequestError
-from spillway.broker.services.names import check_name
+from spillway.broker.services.rpc.fields import check_name
 from spillway.client.web.names import as_name, name_in
 
 

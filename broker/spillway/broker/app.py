@@ -21,19 +21,19 @@ from spillway.broker.probes import unready_of
 from spillway.broker.runtime.jobs.incident_events import Events
 from spillway.broker.runtime.node import Node
 from spillway.broker.security import clients_tls, peers_tls, protection
-from spillway.broker.services.access import Authenticate, Authorize, Sessions
-from spillway.broker.services.admission import Admission
-from spillway.broker.services.audit import Audit
-from spillway.broker.services.incidents import IncidentService
-from spillway.broker.services.jwt import Keys
-from spillway.broker.services.metrics_access import seen_with
-from spillway.broker.services.parsing import ParseErrors
-from spillway.broker.services.peers import PeerNames
-from spillway.broker.services.principal import TOKEN_CHARACTERS_MAX, AdminFile, Authenticator, Limits
-from spillway.broker.services.process import ProcessService
-from spillway.broker.services.quotas import Quotas, share_of
-from spillway.broker.services.settings import SettingsService
-from spillway.broker.services.share import ShareService
+from spillway.broker.services.auth.access import Authenticate, Authorize, Sessions
+from spillway.broker.services.auth.admission import Admission
+from spillway.broker.services.auth.audit import Audit
+from spillway.broker.services.auth.jwt import Keys
+from spillway.broker.services.auth.metrics_access import seen_with
+from spillway.broker.services.auth.quotas import Quotas, share_of
+from spillway.broker.services.peer.auth import PeerNames
+from spillway.broker.services.peer.incidents import IncidentService
+from spillway.broker.services.peer.process import ProcessService
+from spillway.broker.services.peer.reports import ShareService
+from spillway.broker.services.peer.tenant_settings import SettingsService
+from spillway.broker.services.rpc.parsing import ParseErrors
+from spillway.broker.services.rpc.principal import TOKEN_CHARACTERS_MAX, AdminFile, Authenticator, Limits
 from spillway.broker.serving import admin_service, cluster_service, explain_of, intake_of, member_service, queue_service, simple_service
 from spillway.broker.telemetry.collect import Collector
 from spillway.broker.telemetry.telemetry import Telemetry

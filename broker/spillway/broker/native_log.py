@@ -15,7 +15,7 @@ import re
 import sys
 import threading
 
-from spillway.broker.services.refusals import Refusals
+from spillway.broker.services.auth.refusal_log import Refusals
 
 log = logging.getLogger(__name__)
 

@@ -3,37 +3,37 @@ one."""
 from __future__ import annotations
 
 from spillway.broker.runtime.node import Node
-from spillway.broker.services.acks import Acks
-from spillway.broker.services.admin import AdminService
-from spillway.broker.services.attempts import Attempts
-from spillway.broker.services.audit import Audit
-from spillway.broker.services.catalogue import Catalogue
-from spillway.broker.services.causes import Causes
-from spillway.broker.services.cluster import ClusterService, View
-from spillway.broker.services.dead_letters import DeadLetters
-from spillway.broker.services.explain import Explain
-from spillway.broker.services.find import Find
-from spillway.broker.services.gates import OperatedGates
-from spillway.broker.services.member import MemberService
-from spillway.broker.services.messages import Messages
-from spillway.broker.services.meta_leader import MetaLeader
-from spillway.broker.services.overview import Overview
-from spillway.broker.services.produce import Intake
-from spillway.broker.services.progress import Progress
-from spillway.broker.services.queue import QueueService
-from spillway.broker.services.queues import Queues
-from spillway.broker.services.receivers import Receivers
-from spillway.broker.services.replay import Replay
-from spillway.broker.services.routes import Routes
-from spillway.broker.services.sending import Sending
-from spillway.broker.services.shard_leaders import ShardLeaders
-from spillway.broker.services.simple import SimpleService
-from spillway.broker.services.stats import Stats
-from spillway.broker.services.stuck import StuckQueues
-from spillway.broker.services.tenants import Tenants
-from spillway.broker.services.tokens import Tokens
-from spillway.broker.services.top_tenants import TopTenants
-from spillway.broker.services.validation import Validation
+from spillway.broker.services.admin.attempts import Attempts
+from spillway.broker.services.admin.cluster import ClusterService, View
+from spillway.broker.services.admin.dead_letters import DeadLetters
+from spillway.broker.services.admin.destination_list import Overview
+from spillway.broker.services.admin.destination_stats import Stats
+from spillway.broker.services.admin.destinations import Catalogue
+from spillway.broker.services.admin.dry_run import Validation
+from spillway.broker.services.admin.gates import OperatedGates
+from spillway.broker.services.admin.messages import Messages
+from spillway.broker.services.admin.queues import Queues
+from spillway.broker.services.admin.replay import Replay
+from spillway.broker.services.admin.routes import Routes
+from spillway.broker.services.admin.service import AdminService
+from spillway.broker.services.admin.stuck_queues import StuckQueues
+from spillway.broker.services.admin.tenants import Tenants
+from spillway.broker.services.admin.tokens import Tokens
+from spillway.broker.services.admin.top_tenants import TopTenants
+from spillway.broker.services.auth.audit import Audit
+from spillway.broker.services.diagnosis.explain import Explain
+from spillway.broker.services.diagnosis.explain_text import Causes
+from spillway.broker.services.diagnosis.find import Find
+from spillway.broker.services.diagnosis.progress import Progress
+from spillway.broker.services.peer.member import MemberService
+from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders
+from spillway.broker.services.traffic.acks import Acks
+from spillway.broker.services.traffic.produce import Intake
+from spillway.broker.services.traffic.receive import Receivers
+from spillway.broker.services.traffic.send import Sending
+from spillway.broker.services.traffic.simple import SimpleService
+from spillway.broker.services.traffic.streams import QueueService
 
 
 def intake_of(node: Node, peer: bool = False) -> Intake:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from unittest.mock import patch
 
 import grpc
-from spillway.broker.services.meta_leader import BEHIND_SECONDS
+from spillway.broker.services.rpc.meta_leader import BEHIND_SECONDS
 from spillway.client import (
     Admin,
     AlreadyExists,

@@ -24,8 +24,9 @@ from spillway.broker.runtime.peers.reroute import Reroute
 from spillway.broker.runtime.peers.tenant_cache import KnownSettings
 from spillway.broker.runtime.replica import shard as shard_module
 from spillway.broker.runtime.replica.shard import ShardRuntime
-from spillway.broker.services import produce, replay
-from spillway.broker.services.meta_leader import MetaLeader
+from spillway.broker.services.admin import replay
+from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.traffic import produce
 from spillway.client.consumer import Consumer as ClientConsumer
 from spillway.client.lease_streams import LeaseStream as ClientStream
 from spillway.client.producer import Producer as ClientProducer

@@ -24,12 +24,12 @@ from spillway.broker.runtime.peers import lease_proxy, links
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.replica import shard as shard_module
 from spillway.broker.runtime.replica.shard import ShardRuntime
-from spillway.broker.services import produce
-from spillway.broker.services import queue as queue_module
-from spillway.broker.services.admission import Admission
-from spillway.broker.services.process import ProcessService
-from spillway.broker.services.settings import SettingsService
-from spillway.broker.services.share import ShareService
+from spillway.broker.services.auth.admission import Admission
+from spillway.broker.services.peer.process import ProcessService
+from spillway.broker.services.peer.reports import ShareService
+from spillway.broker.services.peer.tenant_settings import SettingsService
+from spillway.broker.services.traffic import produce
+from spillway.broker.services.traffic import streams as queue_module
 from spillway.broker.serving import admin_service, cluster_service, member_service, queue_service, simple_service
 from spillway.cluster import regroup, snapshots, state_store
 from spillway.cluster.errors import StorageFailed, StoreRefused

@@ -19,7 +19,7 @@ from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.scopes import destination_of
 from spillway.broker.core.shard.kept import REPLAYED
 from spillway.broker.runtime.leasing import pacing
-from spillway.broker.services import produce
+from spillway.broker.services.traffic import produce
 from spillway.cluster.placement import place
 from spillway.cluster.raft.configuration import VOTERS_MAX, Configuration
 from spillway.cluster.raft.progress import Limits

@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 from spillway.broker.core.access import ADMIN, LEASE, PRODUCE, Grants, Scope
 from spillway.broker.errors import PermissionDenied
-from spillway.broker.services import access
-from spillway.broker.services.access import check
-from spillway.broker.services.audit import target_of
-from spillway.broker.services.principal import TRUSTED, Principal
+from spillway.broker.services.auth import access
+from spillway.broker.services.auth.access import check
+from spillway.broker.services.auth.audit import target_of
+from spillway.broker.services.rpc.principal import TRUSTED, Principal
 from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1 import cluster_service_pb2 as cluster
 from spillway.v1 import queue_service_pb2 as queue

@@ -11,10 +11,10 @@ from several_nodes import Asked
 from spillway.broker.core.directory import destination
 from spillway.broker.core.policy import Policy
 from spillway.broker.errors import NotFound, RequestError
-from spillway.broker.services import meta_leader
-from spillway.broker.services.catalogue import Catalogue
-from spillway.broker.services.meta_leader import MetaLeader
-from spillway.broker.services.routes import Routes
+from spillway.broker.services.admin.destinations import Catalogue
+from spillway.broker.services.admin.routes import Routes
+from spillway.broker.services.rpc import meta_leader
+from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.v1.admin_service_pb2 import DeleteRouteRequest, DeleteRouteResponse, GetDestinationRequest, GetDestinationResponse
 
 

@@ -6,8 +6,8 @@ import tomllib
 import pytest
 from spillway.broker.core import directory as d
 from spillway.broker.core.directory.records import decode_record, encode_record
-from spillway.broker.services.destinations import destination_proto, parse_destination
-from spillway.broker.services.differences import differences
+from spillway.broker.services.admin.convert.destination import destination_proto, parse_destination
+from spillway.broker.services.admin.convert.differences import differences
 from spillway.client import Destination, HttpTarget, InvalidArgument
 from spillway.client.admin_wire import destination_from_pb, destination_to_pb, ignored
 from spillway.client.dispatcher.broker import _target

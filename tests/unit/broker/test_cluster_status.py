@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 import pytest
-from spillway.broker.services.cluster_status import cluster_status, resource_problems
+from spillway.broker.services.diagnosis.cluster_status import cluster_status, resource_problems
 from spillway.v1 import cluster_service_pb2 as pb
 
 

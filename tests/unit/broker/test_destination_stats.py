@@ -13,7 +13,8 @@ from node_world import Context, World
 from several_nodes import Peer, PeersContext, finish, service
 from spillway.broker.core.directory import Target
 from spillway.broker.core.policy import Adaptive, Limit, Policy, Retention
-from spillway.broker.services import dead_letters, pages
+from spillway.broker.services.admin import dead_letters
+from spillway.broker.services.rpc import pages
 from spillway.broker.serving import admin_service
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_REJECT, OUTCOME_RETRY

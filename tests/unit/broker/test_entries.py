@@ -12,8 +12,8 @@ from spillway.broker.core.features import PRODUCERS
 from spillway.broker.core.policy import Limit, Policy
 from spillway.broker.runtime.base.calls import Call
 from spillway.broker.runtime.leasing.pacing import LONG_TURN, SHORT_MS, TURN_BYTES, Pacing
-from spillway.broker.services.origins import Origins
-from spillway.broker.services.principal import current
+from spillway.broker.services.auth.origins import Origins
+from spillway.broker.services.rpc.principal import current
 from spillway.contract.hashing import queue_key, shard_of
 from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import ProduceRecord, ProduceRequest

@@ -6,7 +6,7 @@ from spillway.broker.core import rows
 from spillway.broker.core.entry import Enqueue, Entry, encode_entry
 from spillway.broker.runtime.leasing.pacing import LONG_TURN, TURN_BYTES
 from spillway.broker.runtime.replica import chores, settling, shard
-from spillway.broker.services.produce import BATCH_BYTES_MAX
+from spillway.broker.services.traffic.produce import BATCH_BYTES_MAX
 from spillway.cluster.machine import ENTRY_BYTES_MAX
 from spillway.contract.hashing import PART
 from spillway.contract.limits import FRAME_BYTES_MAX, NAME_BYTES_MAX

@@ -16,8 +16,8 @@ from spillway.broker.core.access import ADMIN, Grants, Scope
 from spillway.broker.core.directory import Target
 from spillway.broker.core.policy import Policy, Retention
 from spillway.broker.runtime.base.spare_time import SpareTime
-from spillway.broker.services import find as find_module
-from spillway.broker.services.principal import Principal, enter
+from spillway.broker.services.diagnosis import find as find_module
+from spillway.broker.services.rpc.principal import Principal, enter
 from spillway.broker.serving import admin_service
 from spillway.cluster.machine import Role
 from spillway.contract.hashing import queue_key, shard_of

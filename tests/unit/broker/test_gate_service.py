@@ -11,7 +11,8 @@ from google.protobuf.duration_pb2 import Duration
 from node_world import Context, Refused, World, payloads
 from several_nodes import Peer, PeersContext, finish, service
 from spillway.broker.core.directory import directory
-from spillway.broker.services import gates, shard_leaders
+from spillway.broker.services.admin import gates
+from spillway.broker.services.rpc import shard_leaders
 from spillway.broker.serving import admin_service
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_THROTTLED

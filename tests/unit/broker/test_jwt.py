@@ -12,7 +12,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from spillway.broker.core.access import ADMIN, LEASE, PRODUCE, Scope
 from spillway.broker.errors import ConfigError, Unauthenticated
-from spillway.broker.services.jwt import LEEWAY_SECONDS, Keys, scopes_of
+from spillway.broker.services.auth.jwt import LEEWAY_SECONDS, Keys, scopes_of
 
 KEYS: dict[str, tuple[str, Any]] = {
     "e": ("ES256", ec.generate_private_key(ec.SECP256R1())), "d": ("EdDSA", ed25519.Ed25519PrivateKey.generate()),

@@ -5,8 +5,8 @@ import asyncio
 
 import pytest
 from spillway.broker.errors import TooMuch
-from spillway.broker.services.lookups import OPEN_MAX, RUNNING_MAX, Lookups
-from spillway.broker.services.principal import Principal
+from spillway.broker.services.auth.scan_limit import OPEN_MAX, RUNNING_MAX, Lookups
+from spillway.broker.services.rpc.principal import Principal
 
 
 async def test_a_token_waits_for_its_own_lookups_only() -> None:

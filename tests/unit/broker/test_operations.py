@@ -11,7 +11,7 @@ from node_world import Refused, World, payloads
 from spillway.broker.core.directory import Hold
 from spillway.broker.core.policy import Policy, Retention
 from spillway.broker.runtime.replica import chores
-from spillway.broker.services import redrive
+from spillway.broker.services.admin import redrive
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_REJECT, OUTCOME_RETRY, OUTCOME_THROTTLED
 

@@ -9,8 +9,8 @@ from google.protobuf.duration_pb2 import Duration
 from node_world import World, payloads
 from spillway.broker.core.access import LEASE, PRODUCE, Grants, Scope
 from spillway.broker.core.features import PRODUCERS
-from spillway.broker.services.origins import Origins, session_from
-from spillway.broker.services.principal import Principal
+from spillway.broker.services.auth.origins import Origins, session_from
+from spillway.broker.services.rpc.principal import Principal
 from spillway.contract.hashing import queue_key, shard_of
 from spillway.contract.ids import SUFFIX_BYTES, is_unique, unique_id
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_OUT_OF_SEQUENCE, Message

@@ -13,7 +13,7 @@ from node_world import Context, Refused, World
 from several_nodes import Peer, finish, service
 from spillway.broker.core.access import ADMIN, Grants, Scope
 from spillway.broker.runtime.replica import message_ages
-from spillway.broker.services.principal import Principal, enter
+from spillway.broker.services.rpc.principal import Principal, enter
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_REJECT, OUTCOME_RETRY
 

@@ -9,7 +9,7 @@ import pytest
 from spillway.broker.core import directory as d
 from spillway.broker.core.access import ADMIN, LEASE, PRODUCE, Scope, Token
 from spillway.broker.errors import ConfigError, Unauthenticated
-from spillway.broker.services.principal import AdminFile, Authenticator, Limits, digest_of, make_token, subject_of
+from spillway.broker.services.rpc.principal import AdminFile, Authenticator, Limits, digest_of, make_token, subject_of
 
 NOW = 1_700_000_000.0
 ADMIN_TOKEN = "an-admin-token-of-enough-characters"
@@ -105,7 +105,7 @@ async def test_a_token_ends_when_it_expires_or_is_revoked() -> None:
 async def test_a_node_that_may_be_behind_waits_for_news_of_a_token(monkeypatch: pytest.MonkeyPatch) -> None:
     """A token may have been created at another node a moment ago. So a node that does not know it waits briefly for news, and refuses it if
     none comes."""
-    monkeypatch.setattr("spillway.broker.services.principal.NEWS_SECONDS", 0.1)
+    monkeypatch.setattr("spillway.broker.services.rpc.principal.NEWS_SECONDS", 0.1)
     world = World(behind=True)
     token_id, text, digest = make_token()
     assert "not valid" in await world.refused(f"Bearer {text}")

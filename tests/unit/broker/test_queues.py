@@ -10,8 +10,8 @@ import pytest
 from node_world import Context, Refused, World
 from several_nodes import Peer, finish, service
 from spillway.broker.core.policy import Policy
-from spillway.broker.services import queues
-from spillway.broker.services.scopes import parts_of
+from spillway.broker.services.admin import queues
+from spillway.broker.services.rpc.subjects import parts_of
 from spillway.v1 import admin_service_pb2 as pb
 
 

@@ -5,8 +5,8 @@ import asyncio
 
 import pytest
 from spillway.broker.errors import TooMuch
-from spillway.broker.services.principal import Limits, Principal
-from spillway.broker.services.quotas import IDLE_SECONDS, Quotas, share_of
+from spillway.broker.services.auth.quotas import IDLE_SECONDS, Quotas, share_of
+from spillway.broker.services.rpc.principal import Limits, Principal
 
 
 class Clock:

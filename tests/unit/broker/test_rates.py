@@ -5,7 +5,7 @@ import asyncio
 import random
 
 import pytest
-from spillway.broker.services.rates import Rate, Shares
+from spillway.broker.services.auth.rates import Rate, Shares
 
 
 def test_what_a_second_gives_comes_at_once() -> None:

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 from spillway.broker.native_log import explained
-from spillway.broker.services.audit import Audit
-from spillway.broker.services.differences import differences
-from spillway.broker.services.refusals import EVERY_SECONDS, KINDS_MAX, Counter, Refusals
+from spillway.broker.services.admin.convert.differences import differences
+from spillway.broker.services.auth.audit import Audit
+from spillway.broker.services.auth.refusal_log import EVERY_SECONDS, KINDS_MAX, Counter, Refusals
 from spillway.v1 import admin_service_pb2 as pb
 
 

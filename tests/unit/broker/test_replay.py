@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 from node_world import Refused, payloads
-from spillway.broker.services.quotas import enter_quota
-from spillway.broker.services.shard_leaders import ShardLeaders, parse_shards
+from spillway.broker.services.auth.quotas import enter_quota
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders, parse_shards
 from spillway.broker.serving import admin_service
 from spillway.v1.history_pb2 import ReplayMessagesRequest
 from spillway.v1.queue_service_pb2 import LANE_BULK

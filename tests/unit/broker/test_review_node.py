@@ -12,7 +12,7 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 from node_world import World, field
 from spillway.broker.runtime.replica import leases
-from spillway.broker.services import meta_leader
+from spillway.broker.services.rpc import meta_leader
 from spillway.cluster.errors import StorageFailed
 from spillway.cluster.machine import ENTRY_BYTES_MAX, Role
 from spillway.contract.hashing import queue_key, shard_of

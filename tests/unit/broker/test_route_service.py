@@ -16,7 +16,7 @@ from several_nodes import Asked
 from spillway.broker.core import directory as d
 from spillway.broker.core import features
 from spillway.broker.core.policy import Policy
-from spillway.broker.services import pages
+from spillway.broker.services.rpc import pages
 from spillway.broker.serving import admin_service
 from spillway.v1 import admin_service_pb2 as pb
 

@@ -7,10 +7,10 @@ import grpc
 import pytest
 from node_world import Context, Refused, payloads
 from spillway.broker.runtime.base.calls import Call
-from spillway.broker.services import simple
-from spillway.broker.services.principal import Limits, Principal, enter
-from spillway.broker.services.quotas import Quotas, enter_quota, share_of
-from spillway.broker.services.sending import _in_doubt_if_repeated, _numbers_are_known
+from spillway.broker.services.auth.quotas import Quotas, enter_quota, share_of
+from spillway.broker.services.rpc.principal import Limits, Principal, enter
+from spillway.broker.services.traffic import simple
+from spillway.broker.services.traffic.send import _in_doubt_if_repeated, _numbers_are_known
 from spillway.broker.serving import simple_service
 from spillway.cluster.machine import Role
 from spillway.v1 import message_pb2 as codes

@@ -11,7 +11,7 @@ from spillway.broker.core.directory import Target
 from spillway.broker.runtime.base.calls import Batch, Call
 from spillway.broker.runtime.base.spare_time import AT_ONCE_SECONDS, SpareTime
 from spillway.broker.runtime.peers import reroute
-from spillway.broker.services.fanout import FILTERS_MICROSECONDS_MAX, Fanout
+from spillway.broker.services.traffic.fanout import FILTERS_MICROSECONDS_MAX, Fanout
 from spillway.broker.serving import intake_of
 from spillway.peer.v1.queue_view_pb2 import ProduceRequestView
 from spillway.v1 import admin_service_pb2 as pb

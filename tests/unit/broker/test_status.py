@@ -8,7 +8,7 @@ import pytest
 from google.protobuf.message import Message
 from google.rpc import error_details_pb2, status_pb2
 from spillway.broker import errors as e
-from spillway.broker.services.status import abort, status_of
+from spillway.broker.services.rpc.status import abort, status_of
 
 
 def details(status: status_pb2.Status) -> dict[str, Any]:

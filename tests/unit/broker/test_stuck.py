@@ -14,7 +14,7 @@ from several_nodes import Peer, finish, service
 from spillway.broker.core import features
 from spillway.broker.core.policy import Policy
 from spillway.broker.runtime.replica import stuck_queues as index
-from spillway.broker.services import stuck
+from spillway.broker.services.admin import stuck_queues
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_RETRY, OUTCOME_THROTTLED
 
@@ -146,8 +146,8 @@ async def test_heads_go_to_the_dead_letters(world: World, fields: dict[str, Any]
 
 async def test_a_head_that_is_being_delivered_is_waited_for(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the first message is being delivered, the call waits for it a while. Then it leaves the message alone, and reports that."""
-    monkeypatch.setattr(stuck, "LEASED_SECONDS", 0.05)
-    monkeypatch.setattr(stuck, "LEASED_POLL_SECONDS", 0.01)
+    monkeypatch.setattr(stuck_queues, "LEASED_SECONDS", 0.05)
+    monkeypatch.setattr(stuck_queues, "LEASED_POLL_SECONDS", 0.01)
     world.clock_runs = True
     await fail(world, "a")
     world.tick(60_000)

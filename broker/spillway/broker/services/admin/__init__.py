@@ -1,0 +1,1 @@
+"""Serves AdminService and ClusterService: one file for each subject."""

@@ -1,0 +1,165 @@
+"""Serves ClusterService: tells who leads what and how the nodes are doing, drains and removes nodes, and reads backups."""
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any, TypeVar
+
+from spillway.broker.core import directory as d
+from spillway.broker.errors import RequestError, Unavailable
+from spillway.broker.runtime.base.topology import Topology
+from spillway.broker.runtime.jobs.backup import Backups
+from spillway.broker.runtime.membership.feature_levels import Levels
+from spillway.broker.runtime.membership.joining import Joining
+from spillway.broker.runtime.membership.placement import Placement
+from spillway.broker.runtime.peers.leaders import Leaders
+from spillway.broker.runtime.peers.links import Links
+from spillway.broker.runtime.peers.members import Members
+from spillway.broker.runtime.peers.node_status import NodeStatus
+from spillway.broker.services.diagnosis.cluster_status import cluster_status
+from spillway.broker.services.rpc.fields import check_name
+from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
+from spillway.broker.services.rpc.status import guard
+from spillway.contract.backup import META_GROUP
+from spillway.v1 import cluster_service_pb2 as pb
+from spillway.v1 import cluster_service_pb2_grpc
+
+WATCH_PERIOD_SECONDS = 0.05  # changes within this time are sent together
+Answer = TypeVar("Answer", pb.DrainNodeResponse, pb.UndrainNodeResponse, pb.RemoveNodeResponse)
+_STATES = {d.STAYS: pb.NODE_STATE_ACTIVE, d.DRAINS: pb.NODE_STATE_DRAINING, d.GONE: pb.NODE_STATE_REMOVING}
+
+
+class View:
+    """Builds the topology as this node sees it, once for all callers."""
+
+    def __init__(self, members: Members, topology: Topology, placement: Placement, leaders: Leaders, status: NodeStatus) -> None:
+        self._members = members
+        self.changes = topology
+        self._placement = placement
+        self._leaders = leaders
+        self._config, self._meta = status.config, status.meta
+        self._topology = pb.Topology()
+        self._built: tuple[int, int] | None = None  # revisions of what it was built from
+
+    def nodes(self) -> list[pb.Node]:
+        """Returns the nodes of the cluster."""
+        known = self._meta.directory.members
+        out = []
+        for member in self._members.values():
+            said = known.get(member.node_id)
+            out.append(pb.Node(id=member.node_id, address=member.client_address, zone=said.zone if said else "",
+                               host=said.host if said else "", state=_STATES[said.leaving if said else d.STAYS]))
+        return out
+
+    def topology(self) -> pb.Topology:
+        """Returns the topology, which must not be changed. It is the same object as long as nothing in it changes."""
+        revisions = self.changes.revision, self._meta.directory.nodes_revision
+        if self._built != revisions:
+            self._built = revisions
+            if (topology := self._build_topology()) != self._topology:
+                self._topology = topology
+        return self._topology
+
+    def _build_topology(self) -> pb.Topology:
+        members, config = self._members, self._config
+        identity = self._meta.directory.identity
+        out = pb.Topology(cluster=config.cluster, cluster_id=members.cluster_id, former_ids=identity.former if identity else ())
+        if not members.complete:
+            return out
+        out.shard_count = config.shards
+        nodes = {node.id: node for node in self.nodes()}
+        for name, process in members.processes.items():
+            node = nodes[process.node_id]
+            out.nodes.add(id=name, address=process.client_address, zone=node.zone, host=node.host, state=node.state)
+        for shard, replicas in sorted(self._placement.homes().items()):
+            out.shards.add(shard=shard, leader=self._leaders.of(shard) or "", term=self._leaders.seen(shard)[1],
+                           replicas=[members.process_of(node_id, shard) for node_id in replicas])
+        return out
+
+
+class ClusterService(cluster_service_pb2_grpc.ClusterServiceServicer):
+    """Handles the calls. One instance serves clients. Another one serves other nodes and passes nothing on."""
+
+    def __init__(self, leader: MetaLeader, view: View, placement: Placement, joining: Joining, levels: Levels, status: NodeStatus,
+                 leaders: Leaders, links: Links, backups: Backups) -> None:
+        self._leader = leader
+        self._view = view
+        self._placement = placement
+        self._joining = joining
+        self._levels = levels
+        self._status = status
+        self._leaders = leaders
+        self._links = links
+        self._backups = backups
+        guard(self, "DrainNode", "UndrainNode", "RemoveNode", "Backup")
+
+    async def GetTopology(self, request: pb.GetTopologyRequest, context: Any) -> pb.GetTopologyResponse:
+        """See cluster_service.proto."""
+        return pb.GetTopologyResponse(topology=self._view.topology())
+
+    async def WatchTopology(self, request: pb.WatchTopologyRequest,
+                            context: Any) -> AsyncIterator[pb.WatchTopologyResponse]:
+        """See cluster_service.proto."""
+        told: pb.Topology | None = None
+        changes = self._view.changes
+        revision = changes.revision
+        while True:
+            now = self._view.topology()
+            if now is not told:
+                told = now
+                yield pb.WatchTopologyResponse(topology=now)
+            revision = await changes.wait(revision)
+            await asyncio.sleep(WATCH_PERIOD_SECONDS)
+
+    async def GetNodeStatus(self, request: pb.GetNodeStatusRequest, context: Any) -> pb.GetNodeStatusResponse:
+        """See cluster_service.proto."""
+        return self._status.own() if request.process_only else await self._status.whole()
+
+    async def GetClusterStatus(self, request: pb.GetClusterStatusRequest, context: Any) -> pb.GetClusterStatusResponse:
+        """See cluster_service.proto."""
+        nodes = self._view.nodes()
+        answers = await asyncio.gather(*(self._status.of(node.id) for node in nodes))
+        found = {node.id: answer for node, answer in zip(nodes, answers, strict=True) if answer is not None}
+        return cluster_status(self._status.config.cluster, nodes, self._placement.homes(), found)
+
+    async def DrainNode(self, request: pb.DrainNodeRequest, context: Any) -> pb.DrainNodeResponse:
+        """See cluster_service.proto."""
+        return await self._leave("DrainNode", request, pb.DrainNodeResponse(), d.DRAINS, context)
+
+    async def UndrainNode(self, request: pb.UndrainNodeRequest, context: Any) -> pb.UndrainNodeResponse:
+        """See cluster_service.proto."""
+        return await self._leave("UndrainNode", request, pb.UndrainNodeResponse(), d.STAYS, context)
+
+    async def RemoveNode(self, request: pb.RemoveNodeRequest, context: Any) -> pb.RemoveNodeResponse:
+        """See cluster_service.proto."""
+        return await self._leave("RemoveNode", request, pb.RemoveNodeResponse(), d.GONE, context)
+
+    async def _leave(self, method: str, request: Any, response: Answer, leaving: int, context: Any) -> Answer:
+        check_name("node_id", request.node_id)
+        self._levels.require_members()
+        if (link := await self._leader.link()) is None:
+            await self._joining.leave(request.node_id, leaving)
+            self._leader.made(context)
+        else:
+            await self._leader.make(getattr(link.cluster, method)(request, timeout=CALL_SECONDS))
+        return response
+
+    async def Backup(self, request: pb.BackupRequest, context: Any) -> AsyncIterator[pb.BackupResponse]:
+        """See cluster_service.proto."""
+        group, shards = request.group, self._status.config.shards
+        if group > shards:
+            raise RequestError("group", f"there is no shard {group}; there are {shards}")
+        leader = await (self._leaders.find_meta() if group == META_GROUP else self._leaders.find(group))
+        if leader == self._leaders.own:
+            async for part in self._backups.read(group):
+                yield part
+        elif self._leader.peer:
+            raise Unavailable(f"this node does not lead group {group}", leader)
+        else:
+            call: Any = self._links.to(leader).cluster.Backup(request)
+            try:
+                async for part in call:
+                    yield part
+            finally:
+                call.cancel()

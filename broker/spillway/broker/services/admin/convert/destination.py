@@ -1,0 +1,158 @@
+"""Converts destinations between the protocol's messages and what is stored. Refuses what is out of range, and names the field."""
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from google.protobuf.duration_pb2 import Duration
+from spillway.broker.core import directory as d
+from spillway.broker.core.policy import Adaptive, Limit, Nack, Policy, Retention, TenantPolicy, stored_name
+from spillway.broker.errors import RequestError
+from spillway.broker.services.admin.convert.http_target import http_proto, parse_http
+from spillway.broker.services.rpc.fields import check_destination, check_name, count, duration_ms, entry, number, number_or
+from spillway.contract.limits import HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX
+from spillway.contract.policy import BYTES, COUNT, FIELDS, NACK_POLICY, NUMBER, SECONDS, SWITCH, TENANTS, Field, given, put
+from spillway.v1 import admin_service_pb2 as pb
+
+MESSAGE_OVERHEAD_MAX = HEADERS_BYTES_MAX + 1024  # of a message besides its payload: headers, id, framing
+_STORED: dict[str, Any] = {"Limit": Limit, "Retention": Retention, "TenantPolicy": TenantPolicy, "AdaptiveLimit": Adaptive,
+                           "DeliveryPolicy": Policy}
+# Kind -> its fields, each with its stored name, and the value that is stored if it is not set.
+_COLUMNS = {kind: [(field, stored_name(field), getattr(stored(), stored_name(field))) for field in FIELDS[kind]]
+            for kind, stored in _STORED.items()}
+
+
+def parse_destination(message: pb.Destination, payload_bytes_max: int = PAYLOAD_BYTES_MAX) -> d.Destination:
+    """Returns a destination as it is stored, with defaults for what the caller left out. `payload_bytes_max` is the node's limit, which
+    bounds `message_bytes_max`. Raises RequestError naming the field."""
+    check_destination("destination.name", message.name)
+    policy = _parse_policy("destination.policy", message.policy, payload_bytes_max + MESSAGE_OVERHEAD_MAX)
+    return d.destination(message.name, policy,
+                         parse_http("destination.http", message.http) if message.HasField("http") else None)
+
+
+def destination_proto(stored: d.Destination, secrets: bool = True) -> pb.Destination:
+    """Returns a stored destination as the protocol's message, with or without its signing secrets."""
+    message = pb.Destination(name=stored.name, etag=str(stored.revision))
+    _write("DeliveryPolicy", stored.policy, message.policy)
+    if stored.http is not None:
+        message.http.CopyFrom(http_proto(stored.http, secrets))
+    return message
+
+
+def parse_tenant_policy(path: str, message: pb.TenantPolicy) -> TenantPolicy:
+    """Returns the rules of one tenant as they are stored. Raises RequestError naming the field."""
+    return TenantPolicy(**_parse(path, "TenantPolicy", message))
+
+
+def tenant_policy_proto(stored: TenantPolicy) -> pb.TenantPolicy:
+    """Returns the rules of one tenant as the protocol's message."""
+    message = pb.TenantPolicy()
+    _write("TenantPolicy", stored, message)
+    return message
+
+
+# From callers
+
+
+def _parse_policy(path: str, message: pb.DeliveryPolicy, message_bytes_max: int) -> Policy:
+    found = _parse(path, "DeliveryPolicy", message)
+    kept = found.pop("dead_letters_kept", True)
+    policy = Policy(**found, discard=not kept)
+
+    count(f"{path}.message_bytes_max", policy.message_bytes_max, message_bytes_max)
+    if policy.nack is Nack.BLOCK_UNTIL and not policy.attempts_max and not policy.age_ms_max:
+        raise RequestError(f"{path}.attempts_max", "BLOCK_UNTIL needs attempts_max or age_max")
+    if policy.nack is not Nack.BLOCK_UNTIL and (policy.attempts_max or policy.age_ms_max):
+        raise RequestError(f"{path}.nack_policy", "attempts_max and age_max are for BLOCK_UNTIL only")
+    if policy.keep_delivered_bytes_max and not policy.keep_delivered_ms:
+        raise RequestError(f"{path}.keep_delivered_bytes_max", "needs keep_delivered")
+    _check_adaptive(f"{path}.adaptive_limit", policy.adaptive, policy.limit.leases_max)
+    return policy
+
+
+def _parse(path: str, kind: str, message: Any) -> dict[str, Any]:
+    """Returns the fields that a message sets in a policy, or in a part of one: stored name -> value. The stored struct has defaults for the
+    others. Raises RequestError."""
+    said = given(message)
+    found: dict[str, Any] = {}  # by the names of the table
+    for field in FIELDS[kind]:
+        value = said.get(field.proto)
+        if value is not None:
+            found[field.name] = _parse_value(f"{path}.{field.proto}", field, value, found)
+        elif field.kind == SECONDS and field.default is not None:
+            found[field.name] = max(_ms(field.default), _least_ms(field, found))  # the least may be another field's value
+    if found.get("burst") and not found.get("messages_per_second"):
+        raise RequestError(f"{path}.burst", "needs messages_per_second")
+    return {name: found[field.name] for field, name, _ in _COLUMNS[kind] if field.name in found}
+
+
+def _parse_value(path: str, field: Field, value: Any, found: Mapping[str, Any]) -> Any:
+    """Returns a value as it is stored. `found` has the fields before it."""
+    if field.kind == SECONDS:
+        return duration_ms(path, value, _least_ms(field, found), _ms(field.most))
+    if field.kind in (COUNT, BYTES):
+        return count(path, value, int(field.most), int(field.least))
+    if field.kind == NUMBER:
+        least = float(field.least)
+        return number_or(path, value, least, field.most, field.default or 0.0) if least else number(path, value, least, field.most)
+    if field.kind == SWITCH:
+        return value if isinstance(value, bool) else number(path, value, 1, 2) == 1
+    if field.kind == NACK_POLICY:
+        return Nack(int(number(path, value, min(Nack), max(Nack))))
+    if field.kind == TENANTS:
+        return _parse_tenants(path, value, int(field.most))
+    return _STORED[field.kind](**_parse(path, field.kind, value))
+
+
+def _least_ms(field: Field, found: Mapping[str, Any]) -> int:
+    return found[field.least] if isinstance(field.least, str) else _ms(field.least)
+
+
+def _ms(seconds: float) -> int:
+    return round(seconds * 1000)
+
+
+def _parse_tenants(path: str, tenants: Mapping[str, pb.TenantPolicy], most: int) -> dict[str, TenantPolicy]:
+    if len(tenants) > most:
+        raise RequestError(path, f"has {len(tenants)} tenants; at most {most}")
+    found = {}
+    for name in sorted(tenants):  # a map has no order; this way the same destination is always stored as the same bytes
+        where = entry(path, name)
+        check_name(where, name, empty=True)
+        found[name] = parse_tenant_policy(where, tenants[name])
+    return found
+
+
+def _check_adaptive(path: str, adaptive: Adaptive, leases_max: int) -> None:
+    floor, pinned = adaptive.floor, adaptive.pinned
+    if pinned and floor > pinned:
+        raise RequestError(f"{path}.floor", f"is {floor}, more than pinned ({pinned})")
+    if leases_max and floor > leases_max:
+        raise RequestError(f"{path}.floor", f"is {floor}, more than limit.leases_max ({leases_max})")
+    if leases_max and pinned > leases_max:
+        raise RequestError(f"{path}.pinned", f"is {pinned}, more than limit.leases_max ({leases_max})")
+
+
+# To callers
+
+
+def _write(kind: str, stored: Any, message: Any) -> None:
+    """Writes a stored policy, or a part of one, into its message. Leaves out what is not set and has no default."""
+    for field, name, unset in _COLUMNS[kind]:
+        value = getattr(stored, name)
+        if field.default is None and value == unset:
+            continue
+        if field.kind == TENANTS:
+            for tenant, own in value.items():
+                _write("TenantPolicy", own, message.tenants[tenant])
+        elif field.kind in FIELDS:
+            part = getattr(message, field.name)
+            part.SetInParent()  # even if it limits nothing: a tenant's own limit replaces the one of all tenants
+            _write(field.kind, value, part)
+        elif field.kind == SECONDS:
+            duration = Duration()
+            duration.FromMilliseconds(value)
+            put(message, field, duration)
+        else:
+            put(message, field, value)

@@ -1,0 +1,182 @@
+"""Checks the fields that a destination's HTTP target and a tenant's endpoint have in common: URL, headers, secrets and logins."""
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from urllib.parse import urlsplit
+
+from spillway.broker.errors import RequestError
+from spillway.broker.services.rpc.fields import entry
+from spillway.contract import pem
+from spillway.contract.addresses import special_host
+from spillway.contract.limits import HTTP_HEADERS_BYTES_MAX
+from spillway.contract.secrets import NAME, REFERENCE, REFERENCE_FORMS, SIGNING_FORMS, signing_key, used_in
+from spillway.v1.admin_service_pb2 import HttpTarget
+from spillway.v1.http_pb2 import Endpoint
+
+URL_BYTES_MAX = 2048
+HEADERS_MAX = 64
+SECRETS_MAX = 4
+REFERENCES_MAX = 16
+OAUTH2_BYTES_MAX, TLS_BYTES_MAX = 8 << 10, 24 << 10
+# Names (lower case) that the dispatcher sets, or that concern the connection and would make requests ambiguous.
+RESERVED_HEADERS = frozenset((
+    "connection", "content-length", "content-type", "expect", "host", "http2-settings", "keep-alive", "proxy-authenticate",
+    "proxy-authorization", "proxy-connection", "te", "trailer", "trailers", "transfer-encoding", "upgrade", "user-agent"))
+RESERVED_PREFIXES = ("spillway-", "webhook-")
+_TOKEN = re.compile(r"[!#$%&'*+\-.^_`|~0-9A-Za-z]+", re.ASCII)  # RFC 9110 5.6.2
+_VALUE = re.compile(r"(?:[\x21-\x7e](?:[\x20-\x7e]*[\x21-\x7e])?)?", re.ASCII)  # RFC 9110 5.5, without obs-text and tabs
+
+
+def check_endpoint(field: str, http: Endpoint | HttpTarget, needs_url: bool) -> None:
+    """Raises RequestError naming the field. No error repeats a secret."""
+    has_credentials = bool(http.url or needs_url) and _check_url(f"{field}.url", http.url)
+    _check_headers(f"{field}.headers", http.headers, has_credentials)
+    _check_references(field, http)
+    _check_signing(f"{field}.signing_secrets", http)
+    if http.HasField("oauth2"):
+        _check_oauth2(f"{field}.oauth2", http, has_credentials)
+    if http.HasField("tls"):
+        _check_tls(f"{field}.tls", http)
+
+
+def hide_secrets(http: Endpoint | HttpTarget) -> None:
+    """Removes what lists leave out."""
+    del http.signing_secrets[:]
+    if http.HasField("oauth2"):
+        http.oauth2.client_secret = ""
+    if http.HasField("tls"):
+        http.tls.key = ""
+        http.tls.certificate, http.tls.ca = pem.without_keys(http.tls.certificate), pem.without_keys(http.tls.ca)
+
+
+def unreachable(field: str, url: str, allow_private_addresses: bool, withheld: bool = False) -> list[str]:
+    """Returns a warning if a URL is valid, but will not be called. `withheld`: it is a tenant's, and does not get that permission."""
+    host = None if allow_private_addresses and not withheld else urlsplit(url).hostname
+    if host is None or (kind := special_host(host)) is None:
+        return []
+    why = ("the destination's withhold_from_tenants has private_addresses" if withheld else
+           "such addresses are called only with allow_private_addresses (--allow-private)")
+    return [f"{field}: nothing will be delivered: {host} is {kind}, and {why}"]
+
+
+def unresolved(field: str, texts: Iterable[str]) -> list[str]:
+    """Returns a warning if the texts of a target without `secrets` seem to refer to one."""
+    return [f"{field}: has no entry for ${{{name}}}, so that is sent as it is; add one if it is a secret"
+            for name in used_in(" ".join(texts))[:1]]
+
+
+def no_longer_signed(field: str, now: str) -> str:
+    """Returns the warning for a change that removes all signing secrets. `now` says how requests are signed after it."""
+    return f"{field}: removed, so requests are {now}; an update replaces all settings, so to keep the secrets, send them with it"
+
+
+def _check_url(field: str, url: str) -> bool:
+    """Returns whether a URL has a user or password. Raises RequestError unless it can be called."""
+    if len(url.encode()) > URL_BYTES_MAX:
+        raise RequestError(field, f"has more than {URL_BYTES_MAX} bytes")
+    if fault := _fault_of(url):
+        raise RequestError(field, f"is not an http:// or https:// URL: {fault}")
+    return "@" in urlsplit(url).netloc
+
+
+def _fault_of(url: str) -> str:
+    """Returns what is wrong with a URL, or "". Its password, path and query may be secret, so nothing of it is repeated."""
+    if not url.isprintable() or " " in url:
+        return "it has a space or an invisible character; remove that, or escape it as in %20"
+    if not url.lower().startswith(("http://", "https://")):
+        return "it must begin with one of these"
+    try:
+        parts = urlsplit(url)
+        if parts.hostname and parts.port != 0:
+            return ""
+    except ValueError:
+        pass
+    return "it needs a host, and a port must be 1 to 65535"
+
+
+def _check_headers(field: str, headers: Mapping[str, str], has_credentials: bool) -> None:
+    """Raises RequestError. Values may be secrets, so no error repeats one."""
+    if len(headers) > HEADERS_MAX:
+        raise RequestError(field, f"has {len(headers)} headers; at most {HEADERS_MAX}")
+    size = sum(len(name.encode()) + len(value.encode()) for name, value in headers.items())
+    if size > HTTP_HEADERS_BYTES_MAX:
+        raise RequestError(field, f"has {size} bytes of names and values; at most {HTTP_HEADERS_BYTES_MAX}")
+
+    seen: dict[str, str] = {}
+    for name in sorted(headers):
+        path = entry(field, name)
+        lower = name.lower()
+        if not _TOKEN.fullmatch(name):
+            raise RequestError(path, "is not the name of an HTTP header: letters, digits and !#$%&'*+-.^_`|~")
+        if lower == "content-type":
+            raise RequestError(path, "is set by the dispatcher; to choose it, set http.content_type")
+        if lower in RESERVED_HEADERS or lower.startswith(RESERVED_PREFIXES):
+            raise RequestError(path, "is set by the dispatcher")
+        if lower in seen:
+            raise RequestError(path, f"appears twice: {seen[lower]!r} differs only in case")
+        if lower == "authorization" and has_credentials:
+            raise RequestError(path, "cannot be set, as the URL already has credentials")
+        if not _VALUE.fullmatch(headers[name]):
+            raise RequestError(path, "has a value that is not printable ASCII, or that begins or ends with a space")
+        seen[lower] = name
+
+
+def _check_references(field: str, http: Endpoint | HttpTarget) -> None:
+    if isinstance(http, HttpTarget) and not (http.secrets or http.HasField("oauth2") or http.HasField("tls")):
+        return  # its URL and headers may mean `${name}` as plain text; `unresolved` warns of that
+    if len(http.secrets) > REFERENCES_MAX:
+        raise RequestError(f"{field}.secrets", f"has {len(http.secrets)} entries; at most {REFERENCES_MAX}")
+    for name, reference in sorted(http.secrets.items()):
+        if not NAME.fullmatch(name):
+            raise RequestError(entry(f"{field}.secrets", name), "is not a name of up to 64 letters, digits, '_' and '-'")
+        if not REFERENCE.fullmatch(reference):
+            raise RequestError(entry(f"{field}.secrets", name), f"must be {REFERENCE_FORMS}")
+
+    login, tls = http.oauth2, http.tls
+    for name in used_in(" ".join((http.url, *http.headers.values(), *http.signing_secrets, login.token_url, login.client_id,
+                                  login.client_secret, *login.parameters.values(), tls.certificate, tls.key, tls.ca))):
+        if name not in http.secrets:
+            raise RequestError(f"{field}.secrets", f"has no entry for ${{{name}}}; add one")
+
+
+def _refers(text: str, http: Endpoint | HttpTarget) -> bool:
+    """Returns whether only a dispatcher can tell if a value is valid."""
+    return bool(http.secrets and used_in(text))
+
+
+def _check_signing(field: str, http: Endpoint | HttpTarget) -> None:
+    secrets = http.signing_secrets
+    if len(secrets) > SECRETS_MAX:
+        raise RequestError(field, f"has {len(secrets)} secrets; at most {SECRETS_MAX}")
+    for number, secret in enumerate(secrets):
+        if signing_key(secret) is None and not (_refers(secret, http) and len(secret) < 100):
+            raise RequestError(f"{field}[{number}]", f"is not {SIGNING_FORMS}")
+        if secret in secrets[:number]:
+            raise RequestError(f"{field}[{number}]", "appears twice")
+
+
+def _check_oauth2(field: str, http: Endpoint | HttpTarget, has_credentials: bool) -> None:
+    if http.oauth2.ByteSize() > OAUTH2_BYTES_MAX:
+        raise RequestError(field, f"has {http.oauth2.ByteSize()} bytes; at most {OAUTH2_BYTES_MAX}")
+    if _check_url(f"{field}.token_url", http.oauth2.token_url):
+        raise RequestError(f"{field}.token_url", "has credentials; give them as client_id and client_secret")
+    if not http.oauth2.client_id:
+        raise RequestError(f"{field}.client_id", "must not be empty")
+    if has_credentials or any(name.lower() == "authorization" for name in http.headers):
+        raise RequestError(field, "sets the Authorization header; remove that from the headers, and credentials from the URL")
+
+
+def _check_tls(field: str, http: Endpoint | HttpTarget) -> None:
+    tls = http.tls
+    if tls.ByteSize() > TLS_BYTES_MAX:
+        raise RequestError(field, f"has {tls.ByteSize()} bytes; at most {TLS_BYTES_MAX}: refer to files with `secrets`")
+    may_have_key = f"{pem.KEY}-----" in tls.certificate or _refers(tls.certificate, http)
+    if bool(tls.certificate) != bool(tls.key or may_have_key):
+        raise RequestError(field, "needs both certificate and key, or neither; the key may be in the text of the certificate")
+    for name, label in (("certificate", pem.CERTIFICATE), ("key", pem.KEY), ("ca", pem.CERTIFICATE)):
+        text = getattr(tls, name)
+        if text and f"{label}-----" not in text and not _refers(text, http):
+            raise RequestError(f"{field}.{name}", f"is not PEM text with a {label.lower()}; to use a file, refer to it with `secrets`")
+    if pem.has_password(tls.key or tls.certificate):
+        raise RequestError(f"{field}.{'key' if tls.key else 'certificate'}", "has a password; remove it with `openssl pkey`")

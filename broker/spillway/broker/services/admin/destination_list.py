@@ -1,0 +1,278 @@
+"""Serves AdminService.ListDestinationStats: shows the state of many destinations in one call.
+
+It would take too long to count everything for each of them. So every leader first ranks its own destinations by numbers that it has anyway.
+The node that was asked adds up the ranks, chooses the first destinations, and asks for all counts of these. A list by name needs no ranks.
+"""
+from __future__ import annotations
+
+import asyncio
+import fnmatch
+import re
+from collections.abc import Callable, Iterable
+from heapq import nsmallest
+from typing import Any
+
+import grpc
+from spillway.broker.core.access import ADMIN
+from spillway.broker.core.queue import Counters
+from spillway.broker.core.scheduler import Scheduler
+from spillway.broker.errors import RequestError, Unavailable
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.replica.gates import Gates
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.services.admin.destination_stats import Stats, add_stats
+from spillway.broker.services.auth.access import visible
+from spillway.broker.services.rpc.fields import check_name
+from spillway.broker.services.rpc.pages import PAGE_MAX, page_size, token, token_name
+from spillway.broker.services.rpc.principal import current
+from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders, metadata_of
+from spillway.v1 import admin_service_pb2 as pb
+
+SLICE = 512  # destinations of a shard that are counted before others get a turn
+RANKED = PAGE_MAX  # destinations that a leader ranks: one that is large on every node may be first on none
+AGES_SECONDS = 1.0  # how long a ranking by age may search; what it finds is remembered for the next one
+_TOTALS = ("messages", "message_bytes", "dead_letters", "enqueued_total", "acked_total")
+
+
+class _Levels:
+    """Holds what a node has counted for one destination."""
+
+    __slots__ = ("dead", "led", "messages")
+
+    def __init__(self) -> None:
+        self.messages = self.dead = 0
+        self.led: list[ShardRuntime] = []
+
+
+class Overview:
+    """Handles the call."""
+
+    def __init__(self, meta: MetaRuntime, shards: ShardLeaders, stats: Stats, scheduler: Scheduler, gates: Gates,
+                 now_ms: Callable[[], int]) -> None:
+        self._meta = meta
+        self._shards = shards
+        self._stats = stats
+        self._scheduler = scheduler
+        self._gates = gates
+        self._now_ms = now_ms
+
+    async def ListDestinationStats(self, request: pb.ListDestinationStatsRequest, context: Any) -> pb.ListDestinationStatsResponse:
+        """See admin_service.proto. Other nodes get the counts of this node's shards for `names`; without names, totals and ranks."""
+        size = page_size(request.page_size)
+        after = token_name(request.page_token)
+        check_name("pattern", request.pattern, empty=True)
+        if len(request.names) > PAGE_MAX:
+            raise RequestError("names", f"has {len(request.names)} names; at most {PAGE_MAX}")
+        if self._shards.peer:
+            return await (self._own_reports(request.names) if request.names else self._own_ranks(request))
+
+        response = pb.ListDestinationStatsResponse()
+        if request.names:
+            chosen = [name for name in request.names if self._meta.get(name) is not None and visible(name)]
+        else:
+            names = self._fitting(request.pattern)
+            grants = current().grants
+            if grants is None or grants.everything[ADMIN]:
+                ranks = await self._ranks(request, response.totals)
+            else:  # the totals may count only what the caller may see
+                ranks = await self._ranks_of(names, request.order, response.totals)
+            response.totals.destinations = len(names)
+            if request.order in (pb.DESTINATION_ORDER_UNSPECIFIED, pb.DESTINATION_ORDER_NAME):
+                chosen = nsmallest(size + 1, (name for name in names if name > after))
+                if len(chosen) > size:
+                    response.next_page_token = token(chosen[size - 1].encode())
+            else:
+                chosen = nsmallest(size, names, key=lambda name: (-ranks.get(name, 0.0), name))
+
+        await self.report(chosen[:size] if not request.names else chosen, response)
+        return response
+
+    def _fitting(self, pattern: str) -> list[str]:
+        """Returns the destinations that match a pattern and that the caller may see."""
+        known = self._meta.directory.destinations
+        if not pattern or pattern == "*":
+            return [name for name in known if visible(name)]
+        fits = re.compile(fnmatch.translate(pattern)).match
+        return [name for name in known if fits(name) and visible(name)]
+
+    # Ranks
+
+    async def _ranks(self, request: pb.ListDestinationStatsRequest, totals: pb.DestinationTotals) -> dict[str, float]:
+        """Returns the ranks of destinations over all nodes, by what the request orders them. Adds up the totals, too."""
+        leaders = self._shards.others()
+        answers = await asyncio.gather(self._own_ranks(request), *(
+            self._shards.at(node, "ListDestinationStats", request, timeout=CALL_SECONDS) for node in leaders), return_exceptions=True)
+        ranks: dict[str, float] = {}
+        by_age = request.order == pb.DESTINATION_ORDER_AGE
+        for part in answers:
+            if isinstance(part, pb.ListDestinationStatsResponse):
+                for one in part.destinations:
+                    before = ranks.get(one.name, 0.0)
+                    ranks[one.name] = max(before, one.rank) if by_age else before + one.rank
+                _add_totals(totals, part.totals)
+            elif not isinstance(part, grpc.aio.AioRpcError | Unavailable):  # `report` names the shards of those that do not answer
+                raise part
+        return ranks
+
+    async def _ranks_of(self, names: list[str], order: int, totals: pb.DestinationTotals) -> dict[str, float]:
+        """Returns the same as `_ranks`, from all counts of the named destinations."""
+        now = self._now_ms()
+        ranks: dict[str, float] = {}
+        for i in range(0, len(names), PAGE_MAX):
+            found = pb.ListDestinationStatsResponse()
+            await self.report(names[i:i + PAGE_MAX], found)
+            for one in found.destinations:
+                _add_totals(totals, one.stats)
+                ranks[one.name] = _rank(one.stats, order, now)
+        return ranks
+
+    async def _own_ranks(self, request: pb.ListDestinationStatsRequest) -> pb.ListDestinationStatsResponse:
+        response = pb.ListDestinationStatsResponse()
+        levels = {name.encode(): _Levels() for name in self._fitting(request.pattern)}
+        now = self._now_ms()
+        for runtime in self._shards.shards.led():
+            found = list(runtime.state.counters.values())
+            for start in range(0, len(found), SLICE):
+                _add_totals(response.totals, _count(runtime, found[start:start + SLICE], levels, now))
+                if start + SLICE <= len(found):
+                    await asyncio.sleep(0)
+
+        ranks = await self._ranked(request.order, levels)
+        for name in nsmallest(RANKED, ranks, key=lambda name: -ranks[name]):
+            if ranks[name]:
+                response.destinations.add(name=name.decode(), rank=ranks[name])
+        return response
+
+    async def _ranked(self, order: int, levels: dict[bytes, _Levels]) -> dict[bytes, float]:
+        if order == pb.DESTINATION_ORDER_AGE:
+            return await self._ranked_by_age({name: one for name, one in levels.items() if one.messages})
+        if order == pb.DESTINATION_ORDER_MESSAGES:
+            return {name: one.messages for name, one in levels.items()}
+        if order == pb.DESTINATION_ORDER_DEAD_LETTERS:
+            return {name: one.dead for name, one in levels.items()}
+        if order == pb.DESTINATION_ORDER_RATE:
+            return {name: sum(runtime.acked_per_second(name) for runtime in one.led) for name, one in levels.items()}
+        if order == pb.DESTINATION_ORDER_TROUBLE:
+            closed = self._gates.closed_scopes()
+            return {name: one.messages for name, one in levels.items() if one.messages and (name in closed or self._fails(name, one))}
+        return {}
+
+    def _fails(self, name: bytes, one: _Levels) -> bool:
+        """Returns whether messages of a destination keep failing, or have no consumer."""
+        flow = self._scheduler.destinations.get(name)
+        return any(runtime.stuck.count(name) for runtime in one.led) or (
+            flow is not None and flow.ready > 0 and not self._scheduler.consumers(flow))
+
+    async def _ranked_by_age(self, levels: dict[bytes, _Levels]) -> dict[bytes, float]:
+        """Ranks destinations by their oldest message. Searches those first that may have the oldest ones. Stops when no other can be among
+        the first, or when time is up."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + AGES_SECONDS
+        now = self._now_ms()
+        bounds = {name: min((r.ages.bound(name) for r in one.led), default=0) for name, one in levels.items()}
+        ranks: dict[bytes, float] = {}
+        found: list[float] = []
+        for i, name in enumerate(sorted(bounds, key=lambda name: (bounds[name], -levels[name].messages))):
+            if len(found) >= RANKED and i % SLICE == 0 and nsmallest(RANKED, found)[-1] <= bounds[name]:
+                break
+            left = deadline - loop.time()
+            if left <= 0:
+                break
+            heads = [head for runtime in levels[name].led if (head := await runtime.ages.oldest(name, left))]
+            if heads:
+                found.append(min(heads))
+                ranks[name] = max(1, now - min(heads))
+            if i % 16 == 15:
+                await asyncio.sleep(0)
+        return ranks
+
+    # Counts
+
+    async def report(self, names: list[str], response: pb.ListDestinationStatsResponse) -> None:
+        """Adds all counts of some destinations, over all nodes, to a response."""
+        reports = {}
+        for name in names:
+            known = self._meta.get(name)
+            reports[name] = response.destinations.add(name=name, http=known is not None and known.http is not None)
+        response.shards_missing.extend(self._shards.leaderless())
+        if not names:
+            return
+        leaders = self._shards.others()
+        asked = pb.ListDestinationStatsRequest(names=names)
+        answers = await asyncio.gather(self._own_reports(names), *(self._reports_of(node, asked) for node in leaders))
+        for node, part in zip((None, *leaders), answers, strict=True):
+            if part is None:
+                self._shards.note_silent(node, response)
+                continue
+            for one in part.destinations:
+                add_stats(reports[one.name].stats, one.stats)
+
+    async def _own_reports(self, names: Iterable[str]) -> pb.ListDestinationStatsResponse:
+        response = pb.ListDestinationStatsResponse()
+        led = self._shards.shards.led()
+        facts = self._stats.facts(AGES_SECONDS)
+        for i, name in enumerate(names):
+            if i % 16 == 15:
+                await asyncio.sleep(0)
+            response.destinations.add(name=name, stats=await self._stats.own(name, led, facts))
+        return response
+
+    async def _reports_of(self, node: str, request: pb.ListDestinationStatsRequest) -> pb.ListDestinationStatsResponse | None:
+        """Returns what another leader has counted, or None if it does not answer. A node of an older version is asked for one destination
+        at a time."""
+        try:
+            answer: pb.ListDestinationStatsResponse = await self._shards.at(node, "ListDestinationStats", request, timeout=CALL_SECONDS)
+            return answer
+        except (Unavailable, grpc.aio.AioRpcError) as error:
+            if isinstance(error, Unavailable) or error.code() is not grpc.StatusCode.UNIMPLEMENTED:
+                return None
+        response = pb.ListDestinationStatsResponse()
+        shards = metadata_of(self._shards.led_by(node))
+        try:
+            for name in request.names:
+                one = await self._shards.at(node, "GetDestinationStats", pb.GetDestinationStatsRequest(name=name), timeout=CALL_SECONDS,
+                                     metadata=shards)
+                response.destinations.add(name=name, stats=one.stats)
+        except (Unavailable, grpc.aio.AioRpcError):
+            return None
+        return response
+
+
+def _add_totals(totals: pb.DestinationTotals, part: pb.DestinationTotals | pb.DestinationStats) -> None:
+    for field in _TOTALS:
+        setattr(totals, field, getattr(totals, field) + getattr(part, field))
+
+
+def _rank(stats: pb.DestinationStats, order: int, now: int) -> float:
+    """Returns the rank of a destination in an order, from its counts."""
+    if order == pb.DESTINATION_ORDER_AGE:
+        return max(1, now - stats.oldest_enqueue_time.ToMilliseconds()) if stats.HasField("oldest_enqueue_time") else 0.0
+    if order == pb.DESTINATION_ORDER_TROUBLE and not (
+            stats.queues_stuck or stats.paused or stats.HasField("parked_until_time") or not stats.consumers):
+        return 0.0
+    ranks: dict[int, float] = {
+        pb.DESTINATION_ORDER_MESSAGES: stats.messages, pb.DESTINATION_ORDER_TROUBLE: stats.messages,
+        pb.DESTINATION_ORDER_DEAD_LETTERS: stats.dead_letters, pb.DESTINATION_ORDER_RATE: stats.acked_per_second}
+    return ranks.get(order, 0.0)
+
+
+def _count(runtime: ShardRuntime, counters: list[Counters], levels: dict[bytes, _Levels], now: int) -> pb.DestinationTotals:
+    """Adds counters of a shard to the destinations in `levels`, and returns their totals. It visits each only once, because most of the
+    time goes to fetching them from memory."""
+    messages = size = dead = enqueued = acked = 0
+    for c in counters:
+        if (one := levels.get(c.name)) is None:
+            continue
+        enqueued += c.enqueued
+        acked += c.acked
+        if not c.messages:
+            runtime.ages.nothing(c.name, now)
+            if not c.dead:
+                continue
+        messages += c.messages
+        size += c.size
+        dead += c.dead
+        one.messages += c.messages
+        one.dead += c.dead
+        one.led.append(runtime)
+    return pb.DestinationTotals(messages=messages, message_bytes=size, dead_letters=dead, enqueued_total=enqueued, acked_total=acked)

@@ -1,0 +1,186 @@
+"""Serves AdminService.GetDestinationStats: counts what a destination has. Each leader counts its shards, and the node that was asked adds
+up."""
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import grpc
+from spillway.broker.core.scheduler import Scheduler
+from spillway.broker.core.scheduler.flows import Subscription
+from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.replica.gates import Gates
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.services.rpc.failures import failure_proto, later
+from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, SHARDS_METADATA, ShardLeaders, metadata_of, parse_shards
+from spillway.v1 import admin_service_pb2 as pb
+
+_COUNTERS = {  # field of DestinationStats -> field of core.queue.Counters
+    "queues_leased": "leases",
+    "messages": "messages", "leased": "leased", "queues": "queues", "dead_letters": "dead", "enqueued_total": "enqueued",
+    "acked_total": "acked", "dead_lettered_total": "dead_lettered", "retried_total": "retried", "expired_total": "expired",
+    "message_bytes": "size", "ttl_expired_total": "ttl_expired", "purged_total": "purged", "redriven_total": "redriven",
+    "discarded_total": "discarded", "deduplicated_total": "deduplicated", "overflowed_total": "overflowed"}
+_SUMS = (*_COUNTERS, "queues_ready", "queues_waiting", "queues_stuck", "leases_limit", "acked_per_second")
+_MAXIMA = ("parked_tenants", "consumers")  # every node knows nearly the same ones, so they must not be added up
+AGE_SECONDS_MAX = 2.0  # how long an answer waits for the age of the oldest message, which takes a while with very many queues
+
+
+class Stats:
+    """Handles the call. Also counts the shards of this node for other nodes."""
+
+    def __init__(self, leader: MetaLeader, shards: ShardLeaders, scheduler: Scheduler, gates: Gates, now_ms: Callable[[], int]) -> None:
+        self._leader = leader
+        self._shards = shards
+        self._scheduler = scheduler
+        self._gates = gates
+        self._now_ms = now_ms
+
+    async def GetDestinationStats(self, request: pb.GetDestinationStatsRequest,
+                                  context: Any) -> pb.GetDestinationStatsResponse:
+        """See admin_service.proto. Other nodes name shards in the call, and get the counts of those that this node leads."""
+        if not self._shards.peer:
+            await self._leader.known("name", request.name)
+        asked = self._shards_asked_for(context)
+
+        response = pb.GetDestinationStatsResponse()
+        led: list[ShardRuntime] = []
+        remote: dict[str, list[int]] = {}
+        for shard in asked:
+            runtime = self._shards.shards.get(shard)
+            leader = self._shards.of(shard)
+            if runtime is not None and runtime.leading:
+                led.append(runtime)
+            elif self._shards.peer or leader is None or leader == self._shards.own:
+                response.shards_missing.append(shard)
+            else:
+                remote.setdefault(leader, []).append(shard)
+
+        calls = asyncio.gather(*(
+            self._shards.at(n, "GetDestinationStats", request, timeout=CALL_SECONDS, metadata=metadata_of(shards))
+            for n, shards in remote.items()), return_exceptions=True)
+        try:
+            response.stats.CopyFrom(await self.own(request.name, led))
+            answers = await calls
+        finally:
+            calls.cancel()
+
+        for shards, answer in zip(remote.values(), answers, strict=True):
+            if isinstance(answer, pb.GetDestinationStatsResponse):
+                add_stats(response.stats, answer.stats)
+                response.shards_missing.extend(answer.shards_missing)
+            elif isinstance(answer, grpc.aio.AioRpcError | Unavailable):
+                response.shards_missing.extend(shards)
+            else:
+                raise answer
+        return response
+
+    def _shards_asked_for(self, context: Any) -> list[int]:
+        named = dict(context.invocation_metadata()).get(SHARDS_METADATA) if self._shards.peer else None
+        return parse_shards(named) if named else list(range(1, self._shards.count + 1))
+
+    def facts(self, seconds: float) -> NodeFacts:
+        """Gathers what the counts of many destinations need. `seconds` is for how long their oldest messages may be searched for."""
+        return NodeFacts(self._scheduler, self._gates, asyncio.get_running_loop().time() + seconds)
+
+    async def own(self, name: str, led: list[ShardRuntime], facts: NodeFacts | None = None) -> pb.DestinationStats:
+        """Returns the counts of shards that this node leads. `facts` has what was gathered for many destinations at once."""
+        stats = pb.DestinationStats()
+        destination = name.encode()
+        oldest = stuck_since = 0
+        loop = asyncio.get_running_loop()
+        facts = facts or self.facts(AGE_SECONDS_MAX)
+
+        for runtime in led:
+            c = runtime.state.counters.get(destination)
+            if c is None:
+                continue
+            for field, counter in _COUNTERS.items():
+                if value := getattr(c, counter):
+                    setattr(stats, field, getattr(stats, field) + value)
+            stats.acked_per_second += runtime.acked_per_second(destination)
+            if c.messages:
+                if head := await runtime.ages.oldest(destination, max(0.0, facts.deadline - loop.time())):
+                    oldest = min(oldest or head, head)
+                if since := runtime.stuck.longest(destination):
+                    stats.queues_stuck += runtime.stuck.count(destination)
+                    stuck_since = min(stuck_since or since, since)
+
+        if oldest:
+            stats.oldest_enqueue_time.FromMilliseconds(oldest)
+        if stuck_since:
+            stats.stuck_since_time.FromMilliseconds(stuck_since)
+        if (failure := self._shards.shards.last_failure(destination)) is not None:
+            stats.last_failure.CopyFrom(failure_proto(failure))
+
+        unleased = max(0, stats.queues - stats.queues_leased)
+        stats.queues_waiting = min(self._shards.shards.delayed(destination), unleased)
+        stats.queues_ready = unleased - stats.queues_waiting  # also those whose lease is not committed yet
+        stats.consumers = facts.consumers(destination)
+        stats.leases_limit = self._scheduler.leases_limit(destination)
+        self._tell_gates(facts.gates.get(destination, ()), destination, stats)
+        return stats
+
+    def _tell_gates(self, closed: Iterable[bytes], destination: bytes, stats: pb.DestinationStats) -> None:
+        """Adds what failures or operators have closed."""
+        now = self._now_ms()
+        until = 0
+        for scope in closed:
+            if scope != destination:
+                stats.parked_tenants += 1
+                continue
+            if scope in self._gates.failed:
+                until = max(self._gates.failed[scope][0], now)
+            hold = self._leader.meta.directory.holds.get(scope)
+            if hold is not None:
+                stats.paused = hold.paused is not None
+                until = max(until, hold.parked_until if hold.parked_until > now else 0)
+        if until:
+            stats.parked_until_time.FromMilliseconds(until)
+
+
+class NodeFacts:
+    """Holds what the counts of many destinations need from the node, gathered once for all."""
+
+    def __init__(self, scheduler: Scheduler, gates: Gates, deadline: float) -> None:
+        """`deadline` ends the search for the oldest messages, by the loop's clock."""
+        self.deadline = deadline
+        self.gates: dict[bytes, set[bytes]] = {}
+        """Destination -> scopes in it that failures or operators keep closed."""
+        for scope in gates.closed_by_failures_or_operators():
+            self.gates.setdefault(scope.partition(b"\0")[0], set()).add(scope)
+        self._listeners = scheduler.listeners
+        self._named: Counter[bytes] = Counter()
+        self._patterns: list[Subscription] = []
+        for subscription in scheduler.subscriptions.values():
+            if subscription.globs:
+                self._patterns.append(subscription)
+            elif not subscription.internal:
+                for name in subscription.names:
+                    self._named[name] += len(subscription.consumers)
+
+    def consumers(self, destination: bytes) -> int:
+        """Returns how many consumers lease from a destination."""
+        matching = sum(len(s.consumers) for s in self._patterns if s.matches(destination))
+        return self._named[destination] + matching + self._listeners(destination)
+
+
+def add_stats(total: pb.DestinationStats, part: pb.DestinationStats) -> None:
+    """Adds the counts of another node to the total."""
+    for field in _SUMS:
+        setattr(total, field, getattr(total, field) + getattr(part, field))
+    for field in _MAXIMA:
+        setattr(total, field, max(getattr(total, field), getattr(part, field)))
+    total.paused = total.paused or part.paused
+    for field in ("oldest_enqueue_time", "stuck_since_time"):
+        if part.HasField(field) and (not total.HasField(field)  # type: ignore[arg-type]
+                                     or getattr(part, field).ToMilliseconds() < getattr(total, field).ToMilliseconds()):
+            getattr(total, field).CopyFrom(getattr(part, field))
+    if later(part.last_failure, total.last_failure):
+        total.last_failure.CopyFrom(part.last_failure)
+    if part.HasField("parked_until_time") and (
+            part.parked_until_time.ToMilliseconds() > total.parked_until_time.ToMilliseconds()):
+        total.parked_until_time.CopyFrom(part.parked_until_time)

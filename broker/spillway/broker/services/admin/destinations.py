@@ -1,0 +1,237 @@
+"""Serves AdminService's calls that create, change, read, list and delete destinations."""
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_right
+from collections.abc import Awaitable, Callable, Iterable
+from functools import cache
+from itertools import islice
+from typing import Any
+
+from spillway.broker.core import directory as d
+from spillway.broker.core import features
+from spillway.broker.core.access import ADMIN
+from spillway.broker.core.policy import Policy
+from spillway.broker.errors import BrokerError, RequestError, Unavailable
+from spillway.broker.services.admin.convert.destination import destination_proto, parse_destination
+from spillway.broker.services.admin.convert.differences import differences
+from spillway.broker.services.admin.convert.http_target import warnings
+from spillway.broker.services.auth.access import visible
+from spillway.broker.services.auth.audit import note, note_one, noting
+from spillway.broker.services.rpc.fields import check_destination, parse_etag
+from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.pages import PAGE_BYTES_MAX, page_size, take_page, token, token_name
+from spillway.broker.services.rpc.principal import current
+from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
+from spillway.broker.services.rpc.status import status_of
+from spillway.contract.limits import OTHER_DESTINATIONS_MAX
+from spillway.v1 import admin_service_pb2 as pb
+
+UPDATES_MAX = 100  # destinations that one call may change
+
+
+class Catalogue:
+    """Handles the calls about destinations."""
+
+    def __init__(self, leader: MetaLeader, payload_bytes_max: int,
+                 report: Callable[[list[str], pb.ListDestinationStatsResponse], Awaitable[None]],
+                 has_tenants: Callable[[str], Awaitable[bool]]) -> None:
+        """`report` adds all counts of some destinations to a response; see `overview`. `has_tenants` tells whether any has settings."""
+        self._leader = leader
+        self._meta = leader.meta
+        self._payload_bytes_max = payload_bytes_max
+        self._report = report
+        self._has_tenants = has_tenants
+
+    async def CreateDestination(self, request: pb.CreateDestinationRequest, context: Any) -> pb.CreateDestinationResponse:
+        """See admin_service.proto."""
+        wanted = self._wanted(request.destination)
+        if (stub := await self._leader.stub()) is not None:
+            created: pb.CreateDestinationResponse = await self._leader.make(stub.CreateDestination(request, timeout=CALL_SECONDS))
+            _note_change(None, created.destination)
+            return created
+        stored = await self._meta.put(wanted, create=True, replace=False, etag=0)
+        self._leader.made(context)
+        out = destination_proto(stored)
+        _note_change(None, out)
+        return pb.CreateDestinationResponse(destination=out, warnings=warnings("destination.http", stored.http))
+
+    async def UpdateDestination(self, request: pb.UpdateDestinationRequest, context: Any) -> pb.UpdateDestinationResponse:
+        """See admin_service.proto."""
+        wanted, etag = self._replacement(request)
+        before = self._meta.get(wanted.name)
+        if (stub := await self._leader.stub()) is not None:
+            updated: pb.UpdateDestinationResponse = await self._leader.make(stub.UpdateDestination(request, timeout=CALL_SECONDS))
+            _note_change(before, updated.destination)
+            return updated
+        stored = await self._meta.put(wanted, create=request.allow_missing, replace=True, etag=etag)
+        self._leader.made(context)
+        return _updated(before, stored)
+
+    def _wanted(self, said: pb.Destination) -> d.Destination:
+        """Returns the destination that a request asks for. Raises RequestError, or Unavailable during an upgrade."""
+        wanted = parse_destination(said, self._payload_bytes_max)
+        self._meta.check_level(wanted)
+        if said.http.withhold_from_tenants:
+            self._meta.require(features.WITHHOLDING)
+        return wanted
+
+    def _replacement(self, request: pb.UpdateDestinationRequest) -> tuple[d.Destination, int]:
+        """Returns what a request asks for, and the revision that it replaces. Raises as `_wanted`."""
+        return self._wanted(request.destination), parse_etag("destination.etag", request.destination.etag)
+
+    async def UpdateDestinations(self, request: pb.UpdateDestinationsRequest, context: Any) -> pb.UpdateDestinationsResponse:
+        """See admin_service.proto."""
+        names = {one.destination.name for one in request.requests}
+        if not len(names) == len(request.requests) <= UPDATES_MAX or not names:
+            raise RequestError("requests", f"must have 1 to {UPDATES_MAX} entries, each for a different destination")
+
+        if (stub := await self._leader.stub()) is not None:
+            before = {name: self._meta.get(name) for name in names}
+            made: pb.UpdateDestinationsResponse = await self._leader.make(stub.UpdateDestinations(request, timeout=CALL_SECONDS))
+            for one in made.responses:
+                if one.HasField("destination"):
+                    _note_change(before[one.destination.name], one.destination, several=True)
+            return made
+
+        results = await asyncio.gather(*map(self._update, request.requests), return_exceptions=True)
+        self._leader.made(context)
+        response = pb.UpdateDestinationsResponse()
+        for i, result in enumerate(results):
+            if isinstance(result, pb.UpdateDestinationResponse):
+                response.responses.append(result)
+            elif isinstance(result, BrokerError):
+                status = status_of(result)
+                response.responses.add()
+                response.refused.add(index=i, code=status.code, message=status.message)
+            else:
+                raise result
+        return response
+
+    async def _update(self, request: pb.UpdateDestinationRequest) -> pb.UpdateDestinationResponse:
+        wanted, etag = self._replacement(request)
+        before = self._meta.get(wanted.name)
+        stored = await self._meta.put(wanted, create=request.allow_missing, replace=True, etag=etag)
+        return _updated(before, stored, several=True)
+
+    async def DeleteDestination(self, request: pb.DeleteDestinationRequest, context: Any) -> pb.DeleteDestinationResponse:
+        """See admin_service.proto. The node that the client asks checks that the destination is empty."""
+        check_destination("name", request.name)
+        etag = parse_etag("etag", request.etag)
+        if not self._leader.peer:
+            known = await self._leader.known("name", request.name)
+            await self._check_empty(request.name)
+            if known.traits and await self._has_tenants(request.name):
+                raise RequestError("name", f"{request.name!r} has tenants with settings; delete them first (spillway tenant delete --all)")
+        if (stub := await self._leader.stub()) is not None:
+            deleted: pb.DeleteDestinationResponse = await self._leader.make(stub.DeleteDestination(request, timeout=CALL_SECONDS))
+            return deleted
+        await self._meta.drop(request.name, etag)
+        self._leader.made(context)
+        return pb.DeleteDestinationResponse()
+
+    async def _check_empty(self, name: str) -> None:
+        """Raises RequestError if a destination has messages or dead letters, and Unavailable if a shard does not say."""
+        found = pb.ListDestinationStatsResponse()
+        await self._report([name], found)
+        if found.shards_missing:
+            raise Unavailable(f"shards {', '.join(map(str, found.shards_missing))} do not answer, so {name!r} may not be empty")
+        stats = found.destinations[0].stats
+        if stats.messages or stats.dead_letters:
+            raise RequestError("name", f"{name!r} has {stats.messages} messages and {stats.dead_letters} dead letters; purge them first")
+
+    async def GetDestination(self, request: pb.GetDestinationRequest, context: Any) -> pb.GetDestinationResponse:
+        """See admin_service.proto."""
+        if len(request.other_names) > OTHER_DESTINATIONS_MAX:
+            raise RequestError("other_names", f"has {len(request.other_names)} names; at most {OTHER_DESTINATIONS_MAX}")
+        if request.allow_missing:
+            return await self._those_that_exist(request)
+        known = await self._leader.known("name", request.name)
+        others = self._known_here(request.other_names)
+        answer = pb.GetDestinationResponse(destination=destination_proto(known), others=others)
+        _note_secrets([answer.destination, *others])
+        return answer
+
+    async def _those_that_exist(self, request: pb.GetDestinationRequest) -> pb.GetDestinationResponse:
+        """Returns those of the wanted destinations that exist. Only the meta group's leader can tell that the others do not. Raises
+        Unavailable, or what the leader answers."""
+        names = [request.name, *request.other_names]
+        for name in names:
+            check_destination("name", name)
+        if any(self._meta.get(name) is None for name in names) and (stub := await self._leader.stub()) is not None:
+            answer: pb.GetDestinationResponse = await stub.GetDestination(request, timeout=CALL_SECONDS)
+        else:
+            found = self._known_here(names)
+            answer = pb.GetDestinationResponse(complete=len(found) == sum(self._meta.get(name) is not None for name in names))
+            if found and found[0].name == request.name:
+                answer.destination.CopyFrom(found.pop(0))
+            answer.others.extend(found)
+        _note_secrets([answer.destination, *answer.others])
+        return answer
+
+    def _known_here(self, names: Iterable[str]) -> list[pb.Destination]:
+        """Returns the definitions that this node has, up to the size of a page."""
+        found = []
+        room = PAGE_BYTES_MAX
+        for name in names:
+            known = self._meta.get(name)
+            if known is not None:
+                found.append(destination_proto(known))
+                room -= found[-1].ByteSize()
+                if room <= 0:
+                    break
+        return found
+
+    async def ListDestinations(self, request: pb.ListDestinationsRequest, context: Any) -> pb.ListDestinationsResponse:
+        """See admin_service.proto."""
+        size = page_size(request.page_size)
+        after = token_name(request.page_token)
+        known, names = self._meta.directory.destinations, self._meta.directory.names
+        grants = current().grants
+        some = islice(names, bisect_right(names, after), None) if grants is None else grants.among(names, after, ADMIN)
+        page, more = take_page(list(islice(some, size + 1)), size, lambda name: _for_some_tenants(known[name]))
+        _note_secrets(page)
+        return pb.ListDestinationsResponse(destinations=page, next_page_token=token(page[-1].name.encode()) if more else "")
+
+
+def _updated(before: d.Destination | None, stored: d.Destination, several: bool = False) -> pb.UpdateDestinationResponse:
+    out = destination_proto(stored)
+    _note_change(before, out, several)
+    said = warnings("destination.http", stored.http, stored.traits, before.http if before is not None else None)
+    return pb.UpdateDestinationResponse(destination=out, warnings=said)
+
+
+def _note_change(before: d.Destination | None, after: pb.Destination, several: bool = False) -> None:
+    """Notes in the audit log what has changed. A new destination is compared with the defaults."""
+    if noting():
+        changed = differences(_plain() if before is None else destination_proto(before), after)
+        if several:
+            note_one(f"name={after.name}", changed=changed)
+        else:
+            note(changed=changed)
+
+
+@cache
+def _plain() -> pb.Destination:
+    return destination_proto(d.destination("plain", Policy(), None))
+
+
+def _note_secrets(shown: Iterable[pb.Destination]) -> None:
+    """Notes in the audit log whose headers and secrets the caller got."""
+    if noting() and (names := [one.name for one in shown if _has_secrets(one.http)]):
+        note(secrets_of=names)
+
+
+def _has_secrets(http: pb.HttpTarget) -> bool:
+    return bool(http.headers or http.signing_secrets or http.oauth2.client_secret or http.tls.key)
+
+
+def _for_some_tenants(destination: d.Destination) -> pb.Destination:
+    """Returns a destination as lists show it. A caller who may administer only some tenants sees neither its URL nor the rules of other
+    tenants."""
+    out = destination_proto(destination, secrets=False)
+    if (grants := current().grants) is not None and not visible(destination.name):
+        out.ClearField("http")
+        for tenant in [name for name in out.policy.tenants if not grants.allows(ADMIN, destination.name, name)]:
+            del out.policy.tenants[tenant]
+    return out

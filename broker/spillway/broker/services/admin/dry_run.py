@@ -1,0 +1,72 @@
+"""Serves AdminService.ValidateDefinitions: tries changes on a copy of the directory, by the code that makes the real ones."""
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from spillway.broker.core import directory as d
+from spillway.broker.errors import BrokerError, RequestError, Unavailable
+from spillway.broker.runtime.base.meta_group import stored_destination, stored_route
+from spillway.broker.services.admin.convert.destination import parse_destination
+from spillway.broker.services.admin.convert.http_target import warnings
+from spillway.broker.services.admin.routes import check_copies, parse_route
+from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
+from spillway.broker.services.rpc.status import status_of
+from spillway.contract.limits import DEFINITIONS_PER_REQUEST_MAX
+from spillway.v1 import admin_service_pb2 as pb
+
+AT_ONCE = 16  # definitions that are checked before others get a turn
+
+
+class Validation:
+    """Handles the call."""
+
+    def __init__(self, leader: MetaLeader, payload_bytes_max: int) -> None:
+        self._leader = leader
+        self._payload_bytes_max = payload_bytes_max
+
+    async def ValidateDefinitions(self, request: pb.ValidateDefinitionsRequest, context: Any) -> pb.ValidateDefinitionsResponse:
+        """See admin_service.proto. The meta group's leader answers, as it would make the changes."""
+        for field, count in (("destinations", len(request.destinations)), ("routes", len(request.routes))):
+            if count > DEFINITIONS_PER_REQUEST_MAX:
+                raise RequestError(field, f"has {count} entries; at most {DEFINITIONS_PER_REQUEST_MAX}")
+        if (stub := await self._leader.stub()) is not None:
+            answer: pb.ValidateDefinitionsResponse = await stub.ValidateDefinitions(request, timeout=4 * CALL_SECONDS)
+            return answer
+
+        real, copy = self._leader.meta.directory, d.Directory()
+        copy.destinations, copy.routes = dict(real.destinations), dict(real.routes)
+        response = pb.ValidateDefinitionsResponse()
+        try:
+            for destination in request.destinations:
+                response.verdicts.add(warnings=self._try_destination(copy, destination))
+                if len(response.verdicts) % AT_ONCE == 0:
+                    await asyncio.sleep(0)
+            for route in request.routes:
+                self._try_route(copy, route)
+                response.verdicts.add()
+                await asyncio.sleep(0)  # its filters were compiled
+        except Unavailable:  # the feature level is too low; clients ask again, as they do for the real change
+            raise
+        except BrokerError as error:
+            status = status_of(error)
+            response.verdicts.add(code=status.code, message=status.message)
+        return response
+
+    def _try_destination(self, copy: d.Directory, said: pb.Destination) -> list[str]:
+        wanted = parse_destination(said, self._payload_bytes_max)
+        self._leader.meta.check_level(wanted)
+        stored = stored_destination(_applied(copy, d.PutDestination("", 0, wanted, True, True, 0)), wanted, 0)
+        return warnings("destination.http", stored.http)
+
+    def _try_route(self, copy: d.Directory, said: pb.Route) -> None:
+        wanted = parse_route(said)
+        self._leader.meta.check_level(wanted)
+        check_copies(copy, wanted)
+        stored_route(_applied(copy, d.PutRoute("", 0, wanted, True, True, 0)), wanted, 0)
+
+
+def _applied(copy: d.Directory, command: d.Command) -> d.Change:
+    (change,), _, _ = copy.apply(1, d.encode_command([command]))
+    return change

@@ -1,0 +1,119 @@
+"""Serves AdminService's calls that show and purge messages in queues."""
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from spillway.broker.errors import RequestError, Unavailable
+from spillway.broker.runtime.base.spare_time import SCAN_PAGE
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.services.auth.audit import note
+from spillway.broker.services.rpc.failures import failure_proto
+from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
+from spillway.broker.services.rpc.subjects import parts_of, prefixes_of, scope_of_request
+from spillway.contract.hashing import BULK, queue_key, shard_of
+from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1.message_pb2 import Message
+
+PEEK_DEFAULT, PEEK_MAX = 10, 100
+PEEK_BYTES_MAX = 1 << 20
+PEEK_PARTS_MAX = 10_000  # messages of an unordered queue that are counted
+PAGE = 256
+
+
+class Messages:
+    """Handles the calls about messages in queues."""
+
+    def __init__(self, leader: MetaLeader, shards: ShardLeaders) -> None:
+        self._leader = leader
+        self._shards = shards
+
+    async def PeekMessages(self, request: pb.PeekMessagesRequest, context: Any) -> pb.PeekMessagesResponse:
+        """See admin_service.proto."""
+        await self._leader.check_scope(request.destination, request.tenant, request.key)
+        if request.limit > PEEK_MAX:
+            raise RequestError("limit", f"is {request.limit}; at most {PEEK_MAX}")
+        name = queue_key(request.destination, request.tenant, request.key)
+        shard = shard_of(name, self._shards.count)
+        leader = await self._shards.find(shard)
+        if leader != self._shards.own:
+            answer: pb.PeekMessagesResponse = await self._shards.at(leader, "PeekMessages", request, timeout=CALL_SECONDS)
+            return answer
+        return _peek(self._shards.shards[shard], name, request.limit or PEEK_DEFAULT)
+
+    async def PurgeMessages(self, request: pb.PurgeMessagesRequest, context: Any) -> pb.PurgeMessagesResponse:
+        """See admin_service.proto."""
+        total = pb.PurgeMessagesResponse()
+
+        async def once() -> None:
+            if request.validate_only:
+                total.Clear()
+            plan = await self._shards.plan(context)
+            for shard in self._shards.own_part(plan):
+                await self._purge(shard, request, total)
+            async for part in self._shards.others_of(plan, "PurgeMessages", request):
+                total.messages += part.messages
+                total.queues += part.queues
+
+        await self._leader.check_scope(*scope_of_request(request))
+        await self._shards.insist(once)
+        note(messages=total.messages, queues=total.queues)
+        return total
+
+    async def _purge(self, shard: ShardRuntime, request: pb.PurgeMessagesRequest, total: pb.PurgeMessagesResponse) -> None:
+        size = SCAN_PAGE if request.validate_only else PAGE
+        for prefix, exact in prefixes_of(request):
+            start = b""
+            while True:
+                async with self._shards.page():
+                    if not shard.leading:
+                        raise Unavailable(f"shard {shard.number}: the leader changed; ask again")
+                    names = [name for name in shard.state.queue_names(prefix, start, size) if not exact or name == prefix]
+                    counts = [queue.count for name in names if request.validate_only and (queue := shard.state.open(name)) is not None]
+                if not request.validate_only:
+                    waiting = [shard.chores.purge(name) for name in names]
+                    self._shards.wake(shard.number)
+                    counts = await asyncio.gather(*waiting)
+                total.messages += sum(counts)
+                total.queues += sum(count > 0 for count in counts)
+                if exact or len(names) < size:
+                    break
+                start = names[-1] + b"\0"
+
+
+def _peek(shard: ShardRuntime, name: bytes, limit: int) -> pb.PeekMessagesResponse:
+    state = shard.state
+    response = pb.PeekMessagesResponse()
+    size = 0
+    for part in parts_of(shard, name, PEEK_PARTS_MAX):
+        left = limit - len(response.messages)
+        if part not in (name, name + BULK) and (left <= 0 or size > PEEK_BYTES_MAX):
+            response.count += 1  # each part is one message
+            continue
+
+        queue = state.open(part)
+        if queue is None:
+            continue
+        response.count += queue.count
+        if left <= 0 or size > PEEK_BYTES_MAX:
+            continue
+
+        state.ensure(queue, left, PEEK_BYTES_MAX)
+        held = queue.lease_size - queue.lease_acked if queue.token else 0
+        for i, message in enumerate(queue.front[:left]):
+            size += len(message.body)
+            if response.messages and size > PEEK_BYTES_MAX:
+                break
+            one = response.messages.add(sequence=message.sequence, attempts=queue.attempts if i == 0 else 0, leased=i < held,
+                                        message=Message.FromString(message.body))
+            one.enqueue_time.FromMilliseconds(message.enqueue_ms)
+            if message.deliver_ms or (i == 0 and queue.not_before):
+                one.deliver_time.FromMilliseconds(max(message.deliver_ms, queue.not_before if i == 0 else 0))
+            if message.expire_ms:
+                one.expire_time.FromMilliseconds(message.expire_ms)
+            if one.attempts and (failure := state.failures.of(part)) is not None:
+                one.last_failure.CopyFrom(failure_proto(failure))
+    return response
+
+

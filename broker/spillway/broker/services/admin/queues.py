@@ -1,0 +1,112 @@
+"""Serves AdminService.ListQueues: lists queues by name, or by how long their first message has waited.
+
+Each leader answers for its shards. A queue exists only while it has messages, so nothing keeps a list of queues: all are looked at, page by
+page.
+"""
+from __future__ import annotations
+
+from typing import Any
+
+from spillway.broker.runtime.base.spare_time import SCAN_PAGE
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.services.admin.messages import PEEK_PARTS_MAX
+from spillway.broker.services.auth.visible_tenants import Seen, seen_in
+from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.pages import no_token, page_size, token, token_bytes
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders
+from spillway.broker.services.rpc.subjects import parts_of
+from spillway.contract.hashing import PART, queue_key
+from spillway.v1 import admin_service_pb2 as pb
+
+LIST_SECONDS = 120.0  # for another node's answer: a million queues take most of a minute, with the pauses
+_AFTER_PARTS = bytes([PART[0] + 1])  # appended to a queue's name, this sorts after all its parts and before the next queue
+
+Place = tuple[int, bytes]  # when the first message came, or 0 in a list by name; the queue's name
+
+
+class Queues:
+    """Handles the call."""
+
+    def __init__(self, leader: MetaLeader, shards: ShardLeaders) -> None:
+        self._leader = leader
+        self._shards = shards
+
+    async def ListQueues(self, request: pb.ListQueuesRequest, context: Any) -> pb.ListQueuesResponse:
+        """See admin_service.proto. Other nodes get only the queues of this node's shards."""
+        response = pb.ListQueuesResponse()
+        await self._leader.check_scope(request.destination, request.tenant if request.HasField("tenant") else None)
+        size = page_size(request.page_size)
+        after = _place_of_token(request.page_token)
+        seen = seen_in(request.destination, context, self._shards.peer)
+        found: list[pb.WaitingQueue] = []
+        for runtime in self._shards.shards.led():
+            found += await self._listed(runtime, request, seen, after, size + 1)  # one more tells whether there are others
+        elsewhere, more = await self._shards.list_elsewhere("ListQueues", request, response, LIST_SECONDS, seen)
+        found += elsewhere
+        found.sort(key=lambda one: _place(request, one))
+        response.queues.extend(found[:size])
+        if found and (more or len(found) > size):
+            since, name = _place(request, response.queues[-1])
+            response.next_page_token = token(since.to_bytes(8, "big") + name)
+        return response
+
+    async def _listed(self, runtime: ShardRuntime, request: pb.ListQueuesRequest, seen: Seen, after: Place,
+                      size: int) -> list[pb.WaitingQueue]:
+        """Returns the first `size` queues of a shard after a place. Returns fewer only if there are no more, though some may become empty
+        meanwhile."""
+        found: list[pb.WaitingQueue] = []
+        while len(found) < size and (places := await self._places(runtime, request, seen, after, size - len(found))):
+            for i in range(0, len(places), SCAN_PAGE):
+                async with self._shards.page():
+                    if runtime.leading:
+                        found += [one for since, name in places[i:i + SCAN_PAGE] if (one := _described(runtime, name, since)) is not None]
+            after = places[-1]
+        return found
+
+    async def _places(self, runtime: ShardRuntime, request: pb.ListQueuesRequest, seen: Seen, after: Place, size: int) -> list[Place]:
+        """Returns up to `size` places after a given one, in the order of the request."""
+        prefix = request.destination.encode() + b"\0" + (request.tenant.encode() + b"\0" if request.HasField("tenant") else b"")
+        by_age = request.longest_waiting_first
+        start = after[1] + _AFTER_PARTS if after[1] and not by_age else b""
+        found: list[Place] = []
+        while by_age or len(found) < size:
+            async with self._shards.page():
+                page: dict[bytes, bytes] = {}  # name -> name of the first part
+                for name in runtime.state.queue_names(prefix, start, SCAN_PAGE) if runtime.leading else ():
+                    page.setdefault(name.partition(PART)[0], name)
+                places = ((runtime.state.head_ms(first) if by_age else 0, whole) for whole, first in page.items() if seen.has(whole))
+                found += [place for place in places if not by_age or place > after]
+                found.sort()
+                del found[size:]
+            if not page:
+                break
+            last = next(reversed(page))
+            if (following := last + _AFTER_PARTS if seen.has(last) else seen.next_from(last)) is None:
+                break
+            start = following
+        return found
+
+
+def _described(runtime: ShardRuntime, name: bytes, since: int) -> pb.WaitingQueue | None:
+    """Returns a queue as clients see it; None if it is empty by now. `since` is when its first message came, or 0 if that is not known
+    yet."""
+    state = runtime.state
+    parts = [queue for part in parts_of(runtime, name, PEEK_PARTS_MAX) if (queue := state.open(part)) is not None]
+    if not parts:
+        return None
+    _, tenant, key = name.decode().split("\0")
+    one = pb.WaitingQueue(tenant=tenant, key=key, messages=sum(part.count for part in parts),
+                          message_bytes=sum(part.size for part in parts))
+    one.enqueue_time.FromMilliseconds(since or state.head_ms(parts[0].key))
+    return one
+
+
+def _place(request: pb.ListQueuesRequest, one: pb.WaitingQueue) -> Place:
+    return one.enqueue_time.ToMilliseconds() if request.longest_waiting_first else 0, queue_key(request.destination, one.tenant, one.key)
+
+
+def _place_of_token(text: str) -> Place:
+    raw = token_bytes(text)
+    if raw and len(raw) <= 8:
+        raise no_token()
+    return int.from_bytes(raw[:8], "big"), raw[8:]

@@ -1,0 +1,195 @@
+"""Serves AdminService.ReplayMessages: appends copies of kept messages to the bulk lanes of their queues.
+
+A copy is a new message with a new sequence, so receivers that drop old sequences take it. Each has a dedup id made of the request's id. So
+after a change of leader the work can simply begin again, and so can a caller whose replay did not fit into a budget.
+"""
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from typing import Any
+
+import grpc
+from spillway.broker.core.entry import Option
+from spillway.broker.core.rows import KEPT, KeptRow, numbered_key, sequence_of
+from spillway.broker.core.scopes import tenant_scope_of
+from spillway.broker.core.shard.kept import REPLAYED
+from spillway.broker.errors import RequestError, TooMuch, Unavailable
+from spillway.broker.runtime.base.calls import Batch, Call
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.disk import Disk
+from spillway.broker.runtime.limits.budgets import Budgets
+from spillway.broker.services.auth.audit import note
+from spillway.broker.services.auth.quotas import current_quota
+from spillway.broker.services.rpc.fields import check_name
+from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders, is_exhausted, metadata_of
+from spillway.broker.services.rpc.subjects import gate_of, scope_of_request
+from spillway.broker.services.traffic.produce import DIGEST_BYTES
+from spillway.contract.hashing import BULK, PART
+from spillway.v1 import history_pb2 as pb
+from spillway.v1.message_pb2 import Message
+
+PAGE, PAGE_BYTES = 256, 64 << 10  # that are read and queued at a time
+REMEMBER_MS = 3_600_000
+STREAM = -1 << 32  # replays take turns with producers as one more stream
+
+
+class Replay:
+    """Handles the call."""
+
+    def __init__(self, context: Context, leader: MetaLeader, shards: ShardLeaders, disk: Disk, budgets: Budgets) -> None:
+        self._context = context
+        self._leader = leader
+        self._shards = shards
+        self._disk = disk
+        self._budgets = budgets
+
+    async def ReplayMessages(self, request: pb.ReplayMessagesRequest, context: Any) -> pb.ReplayMessagesResponse:
+        """See admin_service.proto."""
+        await self._check(request)
+        request.request_id = request.request_id or str(self._context.random())
+        if not request.HasField("end_time"):  # or it would chase new deliveries
+            request.end_time.FromMilliseconds(self._context.now_ms() + 1)
+        total = pb.ReplayMessagesResponse()
+
+        async def once() -> None:
+            total.Clear()
+            refused: Exception | None = None
+            for node, numbers in (await self._shards.plan(context)).items():
+                for number in numbers:
+                    try:
+                        _add(total, await (self._replay(number, request) if node == self._shards.own else self._ask(node, number, request)))
+                    except (TooMuch, grpc.aio.AioRpcError) as error:
+                        if not is_exhausted(error):
+                            raise
+                        refused = refused or error  # other shards have other tenants
+            if refused is not None:
+                raise refused
+
+        await self._shards.insist(once)
+        note(messages=total.messages)
+        return total
+
+    async def _check(self, request: pb.ReplayMessagesRequest) -> None:
+        await self._leader.check_scope(*scope_of_request(request))
+        check_name("request_id", request.request_id, empty=True)
+        check_name("message_id", request.message_id, empty=True)
+        if self._shards.peer:
+            return
+        if request.HasField("end_time") and _ms(request.end_time) <= _ms(request.start_time):
+            raise RequestError("end_time", "must be after the start")
+        if not self._context.policy(request.destination.encode()).keep_delivered_ms:
+            raise RequestError("destination", f"{request.destination!r} keeps no delivered messages; set keep_delivered (--keep-delivered) "
+                                              "to keep those from now on")
+
+    async def _ask(self, node: str, number: int, request: pb.ReplayMessagesRequest) -> pb.ReplayMessagesResponse:
+        """Replays a shard of another node. That one does not know the caller, so the caller's rate is paid here, in advance."""
+        async def call(asked: pb.ReplayMessagesRequest) -> pb.ReplayMessagesResponse:
+            part: pb.ReplayMessagesResponse = await self._shards.at(node, "ReplayMessages", asked, timeout=LONG_CALL_SECONDS,
+                                                                    metadata=metadata_of([number]))
+            return part
+
+        if (quota := current_quota()) is not None and quota.rated and not request.validate_only:
+            counting = pb.ReplayMessagesRequest(validate_only=True)
+            counting.MergeFrom(request)
+            for left in range((await call(counting)).messages, 0, -PAGE):
+                await quota.wait_for_records(min(left, PAGE))
+        return await call(request)
+
+    async def _replay(self, number: int, request: pb.ReplayMessagesRequest) -> pb.ReplayMessagesResponse:
+        """Queues the chosen messages of a shard, each page after the one before is stored. Raises Unavailable. Raises TooMuch at the end if
+        some did not fit."""
+        part, after, refusal = pb.ReplayMessagesResponse(), b"", None
+        while True:
+            async with self._shards.page():
+                page = self._page(number, gate_of(request), after)
+                chosen = [(place, row) for key, row in page if _fits(request, place := f"{number}-{sequence_of(key)}", row)]
+            if not page:
+                break
+            after = page[-1][0]
+            found = pb.ReplayMessagesResponse(messages=len(chosen))
+            found.oldest_time.FromMilliseconds(min(row.enqueue_ms for _, row in page))
+            _add(part, found)
+            if chosen and not request.validate_only and (full := await self._queue(number, request, chosen)):
+                refusal = refusal or next(iter(full.values()))
+                if (last := tenant_scope_of(page[-1][1].queue)) in full:  # rows are sorted by tenant, so only the last one has more
+                    after = numbered_key(KEPT, last, (1 << 64) - 1)
+
+        if refusal:
+            raise TooMuch(f"the replay is incomplete: {refusal}. The copies that fit stay queued. When they are delivered, repeat it "
+                          f"within an hour with request_id (--request-id) {request.request_id!r} to queue only the rest")
+        evicted_ms = self._shards.led_here(number).state.kept.dropped_ms(gate_of(request))
+        expired_ms = self._context.now_ms() - self._context.policy(request.destination.encode()).keep_delivered_ms
+        if evicted_ms > max(0, expired_ms, _ms(request.start_time) - 1):  # what was accepted later was also delivered later
+            part.evicted_time.FromMilliseconds(evicted_ms)
+        return part
+
+    def _page(self, number: int, scope: bytes, after: bytes) -> list[tuple[bytes, KeptRow]]:
+        page, size = [], 0
+        for key, row in self._shards.led_here(number).state.kept.after(scope, after):
+            page.append((key, row))
+            size += len(row.body)
+            if len(page) == PAGE or size >= PAGE_BYTES:
+                break
+        return page
+
+    async def _queue(self, number: int, request: pb.ReplayMessagesRequest, chosen: list[tuple[str, KeptRow]]) -> dict[bytes, str]:
+        """Queues copies. Returns the scopes of the tenants for which some did not fit, each with the reason."""
+        if self._disk.full:
+            raise TooMuch("the disk of a node is nearly full (disk_free_bytes_min); the replay has stopped")
+        now, state = self._context.now_ms(), self._shards.led_here(number).state
+        copies = []
+        for place, row in chosen:
+            digest = hashlib.blake2b(f"\0{request.request_id}\0{place}".encode(), digest_size=DIGEST_BYTES).digest()
+            if not state.first_with(digest, now):  # what an earlier call has queued needs neither room nor rate
+                copies.append((place, row, digest))
+        if copies and (quota := current_quota()) is not None:
+            await quota.wait_for_records(len(copies))
+
+        destination = request.destination.encode()
+        policy = self._context.policy(destination)
+        batch = Batch(Call(len(chosen), 0, asyncio.get_running_loop(), lambda call: None), "", 0)
+        batch.options = {}
+        full: dict[bytes, str] = {}
+        for place, row, digest in copies:
+            if (scope := tenant_scope_of(row.queue)) in full:  # a later copy must not overtake the one that was refused
+                continue
+            body = row.body + (b"" if Message.FromString(row.body).id else Message(id=place).SerializeToString()) + REPLAYED
+            if refusal := self._budgets.refusal_of_copy(policy, destination, scope, len(body)):
+                full[scope] = refusal
+                continue
+            i = len(batch.names)
+            batch.options[i] = Option(0, 0, digest, now + REMEMBER_MS)
+            batch.add(i, row.queue.partition(PART)[0] + BULK + (b"" if policy.ordered else PART), body)
+
+        if batch.names:
+            await self._store(number, batch)
+        return full
+
+    async def _store(self, number: int, batch: Batch) -> None:
+        self._shards.led_here(number).enqueue(STREAM, batch)
+        self._shards.wake(number)
+        await batch.call.done
+        if batch.call.errors:
+            raise Unavailable(f"shard {number}: the leader changed; ask again")
+
+
+def _add(total: pb.ReplayMessagesResponse, part: pb.ReplayMessagesResponse) -> None:
+    total.messages += part.messages
+    if part.HasField("oldest_time") and (not total.HasField("oldest_time") or _ms(part.oldest_time) < _ms(total.oldest_time)):
+        total.oldest_time.CopyFrom(part.oldest_time)
+    if _ms(part.evicted_time) > _ms(total.evicted_time):
+        total.evicted_time.CopyFrom(part.evicted_time)
+
+
+def _fits(request: pb.ReplayMessagesRequest, place: str, row: KeptRow) -> bool:
+    """Returns whether a request means a kept message."""
+    return (_ms(request.start_time) <= row.enqueue_ms < _ms(request.end_time)
+            and (not request.HasField("key") or row.queue.partition(PART)[0].rpartition(b"\0")[2] == request.key.encode())
+            and (request.message_id in ("", place) or request.message_id == Message.FromString(row.body).id))
+
+
+def _ms(time: Any) -> int:
+    """Returns a Timestamp in ms since 1970, also one that is out of range."""
+    return int(time.seconds * 1000 + time.nanos // 1_000_000)

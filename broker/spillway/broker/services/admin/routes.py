@@ -1,0 +1,183 @@
+"""Serves AdminService's calls about routes, which say who gets copies of what is produced to a source."""
+from __future__ import annotations
+
+from typing import Any
+
+import grpc
+from google.protobuf.duration_pb2 import Duration
+from spillway.broker.core import directory as d
+from spillway.broker.core.access import ADMIN
+from spillway.broker.core.filters import FilterError, compile_filter
+from spillway.broker.errors import NotFound, PermissionDenied, RequestError
+from spillway.broker.services.admin.convert.differences import differences
+from spillway.broker.services.auth.access import visible
+from spillway.broker.services.auth.audit import note
+from spillway.broker.services.rpc.fields import check_destination, duration_ms, parse_etag
+from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.pages import page_size, take_page, token, token_name
+from spillway.broker.services.rpc.principal import current
+from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
+from spillway.broker.services.traffic.fanout import COPIES_MAX, FILTERS_MICROSECONDS_MAX, cost_of
+from spillway.contract.limits import DEDUP_MS_MAX, DEDUP_MS_MIN
+from spillway.v1 import admin_service_pb2 as pb
+
+TARGETS_MAX = 64
+
+
+class Routes:
+    """Handles the calls about routes."""
+
+    def __init__(self, leader: MetaLeader) -> None:
+        self._leader = leader
+        self._meta = leader.meta
+
+    async def CreateRoute(self, request: pb.CreateRouteRequest, context: Any) -> pb.CreateRouteResponse:
+        """See admin_service.proto."""
+        wanted = parse_route(request.route)
+        self._meta.check_level(wanted)
+        if (stub := await self._leader.stub()) is not None:
+            created: pb.CreateRouteResponse = await self._leader.make(stub.CreateRoute(request, timeout=CALL_SECONDS))
+            note(changed=differences(pb.Route(), created.route))
+            return created
+        check_copies(self._meta.directory, wanted)
+        stored = await self._meta.put_route(wanted, create=True, replace=False, etag=0)
+        note(changed=differences(pb.Route(), route_proto(stored)))
+        self._leader.made(context)
+        return pb.CreateRouteResponse(route=route_proto(stored))
+
+    async def UpdateRoute(self, request: pb.UpdateRouteRequest, context: Any) -> pb.UpdateRouteResponse:
+        """See admin_service.proto."""
+        wanted = parse_route(request.route)
+        self._meta.check_level(wanted)
+        parse_etag("route.etag", request.route.etag)
+        request.route.etag = await self._replaceable(request.route.source, request.route.etag)
+        etag = parse_etag("route.etag", request.route.etag)
+        old = self._meta.directory.routes.get(wanted.source)
+        before = pb.Route() if old is None else route_proto(old)
+        if (stub := await self._leader.stub()) is not None:
+            updated: pb.UpdateRouteResponse = await self._leader.make(stub.UpdateRoute(request, timeout=CALL_SECONDS))
+            note(changed=differences(before, updated.route))
+            return updated
+        check_copies(self._meta.directory, wanted)
+        stored = await self._meta.put_route(wanted, create=request.allow_missing, replace=True, etag=etag)
+        note(changed=differences(before, route_proto(stored)))
+        self._leader.made(context)
+        return pb.UpdateRouteResponse(route=route_proto(stored))
+
+    async def GetRoute(self, request: pb.GetRouteRequest, context: Any) -> pb.GetRouteResponse:
+        """See admin_service.proto. Only the meta group's leader can tell that a route does not exist."""
+        check_destination("source", request.source)
+        found = await self._route(request.source)
+        if not covers(found):
+            raise _hidden(request.source)
+        return pb.GetRouteResponse(route=found)
+
+    async def _route(self, source: str, current_one: bool = False) -> pb.Route:
+        """Returns a stored route. This node may be behind; with `current_one`, the meta group's leader is asked. Raises NotFound, or what
+        the leader answers."""
+        stored = self._meta.directory.routes.get(source)
+        if (stored is None or current_one) and (stub := await self._leader.stub()) is not None:
+            known: pb.GetRouteResponse = await stub.GetRoute(pb.GetRouteRequest(source=source), timeout=CALL_SECONDS)
+            return known.route
+        stored = self._meta.directory.routes.get(source)
+        if stored is None:
+            raise NotFound("source", f"a route of {source!r} does not exist")
+        return route_proto(stored)
+
+    async def _replaceable(self, source: str, etag: str) -> str:
+        """Returns the etag with which the caller may replace or remove a route. As for making it, the caller needs a scope for every target
+        that the route has now. Raises PermissionDenied, or what the leader answers."""
+        grants = current().grants
+        if grants is None or grants.everything[ADMIN]:
+            return etag
+        try:
+            found = await self._route(source, current_one=True)
+        except NotFound:
+            return etag
+        except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.NOT_FOUND:
+                return etag
+            raise
+        if not covers(found):
+            raise _hidden(source)
+        return etag or found.etag
+
+    async def ListRoutes(self, request: pb.ListRoutesRequest, context: Any) -> pb.ListRoutesResponse:
+        """See admin_service.proto."""
+        size = page_size(request.page_size)
+        after = token_name(request.page_token)
+        routes = self._meta.directory.routes
+        sources = sorted(s for s in routes if s > after and covers(routes[s]))
+        page, more = take_page(sources, size, lambda source: route_proto(routes[source]))
+        return pb.ListRoutesResponse(routes=page, next_page_token=token(page[-1].source.encode()) if more else "")
+
+    async def DeleteRoute(self, request: pb.DeleteRouteRequest, context: Any) -> pb.DeleteRouteResponse:
+        """See admin_service.proto."""
+        check_destination("source", request.source)
+        parse_etag("etag", request.etag)
+        request.etag = await self._replaceable(request.source, request.etag)
+        etag = parse_etag("etag", request.etag)
+        if (stub := await self._leader.stub()) is not None:
+            deleted: pb.DeleteRouteResponse = await self._leader.make(stub.DeleteRoute(request, timeout=CALL_SECONDS))
+            return deleted
+        await self._meta.drop_route(request.source, etag)
+        self._leader.made(context)
+        return pb.DeleteRouteResponse()
+
+
+def check_copies(directory: d.Directory, route: d.Route) -> None:
+    """Raises RequestError if a route leads to more destinations than a message may be copied to, or if its filters may take too long.
+    Runs on the meta group's leader. If another route changes later so that this one leads to too many, messages to it are refused."""
+    cost = cost_of(directory, route)
+    if cost > FILTERS_MICROSECONDS_MAX:
+        raise RequestError("route.targets", f"have filters that may take {cost / 1000:.0f} ms for one message, with those of the "
+                           f"routes that they lead to; at most {FILTERS_MICROSECONDS_MAX // 1000}: use fewer of all, exists, matches "
+                           "and \\w")
+
+    ends = {target.destination for one in directory.routes_from(route) for target in one.targets} - directory.routes.keys()
+    if len(ends) > COPIES_MAX:
+        raise RequestError("route.targets", f"lead to {len(ends)} destinations; at most {COPIES_MAX}")
+
+
+def covers(route: d.Route | pb.Route) -> bool:
+    """Returns whether the caller may administer a route: its source, and every target."""
+    return visible(route.source) and all(visible(target.destination) for target in route.targets)
+
+
+def _hidden(source: str) -> PermissionDenied:
+    return PermissionDenied(f"{current().name} has no admin scope for every target of the route of {source!r}")
+
+
+def parse_route(message: pb.Route) -> d.Route:
+    """Returns a route as it is stored. Raises RequestError naming the field."""
+    check_destination("route.source", message.source)
+    if not 1 <= len(message.targets) <= TARGETS_MAX:
+        raise RequestError("route.targets", f"has {len(message.targets)} targets; it must have 1 to {TARGETS_MAX}")
+    targets: dict[str, d.Target] = {}
+    for number, target in enumerate(message.targets):
+        field = f"route.targets[{number}]"
+        check_destination(f"{field}.destination", target.destination)
+        if target.destination in targets:
+            raise RequestError(f"{field}.destination", f"{target.destination!r} appears twice; join the filters with ||")
+        if target.filter:
+            try:
+                if why := compile_filter(target.filter).never:
+                    raise FilterError(why)
+            except FilterError as error:
+                raise RequestError(f"{field}.filter", str(error)) from None
+        if target.over_budget not in pb.OverBudget.values():
+            raise RequestError(f"{field}.over_budget", f"{target.over_budget} is not a rule of OverBudget")
+        targets[target.destination] = d.Target(target.destination, target.filter, target.over_budget == pb.OVER_BUDGET_SKIP)
+    dedup_ms = 0
+    if message.HasField("dedup_window"):
+        dedup_ms = duration_ms("route.dedup_window", message.dedup_window, DEDUP_MS_MIN, DEDUP_MS_MAX)
+    return d.Route(message.source, 0, tuple(targets.values()), dedup_ms)
+
+
+def route_proto(stored: d.Route) -> pb.Route:
+    """Returns a stored route as the protocol's message."""
+    window = Duration(seconds=stored.dedup_ms // 1000, nanos=stored.dedup_ms % 1000 * 1_000_000) if stored.dedup_ms else None
+    return pb.Route(source=stored.source, etag=str(stored.revision), dedup_window=window, targets=[
+        pb.RouteTarget(destination=t.destination, filter=t.filter,
+                       over_budget=pb.OVER_BUDGET_SKIP if t.skip_over_budget else pb.OVER_BUDGET_REFUSE)
+        for t in stored.targets])

@@ -1,0 +1,238 @@
+"""Serves AdminService's calls about stuck queues, whose first message keeps failing: lists them, retries them at once, or dead-letters that
+message.
+
+Each leader answers for its shards, from what it remembers of failures (`runtime.replica.stuck_queues`). So queues that are well need not be looked at.
+"""
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+from spillway.broker.core import features
+from spillway.broker.core.entry import DEAD, KEEP, Head
+from spillway.broker.core.queue import Queue
+from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.membership.feature_levels import Levels
+from spillway.broker.runtime.replica.gates import Gates
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.runtime.replica.stuck_queues import Place
+from spillway.broker.services.admin.messages import PAGE
+from spillway.broker.services.auth.audit import note
+from spillway.broker.services.auth.visible_tenants import Seen, seen_in
+from spillway.broker.services.rpc.failures import failure_proto, told
+from spillway.broker.services.rpc.fields import check_reason, duration_ms
+from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.pages import no_token, page_size, token, token_bytes
+from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
+from spillway.broker.services.rpc.subjects import gate_of, prefixes_of, scope_of_request
+from spillway.contract.hashing import PART, queue_key
+from spillway.contract.limits import REASON_BYTES_MAX
+from spillway.contract.text import cut
+from spillway.v1 import admin_service_pb2 as pb
+
+STUCK_MS_MAX = 366 * 86_400_000
+LEASED_SECONDS = 5.0  # how long to wait for a message that is being delivered
+LEASED_POLL_SECONDS = 0.1
+NO_REASON = "given up by an operator"
+
+
+class StuckQueues:
+    """Handles the calls about stuck queues."""
+
+    def __init__(self, leader: MetaLeader, shards: ShardLeaders, gates: Gates, levels: Levels, now_ms: Callable[[], int]) -> None:
+        self._leader = leader
+        self._shards = shards
+        self._gates = gates
+        self._levels = levels
+        self._now_ms = now_ms
+
+    async def ListStuckQueues(self, request: pb.ListStuckQueuesRequest, context: Any) -> pb.ListStuckQueuesResponse:
+        """See admin_service.proto. Other nodes get only the queues of this node's shards."""
+        response = pb.ListStuckQueuesResponse()
+        await self._leader.check_scope(request.destination, request.tenant if request.HasField("tenant") else None)
+        size = page_size(request.page_size)
+        after = _place_of_token(request.page_token)
+        seen = seen_in(request.destination, context, self._shards.peer)
+        found: list[pb.StuckQueue] = []
+        for runtime in self._shards.shards.led():
+            async with self._shards.page():
+                if runtime.leading:
+                    found += _listed(runtime, request, seen, after, size + 1)  # one more tells whether there are others
+        elsewhere, more = await self._shards.list_elsewhere("ListStuckQueues", request, response, CALL_SECONDS, seen)
+        found += elsewhere
+        found.sort(key=lambda one: _place(request.destination, one))
+        response.queues.extend(found[:size])
+        if more or len(found) > size:
+            since, queue, number = _place(request.destination, response.queues[-1])
+            response.next_page_token = token(since.to_bytes(8, "big") + number.to_bytes(8, "big") + queue)
+        return response
+
+    async def RetryStuckQueues(self, request: pb.RetryStuckQueuesRequest, context: Any) -> pb.RetryStuckQueuesResponse:
+        """See admin_service.proto."""
+        total = pb.RetryStuckQueuesResponse()
+
+        async def once() -> None:
+            plan = await self._shards.plan(context)
+            for runtime in self._shards.own_part(plan):
+                async for page in self._stuck(runtime, request, 1, 0):
+                    now = self._now_ms()
+                    waiting = [queue for queue in page if not queue.token and queue.not_before > now]
+                    total.queues += sum(await self._treat(runtime, [
+                        Head(queue.key, KEEP, runtime.state.head_sequence(queue), "") for queue in waiting]))
+            total.gates = max(total.gates, self._open_gates(request))
+            async for part in self._shards.others_of(plan, "RetryStuckQueues", request):
+                total.queues += part.queues
+                total.gates = max(total.gates, part.gates)  # nodes keep the same gates, so they must not be added up
+
+        await self._leader.check_scope(*scope_of_request(request))
+        self._levels.require(features.HEADS, "backoffs are ended by operators")
+        await self._shards.insist(once)
+        note(queues=total.queues, gates=total.gates)
+        return total
+
+    def _open_gates(self, request: pb.RetryStuckQueuesRequest) -> int:
+        """Opens what failures have closed for a destination or a tenant, on this node. Returns how many gates that were. A queue has no
+        gate."""
+        if request.HasField("key"):
+            return 0
+        scope = gate_of(request)
+        closed = [one for one in self._gates.failed if one == scope or one.startswith(scope + b"\0")]
+        return sum(self._gates.open(one) for one in closed)
+
+    async def DeadLetterStuckQueues(self, request: pb.DeadLetterStuckQueuesRequest, context: Any) -> pb.DeadLetterStuckQueuesResponse:
+        """See admin_service.proto."""
+        total = pb.DeadLetterStuckQueuesResponse()
+        stuck_ms = 0
+
+        async def once() -> None:
+            if request.validate_only:
+                total.Clear()
+            total.leased = 0
+            plan = await self._shards.plan(context)
+            for runtime in self._shards.own_part(plan):
+                async for page in self._stuck(runtime, request, max(1, request.attempts_min), stuck_ms):
+                    if request.validate_only:
+                        total.dead_letters += len(page)
+                    else:
+                        moved = await self._give_up(runtime, page, request.reason)
+                        total.dead_letters += moved
+                        total.leased += len(page) - moved
+            async for part in self._shards.others_of(plan, "DeadLetterStuckQueues", request):
+                total.dead_letters += part.dead_letters
+                total.leased += part.leased
+
+        await self._leader.check_scope(*scope_of_request(request))
+        check_reason("reason", request.reason)
+        if request.HasField("stuck_min"):
+            stuck_ms = duration_ms("stuck_min", request.stuck_min, 0, STUCK_MS_MAX)
+        self._levels.require(features.HEADS, "operators dead-letter what is stuck")
+        await self._shards.insist(once)
+        note(dead_letters=total.dead_letters, leased=total.leased)
+        return total
+
+    async def _give_up(self, runtime: ShardRuntime, page: list[Queue], reason: str) -> int:
+        """Dead-letters the first messages of queues, each as soon as it is not being delivered. Returns how many."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + LEASED_SECONDS
+        left = [(queue.key, runtime.state.head_sequence(queue)) for queue in page]
+        moved = 0
+        while left:
+            heads = [Head(name, DEAD, sequence, _why(runtime, name, reason)) for name, sequence in left]
+            done = await self._treat(runtime, heads)
+            moved += sum(done)
+            left = [one for one, result in zip(left, done, strict=True) if not result and _is_head(runtime, *one)]
+            if loop.time() > deadline:
+                break
+            if left:
+                await asyncio.sleep(LEASED_POLL_SECONDS)
+        return moved
+
+    async def _treat(self, runtime: ShardRuntime, heads: list[Head]) -> list[bool]:
+        waiting = [runtime.chores.treat_head(head) for head in heads]
+        self._shards.wake(runtime.number)
+        return await asyncio.gather(*waiting)
+
+    async def _stuck(self, runtime: ShardRuntime, request: Any, attempts_min: int, stuck_ms: int) -> AsyncIterator[list[Queue]]:
+        """Yields the stuck queues of a shard that a request means, in pages. They have failed at least `attempts_min` times, and for at
+        least `stuck_ms`. Raises Unavailable once another node leads."""
+        def among(names: list[bytes]) -> list[Queue]:
+            if not runtime.leading:
+                raise Unavailable(f"shard {runtime.number}: the leader changed; ask again")
+            now = self._now_ms()
+            return [queue for name in names if (queue := runtime.state.open(name)) is not None and queue.attempts >= attempts_min
+                    and _since(runtime, name, now) <= now - stuck_ms]
+
+        async for names in _names(runtime, request):
+            async with self._shards.page():
+                found = among(names)
+            if found := among([queue.key for queue in found]):  # they may have moved on during the pause
+                yield found
+
+
+async def _names(runtime: ShardRuntime, request: Any) -> AsyncIterator[list[bytes]]:
+    """Yields the names of queues that may be stuck, in pages. These are the known ones, or all queues if not all stuck ones are known."""
+    for prefix, exact in prefixes_of(request):
+        if runtime.stuck.complete:
+            names = runtime.stuck.names(prefix, exact)
+            for i in range(0, len(names), PAGE):
+                yield names[i:i + PAGE]
+            continue
+        start = b""
+        while names := runtime.state.queue_names(prefix, start, PAGE):
+            yield [name for name in names if not exact or name == prefix]
+            start = names[-1] + b"\0"
+
+
+def _listed(runtime: ShardRuntime, request: pb.ListStuckQueuesRequest, seen: Seen, after: Place, size: int) -> list[pb.StuckQueue]:
+    """Returns up to `size` stuck queues of a shard after a place."""
+    state = runtime.state
+    found: list[pb.StuckQueue] = []
+    prefix = request.destination.encode() + b"\0" + (request.tenant.encode() + b"\0" if request.HasField("tenant") else b"")
+    while len(found) < size and (places := runtime.stuck.first(prefix, after, size - len(found), None if seen.all else seen.has)):
+        for after, name in places:
+            queue = state.open(name)
+            if queue is None or not queue.attempts:
+                runtime.stuck.well(name)
+                continue
+            _, tenant, key = name.partition(PART)[0].decode().split("\0")
+            one = pb.StuckQueue(tenant=tenant, key=key, messages=queue.count, sequence=state.head_sequence(queue), attempts=queue.attempts,
+                                leased=queue.token > 0)
+            one.since_time.FromMilliseconds(after[0])
+            if queue.not_before > state.now_ms and not queue.token:
+                one.retry_time.FromMilliseconds(queue.not_before)
+            if (failure := state.failures.of(name)) is not None:
+                one.last_failure.CopyFrom(failure_proto(failure))
+            found.append(one)
+    return found
+
+
+def _since(runtime: ShardRuntime, name: bytes, now: int) -> int:
+    """Returns when the first message of a queue first failed; `now` if nobody remembers."""
+    failure = runtime.state.failures.of(name)
+    return runtime.stuck.since(name) or (failure.since_ms if failure is not None else now)
+
+
+def _is_head(runtime: ShardRuntime, name: bytes, sequence: int) -> bool:
+    queue = runtime.state.open(name)
+    return queue is not None and runtime.state.head_sequence(queue) == sequence
+
+
+def _why(runtime: ShardRuntime, name: bytes, reason: str) -> str:
+    """Returns the reason that the dead letter gets."""
+    failure = told(runtime.state.failures.of(name))
+    return cut(f"{reason or NO_REASON}: {failure}" if failure else reason or NO_REASON, REASON_BYTES_MAX)
+
+
+def _place(destination: str, one: pb.StuckQueue) -> Place:
+    return one.since_time.ToMilliseconds(), queue_key(destination, one.tenant, one.key), one.sequence
+
+
+def _place_of_token(text: str) -> Place:
+    raw = token_bytes(text)
+    if not raw:
+        return 0, b"", 0
+    if len(raw) <= 16:
+        raise no_token()
+    return int.from_bytes(raw[:8], "big"), raw[16:], int.from_bytes(raw[8:16], "big")
+

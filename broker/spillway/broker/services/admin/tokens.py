@@ -1,0 +1,108 @@
+"""Serves AdminService's calls that create, list and revoke tokens. The meta group's leader changes them, and every node knows all of
+them."""
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from spillway.broker.core.access import ANY, LEASE, SCOPES_MAX, Scope, Token, described
+from spillway.broker.core.bounds import COUNT_MAX, NUMBER_MAX
+from spillway.broker.errors import RequestError
+from spillway.broker.services.auth.audit import note
+from spillway.broker.services.rpc.fields import check_name, duration_ms
+from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.pages import page_size, take_page, token, token_name
+from spillway.broker.services.rpc.principal import current, make_token
+from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
+from spillway.v1 import token_pb2 as pb
+
+TTL_MS_MIN, TTL_MS_MAX = 1000, 3650 * 86_400_000
+
+
+class Tokens:
+    """Handles the calls about tokens."""
+
+    def __init__(self, leader: MetaLeader, now_ms: Callable[[], int]) -> None:
+        self._leader = leader
+        self._meta = leader.meta
+        self._now_ms = now_ms
+
+    async def CreateToken(self, request: pb.CreateTokenRequest, context: Any) -> pb.CreateTokenResponse:
+        """See admin_service.proto."""
+        token_id, text, digest = make_token()
+        wanted = parse_token(request, token_id, digest, self._now_ms())
+        note(scopes=[described(scope) for scope in wanted.scopes])
+        if (stub := await self._leader.stub()) is not None:
+            created: pb.CreateTokenResponse = await self._leader.make(stub.CreateToken(request, timeout=CALL_SECONDS))
+            note(token_id=created.token.token_id)
+            return created
+        stored = await self._meta.put_token(wanted)
+        note(token_id=token_id)
+        self._leader.made(context)
+        return pb.CreateTokenResponse(token=token_proto(stored), secret=text)
+
+    async def ListTokens(self, request: pb.ListTokensRequest, context: Any) -> pb.ListTokensResponse:
+        """See admin_service.proto."""
+        size = page_size(request.page_size)
+        after = token_name(request.page_token)
+        known = self._meta.directory.tokens
+        page, more = take_page(sorted(t for t in known if t > after), size, lambda token_id: token_proto(known[token_id]))
+        return pb.ListTokensResponse(tokens=page, next_page_token=token(page[-1].token_id.encode()) if more else "")
+
+    async def RevokeToken(self, request: pb.RevokeTokenRequest, context: Any) -> pb.RevokeTokenResponse:
+        """See admin_service.proto."""
+        check_name("token_id", request.token_id)
+        if (stub := await self._leader.stub()) is not None:
+            revoked: pb.RevokeTokenResponse = await self._leader.make(stub.RevokeToken(request, timeout=CALL_SECONDS))
+            return revoked
+        await self._meta.drop_token(request.token_id)
+        self._leader.made(context)
+        return pb.RevokeTokenResponse()
+
+    async def GetCaller(self, request: pb.GetCallerRequest, context: Any) -> pb.GetCallerResponse:
+        """See admin_service.proto."""
+        caller = current()
+        return pb.GetCallerResponse(name=caller.name, scopes=map(_scope_proto, caller.grants.scopes if caller.grants else ()))
+
+
+def parse_token(request: pb.CreateTokenRequest, token_id: str, digest: bytes, now: int) -> Token:
+    """Returns the token that a request asks for. Raises RequestError."""
+    check_name("name", request.name, empty=True)
+    if not 0 < len(request.scopes) <= SCOPES_MAX:
+        raise RequestError("scopes", f"has {len(request.scopes)} entries; it must have 1 to {SCOPES_MAX}")
+
+    scopes = []
+    for i, scope in enumerate(request.scopes):
+        if not pb.TOKEN_ACTION_PRODUCE <= scope.action <= pb.TOKEN_ACTION_ADMIN:
+            raise RequestError(f"scopes[{i}].action", f"{scope.action} is none of PRODUCE, LEASE, ADMIN")
+        check_name(f"scopes[{i}].destinations", scope.destinations, empty=True)
+        check_name(f"scopes[{i}].tenants", scope.tenants, empty=True)
+        action, tenants = scope.action - pb.TOKEN_ACTION_PRODUCE, scope.tenants if scope.HasField("tenants") else ANY
+        if action == LEASE and tenants != ANY:
+            raise RequestError(f"scopes[{i}].tenants", "is set in a scope to lease: a consumer gets messages of all tenants of a "
+                               "destination; leave it unset")
+        scopes.append(Scope(action, scope.destinations or ANY, tenants))
+
+    expires = now + duration_ms("ttl", request.ttl, TTL_MS_MIN, TTL_MS_MAX) if request.HasField("ttl") else 0
+    limits = request.limits
+    for field, most in (("streams_max", COUNT_MAX), ("messages_per_second", COUNT_MAX), ("bytes_in_flight_max", NUMBER_MAX)):
+        if (value := getattr(limits, field)) > most:
+            raise RequestError(f"limits.{field}", f"is {value}; at most {most}")
+    return Token(token_id, 0, request.name, digest, tuple(scopes), now, expires, limits.streams_max, limits.messages_per_second,
+                 limits.bytes_in_flight_max)
+
+
+def token_proto(stored: Token) -> pb.Token:
+    """Returns a token as clients see it."""
+    out = pb.Token(token_id=stored.token_id, name=stored.name, limits=pb.TokenLimits(
+        streams_max=stored.streams_max, messages_per_second=stored.messages_per_second, bytes_in_flight_max=stored.bytes_in_flight_max))
+    out.scopes.extend(map(_scope_proto, stored.scopes))
+    out.create_time.FromMilliseconds(stored.created_ms)
+    if stored.expires_ms:
+        out.expire_time.FromMilliseconds(stored.expires_ms)
+    return out
+
+
+def _scope_proto(scope: Scope) -> pb.TokenScope:
+    action = pb.TokenAction.ValueType(scope.action + pb.TOKEN_ACTION_PRODUCE)
+    return pb.TokenScope(action=action, destinations=scope.destinations, tenants=scope.tenants)

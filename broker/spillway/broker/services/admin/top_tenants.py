@@ -1,0 +1,74 @@
+"""Serves AdminService.ListTopTenants: finds the tenants of a destination that have the most messages."""
+from __future__ import annotations
+
+from typing import Any
+
+import grpc
+from spillway.broker.errors import RequestError, Unavailable
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.services.auth.visible_tenants import Seen, seen_in
+from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
+from spillway.v1 import admin_service_pb2 as pb
+
+TOP_DEFAULT, TOP_MAX = 10, 1000
+
+
+class TopTenants:
+    """Handles the call."""
+
+    def __init__(self, leader: MetaLeader, shards: ShardLeaders) -> None:
+        self._leader = leader
+        self._shards = shards
+
+    async def ListTopTenants(self, request: pb.ListTopTenantsRequest, context: Any) -> pb.ListTopTenantsResponse:
+        """See admin_service.proto."""
+        only = request.tenant if request.HasField("tenant") else None
+        await self._leader.check_scope(request.destination, only)
+        if request.limit > TOP_MAX:
+            raise RequestError("limit", f"is {request.limit}; at most {TOP_MAX}")
+
+        seen = seen_in(request.destination, context, self._shards.peer)
+        sums: dict[str, list[int]] = {}
+        for shard in self._shards.shards.led():
+            async with self._shards.page():
+                # Take more of each shard than asked for: a tenant that is large in all of them may be first in none.
+                for messages, size, scope in _top(shard, request.destination, only, seen) if shard.leading else ():
+                    one = sums.setdefault(scope.split(b"\0")[1].decode(), [0, 0])
+                    one[0] += messages
+                    one[1] += size
+        response = pb.ListTopTenantsResponse()
+        if not self._shards.peer:
+            await self._add_others(request.destination, only, seen, sums, response)
+
+        best = sorted(sums.items(), key=lambda item: (-item[1][0], item[0]))[:request.limit or TOP_DEFAULT]
+        response.tenants.extend(pb.TenantStats(tenant=name, messages=n, message_bytes=size) for name, (n, size) in best)
+        return response
+
+    async def _add_others(self, destination: str, only: str | None, seen: Seen, sums: dict[str, list[int]],
+                          response: pb.ListTopTenantsResponse) -> None:
+        """Adds what the other leaders have. Adds the shards that did not answer to the response."""
+        wide = pb.ListTopTenantsRequest(destination=destination, limit=TOP_MAX, tenant=only)
+        response.shards_missing.extend(self._shards.leaderless())
+        for node in self._shards.others():
+            try:
+                part = await self._shards.at(node, "ListTopTenants", wide, timeout=CALL_SECONDS, metadata=seen.metadata)
+            except (Unavailable, grpc.aio.AioRpcError):
+                self._shards.note_silent(node, response)
+                continue
+            for tenant in part.tenants:  # a node of an older version lists all tenants
+                if (only is not None and tenant.tenant != only) or tenant.tenant not in seen:
+                    continue
+                one = sums.setdefault(tenant.tenant, [0, 0])
+                one[0] += tenant.messages
+                one[1] += tenant.message_bytes
+
+
+def _top(shard: ShardRuntime, destination: str, only: str | None, seen: Seen) -> list[tuple[int, int, bytes]]:
+    """Returns (messages, their bytes, scope) for the tenants with the most messages in a shard, or for the one named `only`."""
+    if only is None:
+        ranked = shard.state.top_tenants(destination.encode(), TOP_MAX if seen.all else 1 << 30)
+        return [one for one in ranked if seen.has(one[2])][:TOP_MAX]
+    scope = f"{destination}\0{only}".encode()
+    messages, size = shard.state.tenant(scope)
+    return [(messages, size, scope)] if messages and only in seen else []

@@ -1,0 +1,1 @@
+"""Decides who may call, what a caller may see and use, and logs that."""

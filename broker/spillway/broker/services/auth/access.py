@@ -1,0 +1,283 @@
+"""Decides who may call on the clients' port, and what they may do there.
+
+Only the destinations and tenants of records and leases are checked elsewhere, with the same grants: `produce` and `queue` do so where they
+parse requests.
+
+There are two interceptors. `Authenticate` comes first and does not look at the request. `Authorize` sees the parsed request. Calls between
+nodes need neither: the first node has checked the caller, and the peers' port takes nodes only.
+"""
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Any
+
+import grpc
+from spillway.broker.core.access import ADMIN, ANY, LEASE, PRODUCE, Grants
+from spillway.broker.errors import PermissionDenied, TooMuch, Unauthenticated
+from spillway.broker.services.auth.audit import Audit, asked, gather, target_of
+from spillway.broker.services.auth.quotas import Quotas, enter_quota
+from spillway.broker.services.auth.scan_limit import Lookups
+from spillway.broker.services.auth.visible_tenants import for_own_tenants, names_tenant
+from spillway.broker.services.rpc.intercept import around
+from spillway.broker.services.rpc.principal import Authenticator, Principal, current, enter
+from spillway.broker.services.rpc.redaction import ClientContext
+from spillway.broker.services.rpc.status import abort
+
+HEALTH = "/grpc.health.v1.Health/"  # needs no token
+_ADMIN, _CLUSTER, _QUEUE, _SIMPLE = (f"/spillway.v1.{name}Service/" for name in ("Admin", "Cluster", "Queue", "Simple"))
+_TOKEN_ONLY = {_CLUSTER + "GetTopology", _CLUSTER + "WatchTopology", _ADMIN + "GetCaller"}  # any token will do
+_SOME_ADMIN = {  # any admin scope will do; lists show only what the caller may see (`visible`)
+    _ADMIN + "ListDestinations", _ADMIN + "ListDestinationStats", _ADMIN + "ListRoutes", _CLUSTER + "GetNodeStatus",
+    _CLUSTER + "GetClusterStatus"}
+_STREAMS = {_QUEUE + "Produce": PRODUCE, _QUEUE + "Lease": LEASE, _QUEUE + "Ack": LEASE,
+            _SIMPLE + "Send": PRODUCE, _SIMPLE + "Receive": LEASE, _SIMPLE + "Settle": LEASE}  # these count as streams while they last
+_READS = {*_TOKEN_ONLY, *_SOME_ADMIN, *(_ADMIN + name for name in (
+    "GetDestination", "GetDestinationStats", "ListGates", "Explain", "ListTopTenants", "ListQueues", "ListStuckQueues", "GetRoute",
+    "ListTokens", "FindMessage", "GetTenant", "ListTenants", "ListAttempts", "RecordAttempts", "ValidateDefinitions"))}
+"""Calls that the audit log leaves out, unless they show secrets. It has those that show payloads: PeekMessages, ListDeadLetters, Backup."""
+_SECRETS = {_ADMIN + "GetDestination", _ADMIN + "ListDestinations", _ADMIN + "GetTenant", _ADMIN + "ListTenants"}
+_BY_TENANT = {_ADMIN + name for name in ("ListGates", "ListTopTenants", "ListQueues", "ListStuckQueues", "ListDeadLetters")}
+"""Calls for which a token that may administer only some tenants of a destination gets their part of the answer; see `own_tenants`."""
+_LOOKUPS = {*_BY_TENANT, *(_ADMIN + name for name in (
+    "Explain", "FindMessage", "PeekMessages", "ListAttempts", "GetDestinationStats", "ListDestinationStats", "ValidateDefinitions"))}
+"""Calls of which a token that may not administer everything runs only some at a time, as it does of dry runs; see `lookups`."""
+Pair = tuple[str, str]  # destination, tenant; ANY: all of them
+
+
+def _tenant(request: Any) -> str:
+    return str(request.tenant) if names_tenant(request) else ANY
+
+
+def _route(route: Any) -> list[Pair]:
+    return [(route.source, ANY), *((target.destination, ANY) for target in route.targets)]
+
+
+def _definitions(request: Any) -> list[Pair]:
+    return [*((one.name, ANY) for one in request.destinations), *(pair for one in request.routes for pair in _route(one))] or [(ANY, ANY)]
+
+
+_PAIRS: dict[str, Callable[[Any], Iterable[Pair]]] = {
+    **{_ADMIN + name: lambda request: [(request.destination, _tenant(request))] for name in (
+        "ListDeadLetters", "PurgeDeadLetters", "RedriveDeadLetters", "PeekMessages", "PurgeMessages", "PauseDelivery", "ResumeDelivery",
+        "ParkDelivery", "UnparkDelivery", "ListGates", "Explain", "ListTopTenants", "ListQueues", "ListStuckQueues",
+        "RetryStuckQueues", "DeadLetterStuckQueues", "FindMessage", "GetTenant", "ListAttempts", "ReplayMessages")},
+    # A tenant that could choose its own URL would get the destination's credentials.
+    **{_ADMIN + name: lambda request: [(request.destination, ANY)] for name in ("UpdateTenants", "DeleteTenants", "ListTenants")},
+    _ADMIN + "RecordAttempts": lambda request: [(one.destination, ANY) for one in request.tenants] or [(ANY, ANY)],
+    **{_ADMIN + name: lambda request: [(request.destination.name, ANY)] for name in ("CreateDestination", "UpdateDestination")},
+    _ADMIN + "UpdateDestinations": lambda request: [(one.destination.name, ANY) for one in request.requests] or [(ANY, ANY)],
+    **{_ADMIN + name: lambda request: [(request.name, ANY)] for name in ("GetDestinationStats", "DeleteDestination")},
+    _ADMIN + "GetDestination": lambda request: [(name, ANY) for name in (request.name, *request.other_names)],
+    **{_ADMIN + name: lambda request: [(request.source, ANY)] for name in ("GetRoute", "DeleteRoute")},
+    **{_ADMIN + name: lambda request: _route(request.route) for name in ("CreateRoute", "UpdateRoute")},
+    _ADMIN + "ValidateDefinitions": _definitions,
+}
+"""What each call needs an admin scope for. A call that is missing here needs one for everything."""
+
+
+def only_reads(method: str) -> bool:
+    """Returns whether a call shows no payloads, and changes no messages and no settings."""
+    return method in _READS
+
+
+def visible(destination: str) -> bool:
+    """Returns whether the caller may see a destination, or a route's source, in a list."""
+    grants = current().grants
+    return grants is None or grants.allows(ADMIN, destination)
+
+
+def restricted(action: int) -> Grants | None:
+    """Returns the grants to check the caller's requests with; None if it may do this everywhere."""
+    grants = current().grants
+    return None if grants is None or grants.everything[action] else grants
+
+
+class _Session:
+    """Holds a client's open stream, with the task that serves it."""
+
+    __slots__ = ("principal", "task", "timer", "why")
+
+    def __init__(self, principal: Principal, task: asyncio.Task[Any]) -> None:
+        self.principal = principal
+        self.task = task
+        self.why = ""  # the reason for which it was ended
+        self.timer: asyncio.TimerHandle | None = None
+
+    def end(self, why: str) -> None:
+        """Ends the stream of a caller who is no longer allowed in."""
+        if not self.why:
+            self.why = why
+            self.task.cancel()
+
+
+class Sessions:
+    """Keeps the open streams of clients, and ends those whose token is no longer valid."""
+
+    def __init__(self, authenticator: Authenticator, wall: Callable[[], float]) -> None:
+        self._authenticator = authenticator
+        self._wall = wall
+        self._open: set[_Session] = set()
+
+    def open(self, principal: Principal) -> _Session:
+        """Adds a stream, which the current task serves. It ends when the caller's token expires."""
+        task = asyncio.current_task()
+        assert task is not None
+        session = _Session(principal, task)
+        self._open.add(session)
+        if principal.expires:
+            session.timer = asyncio.get_running_loop().call_later(
+                max(0.0, principal.expires - self._wall()), session.end, "the token has expired")
+        return session
+
+    def close(self, session: _Session) -> None:
+        """Removes a stream that has ended."""
+        self._open.discard(session)
+        if session.timer is not None:
+            session.timer.cancel()
+
+    def recheck(self) -> None:
+        """Ends the streams whose tokens are no longer valid. Call it when tokens, or the keys that verify them, have changed."""
+        for session in list(self._open):
+            if why := self._authenticator.refusal(session.principal):
+                session.end(why)
+
+
+class Authenticate(grpc.aio.ServerInterceptor):
+    """Finds out who calls, refuses callers that it cannot identify, and limits how many streams each may open."""
+
+    def __init__(self, authenticator: Authenticator, sessions: Sessions, quotas: Quotas, audit: Audit) -> None:
+        self._authenticator = authenticator
+        self._sessions = sessions
+        self._quotas = quotas
+        self._audit = audit
+
+    async def intercept_service(self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: Any) -> Any:
+        """See grpc.aio.ServerInterceptor."""
+        handler = await continuation(handler_call_details)
+        method = handler_call_details.method
+        if handler is None or method.startswith(HEALTH):
+            return handler
+        streams = handler.request_streaming or handler.response_streaming or method in _STREAMS or method == _ADMIN + "ReplayMessages"
+
+        @asynccontextmanager
+        async def guard(request: Any, context: Any) -> AsyncIterator[Any]:
+            try:
+                principal = await self._authenticator.identify(context)
+            except Unauthenticated as error:
+                self._audit.refused("unknown", context, method, "", "UNAUTHENTICATED", str(error))
+                await abort(context, error)
+            enter(principal)
+            if not streams:
+                yield context
+                return
+
+            try:
+                quota = self._quotas.open(context.peer(), principal, method)
+            except TooMuch as error:
+                self._audit.refused(principal.name, context, method, "", "RESOURCE_EXHAUSTED", str(error))
+                await abort(context, error)
+            enter_quota(quota)
+
+            session = self._sessions.open(principal)
+            try:
+                yield context
+            except asyncio.CancelledError:
+                if not session.why:
+                    raise
+                session.task.uncancel()
+                self._audit.refused(principal.name, context, method, "", "UNAUTHENTICATED", session.why)
+                await abort(context, Unauthenticated(session.why))
+            finally:
+                self._sessions.close(session)
+                if quota is not None:
+                    quota.end()
+        return around(handler, guard)
+
+
+class Authorize(grpc.aio.ServerInterceptor):
+    """Refuses what the caller's grants do not allow, and keeps the audit log."""
+
+    def __init__(self, audit: Audit) -> None:
+        self._audit = audit
+        self._lookups = Lookups()
+
+    async def intercept_service(self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: Any) -> Any:
+        """See grpc.aio.ServerInterceptor."""
+        handler = await continuation(handler_call_details)
+        method = handler_call_details.method
+        if handler is None or not method.startswith((_ADMIN, _CLUSTER, _QUEUE, _SIMPLE)):
+            return handler
+        audited = method not in _READS and method not in _STREAMS
+        if method in _BY_TENANT:
+            handler = for_own_tenants(handler)
+
+        @asynccontextmanager
+        async def guard(request: Any, context: Any) -> AsyncIterator[Any]:
+            target = target_of(request) if audited or method in _SECRETS else ""
+            facts = {} if method in _STREAMS else gather()
+            result = "OK"
+            try:
+                try:
+                    check(method, request, current())
+                except PermissionDenied as error:
+                    await abort(context, error)
+                async with AsyncExitStack() as turn:
+                    if (method in _LOOKUPS or (audited and getattr(request, "validate_only", False))) and restricted(ADMIN) is not None:
+                        try:
+                            await turn.enter_async_context(self._lookups.turn(current()))
+                        except TooMuch as error:
+                            await abort(context, error)
+                    yield ClientContext(context)
+            except asyncio.CancelledError:
+                result = "CANCELLED"
+                raise
+            except BaseException:
+                result = _code(context)
+                raise
+            finally:
+                if result == "PERMISSION_DENIED":
+                    self._audit.refused(current().name, context, method, target, result, context.details())
+                elif audited:
+                    self._audit.done(current().name, context, method, target, result, asked(request) | facts)
+                elif facts:
+                    self._audit.read(current().name, context, method, target, facts)
+        return around(handler, guard)
+
+
+def check(method: str, request: Any, principal: Principal) -> None:
+    """Raises PermissionDenied if a principal may not make a call. Of a stream, checks only whether it may be opened at all."""
+    grants = principal.grants
+    if grants is None or method in _TOKEN_ONLY:
+        return
+    if (action := _STREAMS.get(method)) is not None:
+        if not grants.some(action):
+            raise PermissionDenied(f"{principal.name} has no {'produce' if action == PRODUCE else 'lease'} scope")
+        return
+    if method in _SOME_ADMIN:
+        if not grants.some(ADMIN):
+            raise PermissionDenied(f"{principal.name} has no admin scope")
+        if method == _ADMIN + "ListDestinationStats" and not grants.whole(ADMIN):  # an empty answer would look as if all were well
+            raise PermissionDenied(f"{principal.name} has admin scopes for single tenants only, but counts are for whole destinations")
+        return
+    if method in _BY_TENANT and grants.touches(request.destination, ADMIN) and not names_tenant(request):
+        return
+    for destination, tenant in _PAIRS[method](request) if method in _PAIRS else ((ANY, ANY),):
+        if not grants.allows(ADMIN, destination, tenant):
+            raise denied(principal, "admin", destination, tenant)
+
+
+def denied(principal: Principal, action: str, destination: str, tenant: str = ANY) -> PermissionDenied:
+    """Returns the error that names the missing scope."""
+    where = "everything" if destination == tenant == ANY and action == "admin" else "destination " + repr(destination[:300]) + (
+        "" if action == "lease" else " with all its tenants" if tenant == ANY else f", tenant {tenant[:300]!r}")
+    return PermissionDenied(f"{principal.name} has no {action} scope for {where}")
+
+
+def _code(context: Any) -> str:
+    code = context.code()
+    for known in grpc.StatusCode:
+        if code in (known, known.value[0]):
+            return str(known.name)
+    return "UNKNOWN"

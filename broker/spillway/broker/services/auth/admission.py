@@ -1,0 +1,96 @@
+"""Sends clients to other nodes while this process's directory may be out of date; `runtime/membership/freshness.py` says when that is.
+
+It comes before tokens are checked: an old directory would call a new token invalid, and clients do not retry that.
+"""
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+
+import grpc
+from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.membership.freshness import STARTING, Freshness
+from spillway.broker.runtime.peers.leaders import WAIT_SECONDS
+from spillway.broker.services.auth.access import HEALTH, only_reads
+from spillway.broker.services.rpc.intercept import around
+from spillway.broker.services.rpc.principal import bears_stored_token
+from spillway.broker.services.rpc.status import abort
+
+_RECEIVE = "/spillway.v1.SimpleService/Receive"  # may wait for as long as a stream lasts
+_ABOUT_NODES = {f"/spillway.v1.ClusterService/{name}" for name in ("GetTopology", "WatchTopology", "GetNodeStatus", "GetClusterStatus")}
+"""Calls that a node answers before it has caught up. Operators find out with them why it does not."""
+
+
+class Admission(grpc.aio.ServerInterceptor):
+    """Holds calls, or refuses them and ends streams with UNAVAILABLE."""
+
+    def __init__(self, freshness: Freshness, tokens: bool) -> None:
+        """`tokens`: whether callers need one."""
+        self._freshness = freshness
+        self._tokens = tokens
+        self._open: dict[asyncio.Task[Any], tuple[str, Any]] = {}  # task that serves a call -> (method, metadata)
+        self._ended: dict[asyncio.Task[Any], str] = {}  # -> why
+        self._changed = asyncio.Event()
+        freshness.on_doubt = self._recheck
+
+    async def intercept_service(self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: Any) -> Any:
+        """See grpc.aio.ServerInterceptor."""
+        return self.guarded(await continuation(handler_call_details), handler_call_details.method, handler_call_details.invocation_metadata)
+
+    def guarded(self, handler: Any, method: str, metadata: Any) -> Any:
+        """Returns the handler for one call."""
+        if handler is None or method.startswith(HEALTH):
+            return handler
+        lasts = handler.request_streaming or handler.response_streaming or method == _RECEIVE
+        if not lasts and not self._freshness.doubt.why:
+            return handler
+
+        @asynccontextmanager
+        async def guard(request: Any, context: Any) -> AsyncIterator[Any]:
+            if self._objection(method, metadata) and (why := await self._hold(method, metadata)):
+                await abort(context, Unavailable(why))
+
+            task = asyncio.current_task()
+            assert task is not None
+            if lasts:
+                self._open[task] = method, metadata
+            try:
+                yield context
+            except asyncio.CancelledError:
+                if task not in self._ended:
+                    raise
+                task.uncancel()
+                await abort(context, Unavailable(self._ended[task]))
+            finally:
+                self._open.pop(task, None)
+                self._ended.pop(task, None)
+        return around(handler, guard)
+
+    async def _hold(self, method: str, metadata: Any) -> str:
+        """Waits while the doubt may still pass. Returns why the call is refused; "" if it is not."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(WAIT_SECONDS):
+                while self._objection(method, metadata) and not self._freshness.doubt.refuses:
+                    await self._changed.wait()
+        return self._objection(method, metadata)
+
+    def _objection(self, method: str, metadata: Any) -> str:
+        """Returns why a call cannot begin now; "" if it can."""
+        doubt = self._freshness.doubt
+        if doubt.concerns_all:
+            return "" if doubt.why == STARTING and method in _ABOUT_NODES else doubt.why
+        # Reads stay possible, as a cluster without a quorum has no other node that could explain it.
+        return doubt.why if doubt.why and self._tokens and not only_reads(method) and bears_stored_token(metadata) else ""
+
+    def _recheck(self) -> None:
+        self._changed.set()
+        self._changed.clear()
+        if not self._freshness.doubt.refuses:
+            return
+
+        for task, call in self._open.items():
+            if task not in self._ended and (why := self._objection(*call)):
+                self._ended[task] = why
+                task.cancel()

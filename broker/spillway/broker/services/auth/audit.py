@@ -1,0 +1,152 @@
+"""Writes the audit log: who did what, and what was refused. Each line is a JSON object, from the logger `spillway.audit`.
+
+    {"time": "2026-01-31T08:00:00.123Z", "who": "token 1f2e3d4c5b6a (ci)", "from": "ipv4:10.0.0.7:51234",
+     "method": "AdminService/PauseDelivery", "target": "destination=billing", "result": "OK"}
+
+Every administrative call gets a line when it ends, with the facts that its handler noted: what the call changed or made.
+
+Refusals and reads of secrets get one line per kind and minute. A kind is who, from where (without the port), method, target and result. If
+there were more, a second line at the end of the minute gives their number (`more`). So a flood cannot fill the disk, and every refusal is
+counted.
+"""
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from contextvars import ContextVar
+from datetime import UTC, datetime
+from typing import Any
+
+from google.protobuf.duration_pb2 import Duration
+from spillway.broker.core.covered import told
+from spillway.broker.services.auth.refusal_log import EVERY_SECONDS, Counter
+
+log = logging.getLogger("spillway.audit")
+
+TEXT_CHARACTERS_MAX = 300
+FACTS_CHARACTERS_MAX = 4000  # of one fact that a handler notes
+_EACH = "each"  # under this name: the facts of single targets
+_NAMES = ("destination", "name", "source", "tenant", "key", "token_id", "node_id", "group")
+_NESTED = ("destination", "route")
+_facts: ContextVar[dict[str, Any] | None] = ContextVar("spillway_audit_facts", default=None)
+
+
+def gather() -> dict[str, Any]:
+    """Starts to collect the facts that the handler of this task's call notes. Returns them."""
+    facts: dict[str, Any] = {}
+    _facts.set(facts)
+    return facts
+
+
+def noting() -> bool:
+    """Returns whether facts are collected for this call. They are not for calls of other nodes."""
+    return _facts.get() is not None
+
+
+def note(**facts: Any) -> None:
+    """Adds facts to the audit line of this task's call: what it changed, made or read."""
+    known = _facts.get()
+    if known is not None:
+        known.update(facts)
+
+
+def note_one(target: str, **facts: Any) -> None:
+    """Adds facts about one of several targets of a call. Each target gets a line of its own."""
+    known = _facts.get()
+    if known is not None:
+        known.setdefault(_EACH, {})[target] = facts
+
+
+class Audit:
+    """Writes the audit log."""
+
+    def __init__(self) -> None:
+        self._counter = Counter()
+        self._kinds: dict[str, dict[str, Any]] = {}  # the last line of each kind that is counted
+        self._timer: asyncio.TimerHandle | None = None
+
+    def done(self, who: str, context: Any, method: str, target: str, result: str, facts: dict[str, Any] | None = None) -> None:
+        """Logs an administrative call that has ended."""
+        facts = facts or {}
+        each = facts.pop(_EACH, None) or {target: {}}
+        for one, own in each.items():
+            _write(_line(who, context, method, one, result) | _bounded(facts | own))
+
+    def refused(self, who: str, context: Any, method: str, target: str, result: str, why: str, times: int = 1) -> None:
+        """Logs that a call was refused, or `times` of its records or settlements."""
+        self._count(_line(who, context, method, target, result) | {"why": _short(told(why))}, times)
+
+    def read(self, who: str, context: Any, method: str, target: str, facts: dict[str, Any]) -> None:
+        """Logs a call that changed nothing but returned secrets."""
+        self._count(_line(who, context, method, target, "OK") | _bounded(facts))
+
+    def _count(self, line: dict[str, Any], times: int = 1) -> None:
+        what = line["target"] or line.get("why", "")
+        kind = " ".join((line["who"], line["from"].rpartition(":")[0], line["method"], what, line["result"]))
+        count = self._counter.note(kind, times)
+        if self._counter.knows(kind):
+            self._kinds[kind] = line
+        if count is not None:
+            _write(line | ({"more": count} if count else {}))
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(EVERY_SECONDS, self.flush)
+
+    def flush(self, at_once: bool = False) -> None:
+        """Writes the counts that are due; all of them if `at_once`, as when the node stops."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        for kind, count in self._counter.over(at_once):
+            _write(self._kinds[kind] | {"more": count})
+        if others := self._counter.others():
+            _write({"who": "several", "from": "", "method": "", "target": "", "result": "REFUSED", "more": others,
+                    "why": "there were too many kinds of refusals to log each one"})
+        self._kinds = {kind: line for kind, line in self._kinds.items() if self._counter.knows(kind)}
+        if self._kinds and not at_once:
+            self._timer = asyncio.get_running_loop().call_later(EVERY_SECONDS, self.flush)
+
+
+def _line(who: str, context: Any, method: str, target: str, result: str) -> dict[str, Any]:
+    return {"who": who, "from": context.peer(), "method": method.removeprefix("/spillway.v1."), "target": target, "result": result}
+
+
+def _write(line: dict[str, Any]) -> None:
+    now = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    log.info(json.dumps({"time": now, **line}))
+
+
+def _bounded(facts: dict[str, Any]) -> dict[str, Any]:
+    """Returns the facts. Of a very long one, only the beginning is left, as text."""
+    return {name: value if len(text := json.dumps(value)) <= FACTS_CHARACTERS_MAX else text[:FACTS_CHARACTERS_MAX - 1] + "…"
+            for name, value in facts.items()}
+
+
+def target_of(request: Any) -> str:
+    """Returns the names in a request, which say what it is about."""
+    found = []
+    for part in (request, *(getattr(request, name) for name in _NESTED if hasattr(getattr(request, name, None), "DESCRIPTOR"))):
+        fields = part.DESCRIPTOR.fields_by_name
+        for name in _NAMES:
+            if name in fields and fields[name].message_type is None:
+                value = getattr(part, name)
+                if value or (fields[name].has_presence and part.HasField(name)):
+                    found.append(f"{name}={value}")
+    return _short(" ".join(found))
+
+
+def asked(request: Any) -> dict[str, Any]:
+    """Returns a request's other plain fields, such as a reason or `validate_only`."""
+    found: dict[str, Any] = {}
+    for field, value in request.ListFields():
+        if field.name in _NAMES or field.name == "etag":
+            continue
+        if isinstance(value, Duration):
+            found[field.name] = f"{value.ToMilliseconds() / 1000:g} s"
+        elif isinstance(value, str | int | float):
+            found[field.name] = value
+    return found
+
+
+def _short(text: str) -> str:
+    return text if len(text) <= TEXT_CHARACTERS_MAX else text[:TEXT_CHARACTERS_MAX - 1] + "…"

@@ -1,0 +1,229 @@
+"""Serves AdminService.Explain: says why a destination, a tenant or a queue is not moving, what to do, and when it will be empty.
+
+The leader of a queue's shard knows why that queue waits. For a tenant or a destination, every leader answers for its own shards, and the
+node that was asked gives the reason of the part with the most messages. It builds the sentence from parts, and never takes one apart.
+`causes` has the reasons, and `progress` the pace.
+"""
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+from spillway.broker.core.queue import Queue
+from spillway.broker.runtime.peers.members import Members
+from spillway.broker.runtime.peers.node_status import NodeStatus
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.services.diagnosis.cluster_status import resource_problems
+from spillway.broker.services.diagnosis.explain_text import Cause, Causes, command_words, counted
+from spillway.broker.services.diagnosis.progress import Progress
+from spillway.broker.services.rpc.failures import failure_proto, later
+from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.redaction import tell_all
+from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
+from spillway.broker.services.rpc.subjects import parts_of
+from spillway.contract.hashing import queue_key, shard_of
+from spillway.contract.text import printable
+from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1.cluster_service_pb2 import Problem
+
+PARTS_MAX = 1024  # parts of an unordered queue that are looked at; each is one message
+# Causes that end by themselves, so that messages go on at their recent pace. A parking or a backoff may well be followed by another.
+_MOVING = (pb.STALL_CAUSE_NONE, pb.STALL_CAUSE_LEASED, pb.STALL_CAUSE_LIMIT, pb.STALL_CAUSE_NO_CREDIT, pb.STALL_CAUSE_DELAYED)
+
+
+class Explain:
+    """Handles the call."""
+
+    def __init__(self, leader: MetaLeader, shards: ShardLeaders, causes: Causes, progress: Progress, members: Members,
+                 status: NodeStatus, now_ms: Callable[[], int]) -> None:
+        self._leader = leader
+        self._shards = shards
+        self._causes = causes
+        self._progress = progress
+        self._members = members
+        self._status = status
+        self._now_ms = now_ms
+
+    async def Explain(self, request: pb.ExplainRequest, context: Any) -> pb.ExplainResponse:
+        """See admin_service.proto."""
+        answer = await self.explained(request)
+        if not self._shards.peer:
+            tell_all(answer)
+        return answer
+
+    async def explained(self, request: pb.ExplainRequest) -> pb.ExplainResponse:
+        """Returns the answer. Raises RequestError, NotFound, Unavailable, or what another node answers."""
+        tenant = request.tenant if request.HasField("tenant") else None
+        key = request.key if request.HasField("key") else None
+        await self._leader.check_scope(request.destination, tenant, key)
+        problems = None if self._shards.peer else asyncio.ensure_future(self._resource_problems())
+        try:
+            answer = await (self._queue(request) if key is not None else self._scope(request))
+            if problems is not None:
+                answer.problems.extend(await problems)
+        finally:
+            if problems is not None:
+                problems.cancel()
+        return answer
+
+    async def _resource_problems(self) -> list[Problem]:
+        """Returns what nodes are short of, so that they refuse messages or clients, or soon will."""
+        answers = await asyncio.gather(*map(self._status.of, self._members))
+        return resource_problems({answer.node: answer for answer in answers if answer is not None})
+
+    # One queue
+
+    async def _queue(self, request: pb.ExplainRequest) -> pb.ExplainResponse:
+        name = queue_key(request.destination, request.tenant, request.key)
+        shard = shard_of(name, self._shards.count)
+        leader = self._shards.in_touch(shard)
+        if leader is None:
+            return _response(request, Cause(
+                pb.STALL_CAUSE_NO_QUORUM, f"its shard {shard} has no leader, as a majority of its replicas is not up; its messages are "
+                "safe and wait", "see which nodes to start: spillway cluster status"))
+        if leader != self._shards.own:
+            self._shards.check_own(shard, leader)
+            answer: pb.ExplainResponse = await self._shards.at(leader, "Explain", request, timeout=CALL_SECONDS)
+            return answer
+        runtime = self._shards.shards[shard]
+        return self.explained_here(request, runtime, [
+            q for part in parts_of(runtime, name, PARTS_MAX) if (q := runtime.state.open(part)) is not None])
+
+    def explained_here(self, request: pb.ExplainRequest, runtime: ShardRuntime, queues: list[Queue]) -> pb.ExplainResponse:
+        """Explains a queue of a shard that this node leads. `queues` has the queue itself, or those of its parts that matter."""
+        now = self._now_ms()
+        messages = sum(q.count for q in queues)
+        scope = f"{request.destination}\0{request.tenant}".encode()
+        failed = any(q.attempts for q in queues)
+        cause = self._causes.closed_gate(scope)
+        if not messages:
+            cause = Cause(pb.STALL_CAUSE_EMPTY, "it is empty")
+        elif cause is None:
+            for queue in queues:
+                cause = self._causes.waiting_head(runtime, queue, now)
+                if cause is None:
+                    break
+            if cause is None:
+                cause = self._causes.no_turn(scope, failed)
+
+        response = _response(request, cause, messages, now, 0.0 if failed else self._progress.per_second_and_queue(scope))
+        failures = [failure for q in queues if (failure := runtime.state.failures.of(q.key)) is not None]
+        if failures:
+            response.last_failure.CopyFrom(failure_proto(max(failures)))
+        return response
+
+    # A tenant or a destination
+
+    async def _scope(self, request: pb.ExplainRequest) -> pb.ExplainResponse:
+        own = self._own_part(request)
+        if self._shards.peer:
+            return own
+        answers = await asyncio.gather(*(
+            self._shards.at(n, "Explain", request, timeout=CALL_SECONDS) for n in self._shards.others()), return_exceptions=True)
+        parts = [own, *(a for a in answers if isinstance(a, pb.ExplainResponse))]
+        total = _merged(request, parts, self._now_ms())
+        if total.queues_stuck and total.cause != pb.STALL_CAUSE_BACKOFF:
+            total.problems.add(what=f"{counted(total.queues_stuck, 'queue')} cannot go on: the first message keeps failing",
+                               remedy=f"list them: spillway stuck {command_words(request.destination.encode())}")
+        missing = self._shards.leaderless()
+        if missing:
+            total.sentence += f" Shards without a leader, whose messages are not counted: {', '.join(map(str, missing))}."
+            if not total.messages:
+                total.cause = pb.STALL_CAUSE_NO_QUORUM
+                total.remedy = "see which nodes to start: spillway cluster status"
+        return total
+
+    def _own_part(self, request: pb.ExplainRequest) -> pb.ExplainResponse:
+        """Returns the answer for the shards that this node leads."""
+        now = self._now_ms()
+        tenant = request.tenant if request.HasField("tenant") else None
+        scope = request.destination.encode() + (b"" if tenant is None else b"\0" + tenant.encode())
+        leading = self._shards.shards.led()
+        if tenant is None:
+            messages = sum(c.messages for r in leading if (c := r.state.counters.get(scope)) is not None)
+        else:
+            messages = sum(r.state.tenant(scope)[0] for r in leading)
+
+        cause = self._causes.closed_gate(scope)
+        if not messages:
+            cause = Cause(pb.STALL_CAUSE_EMPTY, "it has no messages")
+        elif cause is None:
+            cause = self._causes.no_queue_ready(scope) or self._causes.no_turn(scope)
+
+        own = _response(request, cause, messages, now, self._progress.per_second(scope))
+        if (failure := self._shards.shards.last_failure(scope)) is not None:
+            own.last_failure.CopyFrom(failure_proto(failure))
+        if tenant is None:
+            own.queues_stuck = sum(r.stuck.count(scope) for r in leading)
+        return own
+
+
+# Sentences
+
+
+def _subject(request: pb.ExplainRequest) -> str:
+    """Returns the name of what is explained."""
+    if request.HasField("key"):
+        return f"queue {printable(request.destination)}/{printable(request.tenant)}/{printable(request.key)}"
+    if request.HasField("tenant"):
+        return f"tenant {printable(request.tenant)} of {printable(request.destination)}"
+    return f"destination {printable(request.destination)}"
+
+
+def _response(request: pb.ExplainRequest, cause: Cause, messages: int = 0, now: int = 0, rate: float = 0.0) -> pb.ExplainResponse:
+    response = pb.ExplainResponse(cause=pb.StallCause.ValueType(cause.kind), messages=messages, why=cause.why, remedy=cause.remedy,
+                                  slots_full=cause.slots_full)
+    if cause.until:
+        response.until_time.FromMilliseconds(cause.until)
+    if messages and rate > 0 and cause.kind in _MOVING:
+        start = cause.until if cause.kind != pb.STALL_CAUSE_LEASED else now
+        response.drain_time.FromMilliseconds(max(now, start) + int(messages / rate * 1000))
+    response.sentence = _sentence(request, response, now)
+    return response
+
+
+def _merged(request: pb.ExplainRequest, parts: list[pb.ExplainResponse], now: int) -> pb.ExplainResponse:
+    """Merges the answers of several leaders into one."""
+    best = max(parts, key=lambda part: part.messages)
+    total = pb.ExplainResponse()
+    total.CopyFrom(best)
+    total.messages = sum(part.messages for part in parts)
+    total.queues_stuck = sum(part.queues_stuck for part in parts)
+    with_time = [part.drain_time.ToMilliseconds() for part in parts if part.HasField("drain_time")]
+    if len(with_time) == sum(part.messages > 0 for part in parts) and with_time:
+        total.drain_time.FromMilliseconds(max(with_time))
+    else:
+        total.ClearField("drain_time")
+    for part in parts:
+        if later(part.last_failure, total.last_failure):
+            total.last_failure.CopyFrom(part.last_failure)
+    if total.why:  # a node of an older version gives the whole sentence only
+        total.sentence = _sentence(request, total, now)
+    return total
+
+
+def _sentence(request: pb.ExplainRequest, response: pb.ExplainResponse, now: int) -> str:
+    return f"{_subject(request)}: {response.why}{_outlook(response, now)}"
+
+
+def _outlook(response: pb.ExplainResponse, now: int) -> str:
+    """Returns how many messages wait, and for how long."""
+    messages = response.messages
+    if not messages:
+        return "." if response.cause == pb.STALL_CAUSE_NO_QUORUM else "; nothing waits."
+    waits = f"; {messages} {'message waits' if messages == 1 else 'messages wait'}"
+    if response.HasField("drain_time"):
+        left = max(0, response.drain_time.ToMilliseconds() - now)
+        return f"{waits} and, at the pace of the last half minute, will be delivered in about {_span(left)}."
+    return f"{waits}; it is not known for how much longer."
+
+
+def _span(ms: int) -> str:
+    if ms < 1000:
+        return "1 s"
+    if ms < 120_000:
+        return f"{ms // 1000} s"
+    if ms < 7_200_000:
+        return f"{ms // 60_000} min"
+    return f"{ms // 3_600_000} h"

@@ -1,0 +1,278 @@
+"""Says in words why messages are not delivered, and what to do about it, as far as this node knows.
+
+Operators read these texts. docs/runbook.md lists every one of them, and a test checks that it does.
+"""
+from __future__ import annotations
+
+import shlex
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from spillway.broker.core.access import ANY
+from spillway.broker.core.covered import only_for
+from spillway.broker.core.directory import HttpTarget
+from spillway.broker.core.entry import THROTTLED
+from spillway.broker.core.failures import Failure
+from spillway.broker.core.gates import CLOSED, FOR_EVER, PROBING
+from spillway.broker.core.queue import Queue
+from spillway.broker.core.scheduler import Scheduler
+from spillway.broker.core.scheduler.index import Waiting
+from spillway.broker.core.scheduler.limits import slots
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.replica.gates import Closed, Gates, Keeper
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.runtime.replica.shards import Shards
+from spillway.broker.services.diagnosis.progress import Progress
+from spillway.broker.services.rpc.failures import told
+from spillway.contract.hashing import PART
+from spillway.contract.reasons import is_throttling
+from spillway.contract.text import printable
+from spillway.v1 import admin_service_pb2 as pb
+
+ASK = "ask whoever administers the destination"
+FULL_FRACTION = 0.5  # of concurrency_max; with fewer leases out, something else holds a dispatcher back
+
+
+class Cause(NamedTuple):
+    """Holds why something waits, and what to do about it."""
+
+    kind: int  # a StallCause
+    why: str  # follows the name of what waits, and a colon
+    remedy: str = ""  # what to do; empty if it ends by itself
+    until: int = 0  # ms since 1970; 0: unknown or never
+    slots_full: bool = False  # see ExplainResponse
+
+
+class Causes:
+    """Finds the causes that one node knows of."""
+
+    def __init__(self, meta: MetaRuntime, shards: Shards, scheduler: Scheduler, gates: Gates, progress: Progress, shard_count: int) -> None:
+        self._meta = meta
+        self._shards = shards
+        self._scheduler = scheduler
+        self._gates = gates
+        self._progress = progress
+        self._shard_count = shard_count
+
+    def closed_gate(self, scope: bytes) -> Cause | None:
+        """Returns the pause or parking that stops a destination or a tenant, or None."""
+        name = scope.split(b"\0")[0]
+        for one in dict.fromkeys((name, scope)):
+            if (closed := self._gates.why_closed(one)) is not None:
+                return self._of_gate(one, closed)
+        return self._of_settings(scope) if scope != name else None
+
+    def _of_settings(self, scope: bytes) -> Cause | None:
+        """Returns what in its settings stops a tenant, or None."""
+        tenant = self._scheduler.known_tenant(scope)
+        if tenant is None or not tenant.waits_until:
+            return None
+        if tenant.waits_until != FOR_EVER:
+            return Cause(pb.STALL_CAUSE_DELAYED, "its messages wait for their batch to fill") if tenant.blocked else None
+        if self._scheduler.settings.of(scope) is None:
+            return Cause(pb.STALL_CAUSE_NO_QUORUM, "the shard with the tenant's settings has not answered yet",
+                         "see which nodes to start: spillway cluster status")
+        command = f"spillway tenant apply {command_words(scope)}"
+        if tenant.settings.disabled:
+            return Cause(pb.STALL_CAUSE_PAUSED, "the tenant is disabled", f"deliver again: {command} --enable")
+        return Cause(pb.STALL_CAUSE_PAUSED, "the tenant has no URL", f"give it one: {command} --url URL")
+
+    def _of_gate(self, scope: bytes, closed: Closed, called: str = "") -> Cause:
+        what = called or ("the tenant" if b"\0" in scope else "the destination")
+        words = command_words(scope)
+        reason = _only_for(scope, _in_brackets(closed.reason))
+        if closed.keeper is Keeper.PAUSE:
+            return Cause(pb.STALL_CAUSE_PAUSED, f"{what} is paused by an operator{reason}",
+                         _only_for(scope, f"deliver again: spillway resume {words}", ASK))
+        if closed.keeper is Keeper.PARKING:
+            return Cause(pb.STALL_CAUSE_PARKED, f"{what} is parked by an operator until {moment(closed.until_ms)}{reason}",
+                         _only_for(scope, f"deliver at once: spillway unpark {words}", ASK), closed.until_ms)
+        if closed.keeper is Keeper.OTHER_NODE:
+            return Cause(pb.STALL_CAUSE_PARKED, f"{what} is parked by another node, which probes it", "", closed.until_ms)
+
+        last = self._shards.last_failure(scope)
+        word = _how_it_failed(scope, last)
+        times = counted(closed.step, "time")
+        failure = _only_for(scope, _in_brackets(told(last)))
+        remedy = _only_for(scope, f"fix its receiver, then retry now: spillway retry {words}", ASK)
+        if closed.state == CLOSED:
+            return Cause(pb.STALL_CAUSE_PARKED, f"{what} is parked until {moment(closed.until_ms)}, as it {word} {times} in a row"
+                         f"{failure}; then one message goes out as a probe", remedy, closed.until_ms)
+        return Cause(pb.STALL_CAUSE_PARKED, f"{what} is parked, as it {word} {times} in a row{failure}, and a probe "
+                     f"{'is out' if closed.state == PROBING else 'is due'}", remedy)
+
+    def no_turn(self, scope: bytes, head_failed: bool = False) -> Cause:
+        """Returns why no consumer takes the messages that are ready. `head_failed`: they are of one queue, whose head has failed."""
+        name = scope.split(b"\0")[0]
+        waiting = self._scheduler.waiting(name)
+        words = command_words(name)
+        http = self._http(name)
+
+        if not waiting.consumers:
+            if http is not None:
+                return Cause(pb.STALL_CAUSE_NO_CONSUMER, "no dispatcher delivers to its URL",
+                             "start one: spillway dispatch; if one runs, its log says why it skips this destination")
+            return Cause(pb.STALL_CAUSE_NO_CONSUMER, "no consumer subscribes to the destination",
+                         f"start the program that consumes it, or deliver to a URL: spillway destination apply {words} --url URL")
+
+        cause = self._limited(name, "the destination") or (self._limited(scope, "the tenant") if scope != name else self._of_tenants(name))
+        if cause is not None:
+            return cause
+        if (failure := self._progress.failing(scope)) is not None:
+            return self._of_failure(pb.STALL_CAUSE_NO_CREDIT if waiting.credit <= 0 else pb.STALL_CAUSE_BACKOFF, scope, failure)
+        if waiting.credit <= 0:
+            return self._no_credit(name, waiting)
+        return Cause(pb.STALL_CAUSE_NONE, "it is moving" if self._progress.moving(scope) and not head_failed else "it waits for its turn")
+
+    def _http(self, name: bytes) -> HttpTarget | None:
+        known = self._meta.get(name.decode())
+        return None if known is None else known.http
+
+    @staticmethod
+    def _of_failure(kind: int, scope: bytes, failure: Failure, called: str = "") -> Cause:
+        what = called or ("the tenant" if b"\0" in scope else "the destination")
+        return Cause(kind, f"the last deliveries of {what} failed{_only_for(scope, _in_brackets(told(failure)))}",
+                     _only_for(scope, f"fix its receiver, then retry now: spillway retry {command_words(scope)}", ASK))
+
+    def _limited(self, scope: bytes, what: str) -> Cause | None:
+        """Returns the limit that a destination or a tenant has reached, or None. `what` names it."""
+        name = scope.split(b"\0")[0]
+        limit, flow = self._scheduler.waiting(scope), self._scheduler.destinations.get(name)
+        remedy = f"see its limits: spillway destination show {command_words(name)}"
+        if limit.rate_wait_until_ms:
+            return Cause(pb.STALL_CAUSE_LIMIT, f"the rate limit of {what} is used up until {moment(limit.rate_wait_until_ms)}",
+                         remedy, limit.rate_wait_until_ms)
+        if not limit.leases_full or flow is None:
+            return None
+
+        tenant, out = self._scheduler.known_tenant(scope) if scope != name else None, counted(limit.held, "lease")
+        chosen = (flow.policy.limit.leases_max, flow.policy.adaptive.pinned) if tenant is None else (tenant.leases_max,)
+        if limit.leases_max in [slots(one, flow.limit_fraction) for one in chosen]:
+            return Cause(pb.STALL_CAUSE_LIMIT, f"{what} has {out} out, as many as it may", remedy)
+        if tenant is not None and flow.tenancy.requests_auto and self._progress.recent_failure(scope) is None:
+            return Cause(pb.STALL_CAUSE_LIMIT, f"{what} has {out} out, as many as its receiver is found to bear")
+        if tenant is None or flow.tenancy.requests_auto or limit.leases_max < flow.tenancy.requests_max:
+            failure = _only_for(scope, _in_brackets(told(self._shards.last_failure(scope))))
+            return Cause(pb.STALL_CAUSE_LIMIT, f"failures have lowered the limit of {what} to {counted(limit.leases_max, 'lease')} at a "
+                         f"time{failure}", "fix its receiver; the limit rises again as deliveries succeed", slots_full=True)
+        if (last := self._progress.failing(scope)) is not None:
+            return self._of_failure(pb.STALL_CAUSE_LIMIT, scope, last, what)
+        return Cause(pb.STALL_CAUSE_LIMIT, f"{what} has as many requests in flight as concurrency_max allows ({limit.leases_max})",
+                     _try_auto(name), slots_full=True)
+
+    def _no_credit(self, name: bytes, waiting: Waiting) -> Cause:
+        """Returns why the consumers of a destination ask for nothing."""
+        http = self._http(name)
+        busy = (f"its {counted(waiting.consumers, 'consumer')} {'is' if waiting.consumers == 1 else 'are'} busy: none has asked for more "
+                "(credit)")
+        if http is None:
+            return Cause(pb.STALL_CAUSE_NO_CREDIT, busy, "start more consumers, or give them more credit (credit_messages)")
+        if http.concurrency_auto and not http.url_per_tenant:
+            if (failure := self._progress.recent_failure(name)) is None:
+                return Cause(pb.STALL_CAUSE_NO_CREDIT, "as many requests are in flight as its receiver is found to bear, or its "
+                             "dispatchers can make", "if the receiver can take more and a dispatcher uses a whole core, start another")
+            return Cause(pb.STALL_CAUSE_NO_CREDIT, "no more requests are made at a time, and recent failures may have lowered their number"
+                         f"{_only_for(name, _in_brackets(told(failure)))}", "fix its receiver; the limit rises again as deliveries succeed")
+
+        # This node has only its part of the leases, and some of them are always between two requests.
+        own_part = http.concurrency_max * len(self._shards.led()) / self._shard_count
+        if not http.url_per_tenant and waiting.held >= int(own_part * FULL_FRACTION):
+            return Cause(pb.STALL_CAUSE_NO_CREDIT, "as many requests are in flight as concurrency_max allows "
+                         f"({http.concurrency_max} from each dispatcher)", _try_auto(name), slots_full=True)
+        return Cause(pb.STALL_CAUSE_NO_CREDIT, busy, "if this lasts, start another dispatcher: spillway dispatch")
+
+    def _of_tenants(self, name: bytes) -> Cause | None:
+        """Returns what holds up the tenants of a destination, or None. Of those that may be served, or else of the others, it names the one
+        with the most queues."""
+        flow = self._scheduler.destinations.get(name)
+        if flow is None or not flow.ready:
+            return None
+        enabled = [tenant for tenant in flow.tenants.values() if tenant.ready and tenant.waits_until != FOR_EVER]
+        if not enabled:
+            return None if flow.held else Cause(pb.STALL_CAUSE_PAUSED, "its tenants with messages are disabled, or have no URL",
+                                                f"see which: spillway tenant list {command_words(name)}")
+
+        stopped = None
+        for tenant in sorted(enabled, key=lambda tenant: -len(tenant.ready)):
+            scope = name + b"\0" + tenant.name
+            closed = self._gates.why_closed(scope)
+            if (closed is not None and stopped is not None) or not self._shards.has_messages(scope):  # the scheduler keeps purged queues
+                continue
+            called = _only_for(scope, f"its tenant {command_words(tenant.name)}", "a tenant")
+            if closed is None:
+                return self._of_settings(scope) or self._limited(scope, called)
+            stopped = self._of_gate(scope, closed, called)
+        return stopped
+
+    def no_queue_ready(self, scope: bytes) -> Cause | None:
+        """Returns what the queues of a destination or a tenant wait for; None if one of them can be leased."""
+        waiting = self._scheduler.waiting(scope)
+        if waiting.ready:
+            return None
+        if waiting.held:
+            return Cause(pb.STALL_CAUSE_LEASED, f"all that can be delivered is leased ({counted(waiting.held, 'lease')})")
+        if not self._shards.delayed(scope):
+            return None
+        if self._shards.has_stuck(scope):
+            return Cause(pb.STALL_CAUSE_BACKOFF, "all its queues wait for the end of a backoff or a delay"
+                         f"{_in_brackets(told(self._shards.last_failure(scope)))}",
+                         f"list what fails: spillway stuck {command_words(scope)}; retry now: spillway retry {command_words(scope)}")
+        return Cause(pb.STALL_CAUSE_DELAYED, "all its queues wait for the end of a delay")
+
+    @staticmethod
+    def waiting_head(runtime: ShardRuntime, queue: Queue, now: int) -> Cause | None:
+        """Returns what the head of a queue waits for; None if it could be leased."""
+        if queue.token:
+            pick = runtime.picks.get(queue.token)
+            who = printable((pick.consumer.name if pick is not None else "") or queue.consumer)
+            by = _only_for(queue.key.partition(b"\0")[0], f" by '{who}'")
+            return Cause(pb.STALL_CAUSE_LEASED, f"its head is leased{by} until {moment(queue.deadline)} unless the lease is extended",
+                         until=queue.deadline)
+        runtime.state.ensure(queue, 1)
+        sequence, deliver = queue.front[0].sequence, queue.front[0].deliver_ms
+        if queue.not_before > now:
+            words = command_words(queue.key)
+            return Cause(pb.STALL_CAUSE_BACKOFF, f"its head (sequence {sequence}) failed {counted(queue.attempts, 'time')}"
+                         f"{_in_brackets(told(runtime.state.failures.of(queue.key)))} and is tried again at {moment(queue.not_before)}",
+                         f"retry now: spillway retry {words}; or skip this message: spillway dead-letter add {words}",
+                         queue.not_before)
+        if deliver > now:
+            return Cause(pb.STALL_CAUSE_DELAYED, f"its head (sequence {sequence}) is not to be delivered before {moment(deliver)}",
+                         until=deliver)
+        return None
+
+
+def command_words(scope: bytes) -> str:
+    """Returns a destination, tenant or queue as the arguments of a command."""
+    return " ".join(shlex.quote(printable(part)) for part in scope.partition(PART)[0].decode().split("\0"))
+
+
+def counted(count: int, what: str) -> str:
+    """Returns a number with its noun: "1 lease", "2 leases"."""
+    return f"{count} {what}" if count == 1 else f"{count} {what}s"
+
+
+def moment(ms: int) -> str:
+    """Returns a time in words."""
+    return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+
+
+def _only_for(scope: bytes, text: str, instead: str = "") -> str:
+    """Marks a text for callers who may see all of a destination, or of a tenant. Others read `instead`."""
+    destination, _, tenant = scope.decode().partition("\0")
+    return only_for(destination, text, instead, tenant if b"\0" in scope else ANY) if text else ""
+
+
+def _try_auto(name: bytes) -> str:
+    return f'set concurrency_max = "auto": spillway destination apply {command_words(name)} --concurrency-max auto'
+
+
+def _how_it_failed(scope: bytes, failure: Failure | None) -> str:
+    """Returns what closed a gate, as a verb."""
+    if b"\0" not in scope:
+        return "was down"
+    return "was throttled" if failure is not None and failure.outcome == THROTTLED and is_throttling(failure.reason) else "failed"
+
+
+def _in_brackets(text: str) -> str:
+    return f" ({printable(text)})" if text else ""

@@ -1,0 +1,252 @@
+"""Serves AdminService.FindMessage: says what became of a message, by the receipt that its producer has.
+
+The leader of the receipt's shard says what it finds there. The node that was asked leaves out what the caller may not see, and puts the
+rest into words (`fates`).
+"""
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing
+from typing import Any
+
+from spillway.broker.core.access import ANY
+from spillway.broker.core.covered import SOME
+from spillway.broker.core.directory import Directory
+from spillway.broker.core.message import Message as QueuedMessage
+from spillway.broker.core.outbox import OUTBOX, Promise, decode_promise
+from spillway.broker.core.queue import Queue
+from spillway.broker.core.rows import DeadRow
+from spillway.broker.core.search import Search, count_ahead, message_in, ways_out
+from spillway.broker.core.shard import SEQUENCE_SHIFT
+from spillway.broker.errors import NotFound, RequestError, Unavailable
+from spillway.broker.runtime.base.spare_time import SpareTime
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.services.diagnosis.explain import Explain
+from spillway.broker.services.diagnosis.find_text import AskedNode, words
+from spillway.broker.services.rpc.failures import told
+from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.redaction import sees, tell_all
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders
+from spillway.contract.hashing import PART, queue_key, shard_of
+from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1.message_pb2 import Message
+
+REPEATED = 1  # the sequence that ProduceResponse has for a repeated message; clients turn it into 0
+SEARCH_SECONDS = 8.0  # for the search through queues. It gets a third of the time, which is enough for hundreds of thousands.
+COUNT_SECONDS = 1.0  # for counting the messages ahead of the one that was found
+AHEAD_MAX = 10_000  # messages ahead that are counted
+BARRIER_SECONDS = 3.0  # for a majority to answer
+LEADER_SECONDS = 15.0  # for the leader's answer: more than all of the above
+
+
+class Find:
+    """Handles the call."""
+
+    def __init__(self, leader: MetaLeader, shards: ShardLeaders, explain: Explain, spare_time: SpareTime,
+                 now_ms: Callable[[], int]) -> None:
+        self._leader = leader
+        self._meta = leader.meta
+        self._shards = shards
+        self._explain = explain
+        self._spare_time = spare_time
+        self._now_ms = now_ms
+
+    async def FindMessage(self, request: pb.FindMessageRequest, context: Any) -> pb.FindMessageResponse:
+        """See admin_service.proto."""
+        await self._check_receipt(request)
+        if self._shards.peer:
+            return await self._found(request)
+        asked = self._asked_node(request)
+        if request.sequence <= REPEATED:
+            answer = pb.FindMessageResponse(fate=pb.MESSAGE_FATE_REPETITION)
+        elif request.shard > asked.shards or asked.own_shard not in (0, request.shard):
+            answer = pb.FindMessageResponse(fate=pb.MESSAGE_FATE_NEVER_STORED)
+        else:
+            answer = await self._found(request)
+
+        _leave_out(answer, asked.whole)
+        if answer.fate == pb.MESSAGE_FATE_GONE and asked.whole and not answer.ways_out:
+            answer.fate = pb.MESSAGE_FATE_NEVER_STORED  # no message of the destination has ever left the shard
+        if answer.fate in (pb.MESSAGE_FATE_GONE, pb.MESSAGE_FATE_NEVER_STORED):
+            asked = asked._replace(source=self._source_of(request.destination))
+        answer.sentence, answer.remedy = words(request, answer, asked)
+        return answer
+
+    async def _check_receipt(self, request: pb.FindMessageRequest) -> None:
+        """Raises RequestError, or NotFound if neither a destination nor a route has the name."""
+        if not request.shard:
+            raise RequestError("shard", "is 0; shards count from 1")
+        try:
+            await self._leader.check_scope(request.destination, request.tenant if request.HasField("tenant") else None,
+                                           request.key if request.HasField("key") else None)
+        except NotFound:
+            if request.destination not in self._meta.directory.routes:
+                raise
+
+    def _asked_node(self, request: pb.FindMessageRequest) -> AskedNode:
+        shards = self._shards.count
+        own_shard = shard_of(queue_key(request.destination, request.tenant, request.key), shards) if request.HasField("key") else 0
+        known = self._meta.get(request.destination)
+        return AskedNode(shards, own_shard, known is not None and known.http is not None, whole=sees(request.destination, ANY))
+
+    def _source_of(self, destination: str) -> str:
+        """Returns the source of a route that copies to a destination and that the caller may see, or ""."""
+        routes = self._meta.directory.routes.values()
+        return next((route.source for route in routes if any(target.destination == destination for target in route.targets)
+                     and sees(route.source, SOME)), "")
+
+    # What the shard's leader knows
+
+    async def _found(self, request: pb.FindMessageRequest) -> pb.FindMessageResponse:
+        """Returns what the leader of the shard finds, not yet in words. Raises Unavailable, or what the leader answers."""
+        leader = self._shards.in_touch(request.shard)
+        if leader is None:
+            return pb.FindMessageResponse(fate=pb.MESSAGE_FATE_NO_QUORUM)
+        if leader != self._shards.own:
+            self._shards.check_own(request.shard, leader)
+            answer: pb.FindMessageResponse = await self._shards.at(leader, "FindMessage", request, timeout=LEADER_SECONDS)
+            return answer
+
+        runtime = self._shards.shards[request.shard]
+        if not await _has_come_to(runtime, request.sequence):
+            return pb.FindMessageResponse(fate=pb.MESSAGE_FATE_NEVER_STORED)
+        if request.destination in self._meta.directory.routes:
+            return self._in_outbox(request, runtime)
+
+        tenant = request.tenant.encode() if request.HasField("tenant") else None
+        key = request.key.encode() if request.HasField("key") else None
+        search = Search(runtime.state, request.sequence, request.destination.encode(), tenant, key)
+        if not await self._in_spare_time(runtime, search.steps(), SEARCH_SECONDS):
+            return pb.FindMessageResponse(fate=pb.MESSAGE_FATE_NOT_FOUND_IN_TIME)
+        if search.letter is not None:
+            return _dead_letter(search.letter)
+        if search.queue is not None and search.message is not None:
+            return await self._in_queue(request, runtime, search.queue, search.message)
+        return _gone(runtime, request.destination)
+
+    async def _in_queue(self, request: pb.FindMessageRequest, runtime: ShardRuntime, queue: Queue,
+                        message: QueuedMessage) -> pb.FindMessageResponse:
+        """Describes a message that waits or is leased."""
+        state = runtime.state
+        sequence = message.sequence
+        held = queue.lease_size - queue.lease_acked if queue.token else 0
+        state.ensure(queue, max(1, held))
+        first = queue.front[0].sequence == sequence
+        leased = any(one.sequence == sequence for one in queue.front[:held])
+
+        _, tenant, key = queue.key.partition(PART)[0].decode().split("\0")
+        answer = pb.FindMessageResponse(
+            fate=pb.MESSAGE_FATE_LEASED if leased else pb.MESSAGE_FATE_WAITING, tenant=tenant, key=key,
+            message_id=Message.FromString(message.body).id, attempts=queue.attempts if first else 0)
+        answer.enqueue_time.FromMilliseconds(message.enqueue_ms)
+        if leased:
+            pick = runtime.leases.picks.get(queue.token)
+            answer.consumer = (pick.consumer.name if pick is not None else "") or queue.consumer
+            answer.lease_end_time.FromMilliseconds(queue.deadline)
+            if answer.attempts:
+                answer.reason = told(state.failures.of(queue.key))
+        else:
+            if message.deliver_ms > self._now_ms():
+                answer.deliver_time.FromMilliseconds(message.deliver_ms)
+            answer.explanation.CopyFrom(self._explain.explained_here(
+                pb.ExplainRequest(destination=request.destination, tenant=tenant, key=key), runtime, [queue]))
+
+        def count() -> Generator[None]:
+            for ahead in count_ahead(state, queue, sequence):
+                answer.ahead = min(ahead, AHEAD_MAX)
+                answer.ahead_incomplete = ahead > AHEAD_MAX
+                if answer.ahead_incomplete:
+                    return
+                yield
+
+        if not await self._in_spare_time(runtime, count(), COUNT_SECONDS):
+            answer.ahead_incomplete = True
+        return answer
+
+    async def _in_spare_time(self, runtime: ShardRuntime, steps: Generator[None], seconds: float) -> bool:
+        """Runs steps that read a shard's state, for at most `seconds`, without holding up others. Returns whether all steps were run.
+        Raises Unavailable once another node leads."""
+        clock = asyncio.get_running_loop().time
+        complete = False
+
+        def timed() -> Iterator[None]:
+            nonlocal complete
+            deadline = clock() + seconds  # from the first step on, as others may have their turns before it
+            for _ in steps:
+                if clock() > deadline:
+                    return
+                yield
+                if not runtime.leading:
+                    raise Unavailable(f"shard {runtime.number}: the leader changed; ask again")
+            complete = True
+
+        with closing(steps):
+            await self._spare_time.finish(timed())
+        return complete
+
+    def _in_outbox(self, request: pb.FindMessageRequest, runtime: ShardRuntime) -> pb.FindMessageResponse:
+        """Describes a message that was produced to the source of a route."""
+        message = message_in(runtime.state, OUTBOX, request.sequence)
+        if message is not None and _is_for(request, promise := decode_promise(message.body)):
+            return pb.FindMessageResponse(fate=pb.MESSAGE_FATE_COPYING, targets=[*promise.targets, *promise.overflowed],
+                                          targets_left_out=promise.overflowed)
+
+        targets = _ends_of(self._meta.directory, request.destination)
+        counters = runtime.state.counters
+        return pb.FindMessageResponse(
+            fate=pb.MESSAGE_FATE_COPIED, targets=targets,
+            targets_left_out=[name for name in targets if (known := counters.get(name.encode())) is not None and known.overflowed])
+
+
+async def _has_come_to(runtime: ShardRuntime, sequence: int) -> bool:
+    """Returns whether a shard's log has reached a sequence. A new leader may not have applied yet what was acknowledged before, so it asks
+    a majority first. Raises Unavailable if that does not answer."""
+    if sequence >> SEQUENCE_SHIFT <= runtime.applied:
+        return True
+    try:
+        async with asyncio.timeout(BARRIER_SECONDS):
+            await runtime.barrier()
+    except TimeoutError:
+        raise Unavailable(f"shard {runtime.number}: a majority of its replicas does not answer") from None
+    return sequence >> SEQUENCE_SHIFT <= runtime.applied
+
+
+def _dead_letter(letter: DeadRow) -> pb.FindMessageResponse:
+    _, tenant, key = letter.queue.partition(PART)[0].decode().split("\0")
+    answer = pb.FindMessageResponse(fate=pb.MESSAGE_FATE_DEAD_LETTER, tenant=tenant, key=key, message_id=Message.FromString(letter.body).id,
+                                    attempts=letter.attempts, reason=letter.reason)
+    answer.enqueue_time.FromMilliseconds(letter.enqueue_ms)
+    answer.dead_time.FromMilliseconds(letter.dead_ms)
+    return answer
+
+
+def _gone(runtime: ShardRuntime, destination: str) -> pb.FindMessageResponse:
+    """Describes a message that is gone. Nothing remembers single messages, so the answer says how messages of its destination have left the
+    shard."""
+    ways = ways_out(runtime.state.counters.get(destination.encode()))
+    return pb.FindMessageResponse(fate=pb.MESSAGE_FATE_GONE, ways_out=[
+        pb.WayOut(kind=pb.WayOutKind.Value(f"WAY_OUT_KIND_{way.upper()}"), messages=count)
+        for way, count in sorted(ways.items(), key=lambda one: -one[1])])
+
+
+def _is_for(request: pb.FindMessageRequest, promise: Promise) -> bool:
+    """Returns whether a message of the outbox has the tenant and key that a request names."""
+    tenant, key = promise.rest.partition(PART)[0].decode().split("\0")
+    return (not request.HasField("tenant") or request.tenant == tenant) and (not request.HasField("key") or request.key == key)
+
+
+def _ends_of(directory: Directory, source: str) -> list[str]:
+    """Returns the destinations that a route leads to, also by way of other routes."""
+    reached = dict.fromkeys(target.destination for route in directory.routes_from(directory.routes[source]) for target in route.targets)
+    return [name for name in reached if name not in directory.routes]
+
+
+def _leave_out(answer: pb.FindMessageResponse, whole: bool) -> None:
+    """Removes what the caller's token does not cover. `whole` means that it covers all tenants of the destination."""
+    tell_all(answer.explanation)
+    for names in answer.targets, answer.targets_left_out:
+        names[:] = [name for name in names if sees(name, SOME)]
+    if not whole:
+        answer.consumer = ""
+        del answer.ways_out[:]

@@ -1,0 +1,189 @@
+"""Says in words what became of a message, and what to do about it.
+
+Pure. It gets what the shard's leader found, without what the caller may not see. If you change a text, change "A message is missing" in
+docs/runbook.md, too.
+"""
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from spillway.broker.services.diagnosis.explain_text import command_words, counted, moment
+from spillway.contract.text import printable
+from spillway.v1 import admin_service_pb2 as pb
+
+NAMES_MAX = 5  # destinations that a sentence names; the answer has them all
+TARGETS_MAX = 2  # targets of a route that a remedy has commands for
+_WAYS = {
+    pb.WAY_OUT_KIND_ACKNOWLEDGED: "acknowledged by a consumer",
+    pb.WAY_OUT_KIND_PURGED: "purged by an operator",
+    pb.WAY_OUT_KIND_DEAD_LETTER_PURGED: "purged by an operator as a dead letter",
+    pb.WAY_OUT_KIND_DISCARDED: "given up and discarded, as the policy keeps no dead letters, or left out by its tenant's filter",
+    pb.WAY_OUT_KIND_EXPIRED: "discarded at the end of its time to live",
+    pb.WAY_OUT_KIND_DEDUPLICATED: "not stored, as its dedup_id was known",
+}
+_PURGES = {pb.WAY_OUT_KIND_PURGED, pb.WAY_OUT_KIND_DEAD_LETTER_PURGED}
+Words = tuple[str, str]  # one or more sentences, and the remedy
+
+
+class AskedNode(NamedTuple):
+    """Holds what the node that a client asked adds to the answer of the shard's leader."""
+
+    shards: int  # of the cluster
+    own_shard: int = 0  # of the queue that the request names; 0: it names none
+    http: bool = False  # the dispatcher delivers the destination's messages
+    whole: bool = True  # the caller may see what concerns all tenants of the destination
+    source: str = ""  # of a route that copies to the destination
+
+
+def words(request: pb.FindMessageRequest, answer: pb.FindMessageResponse, asked: AskedNode) -> Words:
+    """Returns the sentence and the remedy for an answer."""
+    receipt = f"{request.shard}/{request.sequence}"
+    match answer.fate:
+        case pb.MESSAGE_FATE_WAITING:
+            sentence, remedy = _waiting(receipt, answer)
+        case pb.MESSAGE_FATE_LEASED:
+            sentence, remedy = _leased(receipt, answer)
+        case pb.MESSAGE_FATE_DEAD_LETTER:
+            sentence, remedy = _dead_letter(receipt, request, answer)
+        case pb.MESSAGE_FATE_COPYING | pb.MESSAGE_FATE_COPIED:
+            sentence, remedy = _routed(receipt, request, answer)
+        case pb.MESSAGE_FATE_GONE:
+            sentence, remedy = _gone(receipt, request, answer, asked)
+        case pb.MESSAGE_FATE_NEVER_STORED:
+            sentence, remedy = _never_stored(receipt, request, asked)
+        case pb.MESSAGE_FATE_REPETITION:
+            return ("The producer had sent this message before, and it was stored then. The receipt is for the repetition, which was not "
+                    "stored again.", f"look for the message itself: {_looks(request, request.destination)}")
+        case pb.MESSAGE_FATE_NO_QUORUM:
+            sentence = f"Shard {request.shard} has no leader, as a majority of its replicas is not up. Its messages are safe and wait."
+            remedy = "see which nodes to start: spillway cluster status"
+        case _:
+            sentence = (f"Message {receipt} was not found in time: {printable(request.destination)} has too many queues in that shard to "
+                        "look through them all.")
+            remedy = f"say whose it is: spillway find {_queue_of(request, request.destination)} --receipt {receipt}"
+
+    if request.duplicate:
+        sentence = f"This message was not stored, as one with its dedup_id was there before. The receipt is for the earlier one. {sentence}"
+    return sentence, remedy
+
+
+# Messages that still exist
+
+
+def _waiting(receipt: str, answer: pb.FindMessageResponse) -> Words:
+    sentence = f"Message {receipt} waits in its queue{_behind(answer)}."
+    if answer.ahead and answer.HasField("deliver_time"):  # for the first message, the explanation says this
+        sentence += f" It is not to be delivered before {moment(answer.deliver_time.ToMilliseconds())}."
+    why = answer.explanation.sentence
+    return f"{sentence} {why[:1].upper()}{why[1:]}", answer.explanation.remedy
+
+
+def _leased(receipt: str, answer: pb.FindMessageResponse) -> Words:
+    who = f"'{printable(answer.consumer)}'" if answer.consumer else "a consumer"
+    sentence = (f"Message {receipt} is being delivered{_behind(answer)}: {who} has leased it until "
+                f"{moment(answer.lease_end_time.ToMilliseconds())}, unless the lease is extended.")
+    if answer.attempts:
+        sentence += f" It has failed {counted(answer.attempts, 'time')} before{_because(answer.reason)}."
+    return sentence, "if that consumer hangs, restart it; others get the message once the lease has ended"
+
+
+def _dead_letter(receipt: str, request: pb.FindMessageRequest, answer: pb.FindMessageResponse) -> Words:
+    attempts = f", after {counted(answer.attempts, 'attempt')}" if answer.attempts else ""
+    return (f"Message {receipt} could not be delivered{_because(answer.reason)}. It has been a dead letter since "
+            f"{moment(answer.dead_time.ToMilliseconds())}{attempts}.",
+            "correct what made it fail, then put back the dead letters of its queue: spillway dead-letter redrive "
+            f"{_typed(request.destination, answer.tenant, answer.key)}")
+
+
+def _behind(answer: pb.FindMessageResponse) -> str:
+    return f", behind {'more than ' if answer.ahead_incomplete else ''}{counted(answer.ahead, 'other')}" if answer.ahead else ""
+
+
+def _because(reason: str) -> str:
+    return f" ({printable(reason)})" if reason else ""
+
+
+# Messages that are gone
+
+
+def _routed(receipt: str, request: pb.FindMessageRequest, answer: pb.FindMessageResponse) -> Words:
+    source = printable(request.destination)
+    targets = [name for name in answer.targets if name not in answer.targets_left_out]
+    to = f": {_names(targets)}" if targets else ""
+    without = (f" There may be no copy for {_names(answer.targets_left_out)}, where messages were left out: over budget, or as a filter "
+               "failed." if answer.targets_left_out else "")
+    if answer.fate == pb.MESSAGE_FATE_COPYING:
+        return (f"Message {receipt} is still being copied to the targets of the route of '{source}'{to}.{without}",
+                "if that lasts, see what is wrong: spillway cluster status")
+    looks = "; ".join(_looks(request, name) for name in targets[:TARGETS_MAX])
+    return (f"The route of '{source}' has copied message {receipt} to each target whose filter took it{to}.{without} Copies have the same "
+            "tenant, key and id, and another sequence.", f"look for the copy: {looks}" if looks else "")
+
+
+def _gone(receipt: str, request: pb.FindMessageRequest, answer: pb.FindMessageResponse, asked: AskedNode) -> Words:
+    kinds = {way.kind for way in answer.ways_out}
+    if not asked.whole:
+        sentence = f"Message {receipt} is no longer there: a consumer has acknowledged it, or it was removed."
+    elif kinds == {pb.WAY_OUT_KIND_ACKNOWLEDGED}:
+        sentence = f"Message {receipt} was delivered: a consumer has acknowledged it."
+    else:
+        known = ", ".join(f"{way.messages} {_WAYS.get(way.kind, 'removed')}" for way in answer.ways_out)
+        sentence = (f"Message {receipt} is no longer there. It is one of the messages that have left "
+                    f"{printable(request.destination)} in shard {request.shard}: {known}.")
+    remedies = [f"look for the header Spillway-Sequence: {request.sequence} in the log of its receiver" if asked.http else
+                f"look for sequence {request.sequence} in the log of its consumer"]
+    if kinds & _PURGES:
+        remedies.append("the nodes' audit log says who purged what")
+    return sentence, "; ".join((*remedies, *_elsewhere(receipt, request, asked)))
+
+
+def _never_stored(receipt: str, request: pb.FindMessageRequest, asked: AskedNode) -> Words:
+    destination = printable(request.destination)
+    other_cluster = "ask the cluster that the producer sends to, with --address or --context"
+    if request.shard > asked.shards:
+        return f"The receipt {receipt} is for another cluster: this one has {counted(asked.shards, 'shard')}.", other_cluster
+    if asked.own_shard not in (0, request.shard):
+        queue = "/".join((destination, printable(request.tenant), printable(request.key)))
+        return (f"The receipt {receipt} is for another message: queue {queue} belongs to shard {asked.own_shard}.",
+                "; ".join(_elsewhere(receipt, request, asked)))
+    return (f"Shard {request.shard} has never had this message of {destination}. The receipt {receipt} is for another destination or "
+            "cluster.", "; ".join((other_cluster, *_elsewhere(receipt, request, asked))))
+
+
+def _elsewhere(receipt: str, request: pb.FindMessageRequest, asked: AskedNode) -> list[str]:
+    """Returns where the message may be if the caller is wrong about where it went."""
+    found = []
+    if request.HasField("key"):
+        what, scope = ("tenant or key", (request.destination,)) if asked.whole else ("the key", (request.destination, request.tenant))
+        found.append(f"if {what} may be wrong, leave that out: spillway find {_typed(*scope)} --receipt {receipt}")
+    if asked.source:
+        found.append(f"if it came by a route, the receipt is from there: spillway find {_typed(asked.source)} --receipt {receipt}")
+    return found
+
+
+def _names(names: Sequence[str]) -> str:
+    more = len(names) - NAMES_MAX
+    return ", ".join(map(printable, names[:NAMES_MAX])) + (f" and {counted(more, 'other')}" if more > 0 else "")
+
+
+# Commands
+
+
+def _looks(request: pb.FindMessageRequest, destination: str) -> str:
+    """Returns commands that show the queue and the dead letters where a message without a known sequence may be."""
+    scope = (destination, request.tenant) if request.HasField("tenant") else (destination,)
+    return f"spillway peek {_queue_of(request, destination)}; spillway dead-letter list {_typed(*scope)}"
+
+
+def _queue_of(request: pb.FindMessageRequest, destination: str) -> str:
+    """Returns the message's queue as arguments of a command, with placeholders for what the caller did not say."""
+    if not request.HasField("tenant"):
+        return f"{_typed(destination)} TENANT KEY"
+    if not request.HasField("key"):
+        return f"{_typed(destination, request.tenant)} KEY"
+    return _typed(destination, request.tenant, request.key)
+
+
+def _typed(*names: str) -> str:
+    return command_words("\0".join(names).encode())

@@ -1,0 +1,1 @@
+"""Serves the calls that only other nodes make, on the peers' port."""

@@ -1,0 +1,69 @@
+"""Serves MemberService: lets nodes join the cluster. On the peers' port only."""
+from __future__ import annotations
+
+from typing import Any
+
+from spillway.broker.config import is_nowhere, split_address
+from spillway.broker.errors import ConfigError, RequestError
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.membership.feature_levels import Levels
+from spillway.broker.runtime.membership.joining import Joining, said_of
+from spillway.broker.runtime.peers.leaders import Leaders
+from spillway.broker.runtime.peers.links import Links
+from spillway.broker.runtime.peers.members import Members
+from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
+from spillway.broker.services.rpc.status import guard
+from spillway.cluster.raft.configuration import NODE_ID_LENGTH_MAX
+from spillway.peer.v1 import member_service_pb2 as pb
+from spillway.peer.v1 import member_service_pb2_grpc
+
+NAME_LENGTH_MAX = 63
+PASSED_ON = "spillway-passed-on"  # metadata of a call that another node passed on, so that nobody passes it on again
+
+
+class MemberService(member_service_pb2_grpc.MemberServiceServicer):
+    """Handles the call."""
+
+    def __init__(self, meta: MetaRuntime, members: Members, joining: Joining, levels: Levels, leaders: Leaders, links: Links) -> None:
+        self._meta = meta
+        self._cluster = members
+        self._joining = joining
+        self._levels = levels
+        self._leaders = leaders
+        self._links = links
+        guard(self, "Join")
+
+    async def Join(self, request: pb.JoinRequest, context: Any) -> pb.JoinResponse:
+        """See member_service.proto."""
+        _check(request)
+        if self._joining.knows(request):
+            return self._members()
+        self._levels.require_members()
+        leader = await self._leaders.find_meta()
+        passed_on = any(key == PASSED_ON for key, _ in context.invocation_metadata() or ())
+        if leader != self._leaders.own and not passed_on:
+            passed: pb.JoinResponse = await self._links.to(leader).member.Join(
+                request, timeout=CALL_SECONDS, metadata=((PASSED_ON, self._leaders.own),))
+            return passed
+        await self._joining.join(request)
+        return self._members()
+
+    def _members(self) -> pb.JoinResponse:
+        return pb.JoinResponse(members=map(said_of, self._meta.directory.members.values()), cluster_id=self._cluster.cluster_id)
+
+
+def _check(request: pb.JoinRequest) -> None:
+    member = request.member
+    if not 0 < len(member.node_id) <= NAME_LENGTH_MAX <= NODE_ID_LENGTH_MAX or not all(c.isalnum() or c in "-_." for c in member.node_id):
+        raise RequestError("node_id", f"is {member.node_id[:80]!r}; use 1 to {NAME_LENGTH_MAX} letters, digits, '-', '_' or '.'")
+    for name in ("peer_address", "client_address"):
+        try:
+            split_address(name, address := getattr(member, name))
+        except ConfigError as error:
+            raise RequestError(name, str(error)) from None
+        if is_nowhere(address):
+            raise RequestError(name, f"is {address}, where no other node reaches it; start it with "
+                               "--advertise peerhost:port/clienthost:port")
+    for name in ("zone", "host", "incarnation"):
+        if len(getattr(member, name)) > NAME_LENGTH_MAX:
+            raise RequestError(name, f"has {len(getattr(member, name))} characters; at most {NAME_LENGTH_MAX}")

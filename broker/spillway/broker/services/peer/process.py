@@ -1,0 +1,29 @@
+"""Serves ProcessService, for the other processes of this node. On the peers' port only."""
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from spillway.broker.runtime.membership.siblings import Siblings
+from spillway.broker.services.rpc.status import guard
+from spillway.peer.v1 import process_service_pb2 as pb
+from spillway.peer.v1 import process_service_pb2_grpc
+
+
+class ProcessService(process_service_pb2_grpc.ProcessServiceServicer):
+    """Handles the calls."""
+
+    def __init__(self, siblings: Siblings, samples: Callable[[str], Awaitable[dict[str, str]]] | None = None) -> None:
+        """`samples`: see Telemetry.samples; None if the node has no metrics."""
+        self._siblings = siblings
+        self._samples = samples
+        guard(self, "Follow")
+
+    async def Follow(self, requests: Any, context: Any) -> None:  # type: ignore[override]
+        """See process_service.proto."""
+        if (first := await anext(requests, None)) is not None:
+            await self._siblings.serve(first, requests, context.write)
+
+    async def Scrape(self, request: pb.ScrapeRequest, context: Any) -> pb.ScrapeResponse:
+        """See process_service.proto."""
+        return pb.ScrapeResponse(samples={} if self._samples is None else await self._samples(request.authorization))

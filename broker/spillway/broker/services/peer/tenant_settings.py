@@ -1,0 +1,33 @@
+"""Serves SettingsService, by which nodes follow the settings of tenants. On the peers' port only."""
+from __future__ import annotations
+
+from typing import Any
+
+from spillway.broker.core.settings import ALL_TRAITS
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.peers.tenant_cache import KnownSettings
+from spillway.broker.services.rpc.fields import check_destination, count
+from spillway.broker.services.rpc.status import guard
+from spillway.contract.limits import SHARDS_MAX
+from spillway.peer.v1 import settings_service_pb2 as pb
+from spillway.peer.v1.settings_service_pb2_grpc import SettingsServiceServicer
+
+
+class SettingsService(SettingsServiceServicer):
+    """Handles the calls."""
+
+    def __init__(self, known: KnownSettings, meta: MetaRuntime) -> None:
+        self._known = known
+        self._meta = meta
+        guard(self, "ReadSettings", "AddTraits")
+
+    async def ReadSettings(self, request: pb.ReadSettingsRequest, context: Any) -> pb.ReadSettingsResponse:
+        """See settings_service.proto."""
+        count("shards", sum(max(1, len(one.scopes)) for one in request.shards), SHARDS_MAX)
+        return self._known.answer(request)
+
+    async def AddTraits(self, request: pb.AddTraitsRequest, context: Any) -> pb.AddTraitsResponse:
+        """See settings_service.proto."""
+        check_destination("destination", request.destination)
+        await self._meta.add_traits(request.destination, count("traits", request.traits, ALL_TRAITS))
+        return pb.AddTraitsResponse()

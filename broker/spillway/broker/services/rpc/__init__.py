@@ -1,0 +1,1 @@
+"""What all handlers use: statuses, checks of fields, pages, the caller, and calls to leaders."""

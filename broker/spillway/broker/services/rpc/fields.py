@@ -1,0 +1,90 @@
+"""Checks names and durations that callers send. Every error names the field."""
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from google.protobuf.duration_pb2 import Duration
+from spillway.broker.errors import RequestError
+from spillway.contract.limits import NAME_BYTES_MAX, REASON_BYTES_MAX
+
+
+def check_name(field: str, name: str, empty: bool = False) -> None:
+    """Raises RequestError unless a text can be a name: up to 255 bytes, no control characters."""
+    if not name:
+        if empty:
+            return
+        raise RequestError(field, "must not be empty")
+    size = len(name.encode())
+    if size > NAME_BYTES_MAX:
+        raise RequestError(field, f"has {size} bytes; at most {NAME_BYTES_MAX}")
+    _check_characters(field, name)
+
+
+def _check_characters(field: str, text: str) -> None:
+    if text.isprintable():
+        return
+    for char in text:
+        if char < " " or "\x7f" <= char <= "\x9f":
+            raise RequestError(field, f"has the control character {char!r}")
+
+
+def check_destination(field: str, name: str) -> None:
+    """Raises RequestError unless a text can name a destination."""
+    check_name(field, name)
+    if "*" in name:
+        raise RequestError(field, "has a '*'; patterns are for Lease only")
+
+
+def check_reason(field: str, text: str) -> None:
+    """Raises RequestError unless a text can be a reason: up to REASON_BYTES_MAX bytes, no control characters."""
+    size = len(text.encode())
+    if size > REASON_BYTES_MAX:
+        raise RequestError(field, f"has {size} bytes; at most {REASON_BYTES_MAX}")
+    _check_characters(field, text)
+
+
+def duration_ms(field: str, duration: Duration, minimum: int, maximum: int) -> int:
+    """Returns a duration in whole milliseconds, rounded up. Raises RequestError if it is outside the limits, which are in milliseconds."""
+    if duration.seconds < 0 or duration.nanos < 0:
+        raise RequestError(field, "must not be negative")
+    value = duration.seconds * 1000 + -(-duration.nanos // 1_000_000)
+    if not minimum <= value <= maximum:
+        raise RequestError(field, f"is {value / 1000:.15g} s; it must be {minimum / 1000:g} s to {maximum / 1000:.15g} s")
+    return value
+
+
+def parse_etag(field: str, etag: str) -> int:
+    """Returns the revision that an etag stands for, or 0 if it is empty. Raises RequestError."""
+    if not etag:
+        return 0
+    if not (etag.isascii() and etag.isdigit() and len(etag) < 20 and int(etag)):
+        raise RequestError(field, f"{etag[:64]!r} is not an etag of this cluster")
+    return int(etag)
+
+
+def entry(field: str, key: str) -> str:
+    """Returns the path of an entry of a map."""
+    return f"{field}[{json.dumps(key if len(key) <= 255 else key[:64] + '…', ensure_ascii=False)}]"
+
+
+def count(field: str, value: int, most: int, least: int = 0) -> int:
+    if not least <= value <= most:
+        raise RequestError(field, f"is {value}; at {f'most {most}' if value > most else f'least {least}'}")
+    return value
+
+
+def number(field: str, value: float, least: float, most: float, or_zero: str = "") -> float:
+    if not least <= value <= most:  # also refuses NaN
+        raise RequestError(field, f"is {value:g}; it must be {least:g} to {most:.15g}{or_zero}")
+    return value
+
+
+def number_or(field: str, value: float, least: float, most: float, default: float) -> float:
+    """Returns a number, or the default if it is 0."""
+    return number(field, value, least, most, f", or 0 for {default:g}" if default else ", or 0") if value else default
+
+
+def duration(field: str, message: Any, name: str, least: int, most: int, default: int) -> int:
+    """Returns a duration of a message in milliseconds, or the default if it is not set."""
+    return duration_ms(f"{field}.{name}", getattr(message, name), least, most) if message.HasField(name) else default

@@ -1,0 +1,148 @@
+"""Changes what the meta group knows. Any node takes such a call, and the group's leader makes the change.
+
+A caller finds its change at the node that it asked, though followers learn of changes a moment later than the leader.
+"""
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from typing import Any, Protocol, TypeVar
+
+import grpc
+from spillway.broker.core.directory import Destination, destination
+from spillway.broker.core.policy import Policy
+from spillway.broker.errors import AlreadyExists, NotFound, RequestError, Unavailable
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.peers.leaders import POLL_SECONDS, WAIT_SECONDS, Leaders
+from spillway.broker.runtime.peers.links import Links, PeerLink
+from spillway.broker.services.rpc.fields import check_destination, check_name
+from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
+from spillway.v1 import admin_service_pb2 as pb
+
+INDEX = "spillway-meta-index"  # trailing metadata between nodes: the index in the meta group's log by which a change is applied
+BEHIND_SECONDS = 1.0  # how long an answer waits for this node to learn of the change
+BEHIND_POLL_SECONDS = 0.01
+
+Answer = TypeVar("Answer", covariant=True)
+
+
+class Asked(Protocol[Answer]):
+    """A call to another node, as grpc.aio returns it."""
+
+    def __await__(self) -> Any: ...
+
+    def trailing_metadata(self) -> Awaitable[Any]:
+        """Returns the metadata that followed the answer."""
+
+
+class MetaLeader:
+    """Finds the leader of the meta group, and has it make changes."""
+
+    def __init__(self, meta: MetaRuntime, leaders: Leaders, links: Links, peer: bool) -> None:
+        """With `peer`, the calls come from other nodes."""
+        self.meta = meta
+        self.peer = peer
+        self._leaders = leaders
+        self._links = links
+
+    async def link(self) -> PeerLink | None:
+        """Returns the link to the leader, or None if this node leads. Raises Unavailable if there is no leader. Also does so if another
+        node calls and this one does not lead."""
+        leader = await self._leaders.find_meta()
+        if leader == self._leaders.own:
+            return None
+        if self.peer:
+            raise Unavailable("this node does not lead the meta group", leader)
+        return self._links.to(leader)
+
+    async def stub(self) -> Any:
+        """Returns the leader's AdminService, or None if it is this node. Raises as `link`."""
+        link = await self.link()
+        return None if link is None else link.admin
+
+    async def make(self, call: Asked[Answer]) -> Answer:
+        """Returns the leader's answer to a change, once this node knows of the change, too. Waits no longer than BEHIND_SECONDS for that.
+        Raises grpc.aio.AioRpcError."""
+        answer: Answer = await call
+        index = next((int(value) for key, value in await call.trailing_metadata() or () if key == INDEX), 0)
+        deadline = asyncio.get_running_loop().time() + BEHIND_SECONDS
+        while self.meta.applied_index < index:
+            if asyncio.get_running_loop().time() > deadline:
+                break
+            await asyncio.sleep(BEHIND_POLL_SECONDS)
+        return answer
+
+    def made(self, context: Any) -> None:
+        """Call this when this node has made a change. If another node asked for it, this tells that node which entry to wait for."""
+        if self.peer:
+            context.set_trailing_metadata(((INDEX, str(self.meta.applied_index)),))
+
+    # Destinations
+
+    async def known(self, field: str, name: str) -> Destination:
+        """Returns a destination. If this node does not know it, asks the meta group's leader: only the leader can tell that it does not
+        exist, as this node may not have heard yet what another one told the caller. Raises RequestError, NotFound, Unavailable, or what the
+        leader answers."""
+        check_destination(field, name)
+        deadline = asyncio.get_running_loop().time() + CALL_SECONDS
+        while (known := self.meta.get(name)) is None:
+            if asyncio.get_running_loop().time() > deadline:
+                raise Unavailable("this node has not caught up with the meta group")
+
+            stub = await self.stub()
+            if stub is None:
+                if self.meta.get(name) is None:
+                    raise NotFound(field, f"destination {name!r} does not exist")
+                continue
+
+            try:
+                await stub.GetDestination(pb.GetDestinationRequest(name=name), timeout=CALL_SECONDS)
+            except grpc.aio.AioRpcError as error:
+                if error.code() is grpc.StatusCode.NOT_FOUND:
+                    raise NotFound(field, f"destination {name!r} does not exist") from None
+                if error.code() is not grpc.StatusCode.UNAVAILABLE:
+                    raise
+            await asyncio.sleep(POLL_SECONDS)
+        return known
+
+    async def check_scope(self, destination: str, tenant: str | None = None, key: str | None = None) -> None:
+        """Checks the names of a destination, a tenant or a queue, and whether the destination exists. Raises as `known`."""
+        check_destination("destination", destination)
+        if tenant is not None:
+            check_name("tenant", tenant, empty=True)
+        if key is not None:
+            check_name("key", key, empty=True)
+            if tenant is None:
+                raise RequestError("tenant", "is needed with a key")
+        if not self.peer:
+            await self.known("destination", destination)
+
+    async def ensure_destination(self, name: str) -> Destination | None:
+        """Returns a destination once this node knows it, and creates it with defaults if it does not exist. Returns None if the name turns
+        out to be the source of a route. Raises Unavailable or RequestError."""
+        deadline = asyncio.get_running_loop().time() + WAIT_SECONDS
+        while True:
+            known = self.meta.get(name)
+            if known is not None or name in self.meta.directory.routes:
+                return known
+
+            try:
+                leader = self._leaders.of_meta()
+                if leader == self._leaders.own:
+                    return await self.meta.put(destination(name, Policy()), create=True, replace=False, etag=0)
+                await self._links.to(leader).admin.CreateDestination(
+                    pb.CreateDestinationRequest(destination=pb.Destination(name=name)), timeout=WAIT_SECONDS)
+            except AlreadyExists:
+                pass
+            except grpc.aio.AioRpcError as error:
+                if error.code() is grpc.StatusCode.INVALID_ARGUMENT:
+                    raise RequestError("destination.name", error.details() or "refused") from None
+                if error.code() is not grpc.StatusCode.ALREADY_EXISTS and asyncio.get_running_loop().time() > deadline:
+                    raise Unavailable(f"the meta group's leader does not answer: {error.details()}") from None
+            except Unavailable:
+                if asyncio.get_running_loop().time() > deadline:
+                    raise
+
+            if asyncio.get_running_loop().time() > deadline:
+                raise Unavailable("this node has not caught up with the meta group")
+            await asyncio.sleep(POLL_SECONDS)

@@ -1,0 +1,59 @@
+"""Shows callers only those marked parts of errors and explanations that their token covers; see `core.covered`."""
+from __future__ import annotations
+
+from typing import Any
+
+from google.protobuf.message import Message
+from google.rpc import error_details_pb2, status_pb2
+from spillway.broker.core.covered import SOME, told
+from spillway.broker.services.rpc.principal import current
+
+STATUS_KEY = "grpc-status-details-bin"  # where gRPC has the google.rpc.Status of an error
+
+
+def sees(destination: str, tenant: str) -> bool:
+    """Returns whether the caller's token covers a destination and tenant."""
+    grants = current().grants
+    return grants is None or (grants.touches(destination) if tenant == SOME else grants.sees(destination, tenant))
+
+
+def tell(text: str) -> str:
+    """Returns a text as the caller may read it."""
+    return told(text, sees)
+
+
+def tell_all(message: Message) -> None:
+    """Resolves the marks in the text fields of a message, in place. Nested messages stay as they are."""
+    for field, value in message.ListFields():
+        if isinstance(value, str):
+            setattr(message, field.name, tell(value))
+
+
+class ClientContext:
+    """Wraps gRPC's context for handlers that serve clients. Errors go out as the caller may read them."""
+
+    def __init__(self, context: Any) -> None:
+        self._context = context
+        self.write = context.write  # looked up once, as streams call it for every message
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._context, name)
+
+    async def abort(self, code: Any, details: str = "", trailing_metadata: Any = ()) -> None:
+        """Ends the call with an error that the caller may read."""
+        if "\x01" in details:
+            trailing_metadata = tuple((key, _status(value) if key == STATUS_KEY else value) for key, value in trailing_metadata)
+        await self._context.abort(code, tell(details), trailing_metadata)
+
+
+def _status(data: bytes) -> bytes:
+    status = status_pb2.Status.FromString(data)
+    status.message = tell(status.message)
+    for detail in status.details:
+        bad = error_details_pb2.BadRequest()
+        if detail.Unpack(bad):
+            for violation in bad.field_violations:
+                violation.description = tell(violation.description)
+            detail.Pack(bad)
+    rewritten: bytes = status.SerializeToString()
+    return rewritten

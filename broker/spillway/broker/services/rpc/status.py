@@ -1,0 +1,119 @@
+"""Turns errors into gRPC statuses. This is the only table for that, and the only place where errors of handlers end.
+
+Details follow google.rpc: ErrorInfo is always there, BadRequest names a field, and RetryInfo comes where a retry makes sense.
+"""
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from typing import Any, NoReturn
+
+import grpc
+from google.protobuf import any_pb2
+from google.rpc import error_details_pb2, status_pb2
+from grpc_status import rpc_status
+from spillway.broker import errors as e
+from spillway.broker.services.rpc.redaction import STATUS_KEY
+from spillway.contract.items import STATUS_OF_ITEM
+from spillway.v1.message_pb2 import ItemError
+
+DOMAIN = "spillway"
+_CODES: list[tuple[type[e.BrokerError], grpc.StatusCode, str]] = [  # the first kind that fits counts
+    (e.NotFound, grpc.StatusCode.NOT_FOUND, "NOT_FOUND"),
+    (e.AlreadyExists, grpc.StatusCode.ALREADY_EXISTS, "ALREADY_EXISTS"),
+    (e.EtagMismatch, grpc.StatusCode.ABORTED, "ETAG_MISMATCH"),
+    (e.LeaseEnded, grpc.StatusCode.FAILED_PRECONDITION, "STALE_TOKEN"),
+    (e.RequestError, grpc.StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT"),
+    (e.Unauthenticated, grpc.StatusCode.UNAUTHENTICATED, "UNAUTHENTICATED"),
+    (e.PermissionDenied, grpc.StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED"),
+    (e.TooMuch, grpc.StatusCode.RESOURCE_EXHAUSTED, "OVER_LIMIT"),
+    (e.Unavailable, grpc.StatusCode.UNAVAILABLE, "UNAVAILABLE"),
+]
+
+
+def error_of_item(item: ItemError) -> e.BrokerError:
+    """Returns the error with which a whole call fails because of one item."""
+    status = STATUS_OF_ITEM.get(item.code)
+    kind = next((kind for kind, code, _ in _CODES if code.name == status), e.BrokerError)
+    if issubclass(kind, e.RequestError):
+        return kind(item.field, item.description)
+    return kind(f"{item.field}: {item.description}")
+
+
+def status_of(error: Exception) -> status_pb2.Status:
+    """Returns the google.rpc.Status of an error. An error that is not in the table becomes INTERNAL without details."""
+    for kind, code, reason in _CODES:
+        if isinstance(error, kind):
+            break
+    else:
+        return status_pb2.Status(code=grpc.StatusCode.INTERNAL.value[0], message="internal error; see the node's log")
+
+    info = error_details_pb2.ErrorInfo(reason=reason, domain=DOMAIN)
+    details: list[Any] = [info]
+
+    if isinstance(error, e.RequestError):
+        info.metadata["field"] = error.field
+        details.append(error_details_pb2.BadRequest(field_violations=[
+            error_details_pb2.BadRequest.FieldViolation(field=error.field, description=error.description)]))
+    if isinstance(error, e.Unavailable):
+        if error.leader:
+            info.metadata["leader"] = error.leader
+        retry = error_details_pb2.RetryInfo()
+        retry.retry_delay.FromMilliseconds(100)
+        details.append(retry)
+    if isinstance(error, e.TooMuch):
+        retry = error_details_pb2.RetryInfo()
+        retry.retry_delay.FromMilliseconds(int(error.retry_seconds * 1000))
+        details.append(retry)
+
+    status = status_pb2.Status(code=code.value[0], message=str(error))
+    for detail in details:
+        packed = any_pb2.Any()
+        packed.Pack(detail)
+        status.details.append(packed)
+    return status
+
+
+async def abort(context: Any, error: Exception) -> NoReturn:
+    """Ends the call with the error's status."""
+    status = rpc_status.to_status(status_of(error))
+    await context.abort(status.code, status.details, status.trailing_metadata)
+    raise AssertionError("abort returned")
+
+
+async def pass_on(context: Any, error: Exception) -> NoReturn:
+    """Ends the call with the error's status. If the error is another node's answer, passes it on with its details."""
+    if isinstance(error, grpc.aio.AioRpcError) and error.code() is grpc.StatusCode.UNAVAILABLE and not any(
+            key == STATUS_KEY for key, _ in error.trailing_metadata() or ()):
+        error = e.Unavailable("another node does not answer; ask again")  # gRPC's own words help nobody, and name the peers' port
+    if isinstance(error, grpc.aio.AioRpcError):
+        await context.abort(error.code(), error.details() or "", tuple(error.trailing_metadata() or ()))
+        raise AssertionError("abort returned")
+    await abort(context, error)
+
+
+def guard(servicer: object, *calls: str) -> None:
+    """Wraps the named handlers of a servicer, so that their errors end calls with the right status."""
+    for call in calls:
+        setattr(servicer, call, answering(getattr(servicer, call)))
+
+
+def answering(handler: Any) -> Any:
+    """Returns the handler of a call, wrapped so that its errors end the call with their status. It may return one answer or a stream."""
+    if inspect.isasyncgenfunction(handler):
+        async def answers(request: Any, context: Any) -> AsyncIterator[Any]:
+            try:
+                async with aclosing(handler(request, context)) as running:
+                    async for one in running:
+                        yield one
+            except (e.BrokerError, grpc.aio.AioRpcError) as error:
+                await pass_on(context, error)
+        return answers
+
+    async def answer(request: Any, context: Any) -> Any:
+        try:
+            return await handler(request, context)
+        except (e.BrokerError, grpc.aio.AioRpcError) as error:
+            await pass_on(context, error)
+    return answer
