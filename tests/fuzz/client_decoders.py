@@ -509,7 +509,7 @@ def decoders() -> list[Decoder]:
                 ("spillway.contract.backup", "spillway.contract.snapshot")),
         Decoder("receiver-address", plain(_address), (), (
             b"93.184.216.34", b"2606:2800:220:1:248:1893:25c8:1946", b"fe80::1%eth0", b"::ffff:10.0.0.1"),
-                ("spillway.contract.addresses",)),
+                ("spillway.contract.http.addresses",)),
         Decoder("signing-secret", plain(_secret), (ValueError,), (b"whsec_" + b"AAAA" * 8, b"whsec_" + b"b" * 43 + b"="),
                 (dispatcher + "signing",)),
     ]

@@ -49,8 +49,8 @@ from spillway.broker.core.policy import (
     dead_reason,
     park_ms,
 )
-from spillway.broker.core.settings import Settings
 from spillway.broker.core.shard import Shard
+from spillway.broker.core.tenant_settings import Settings
 from spillway.broker.core.view import Checkpoint, MemoryView
 from spillway.broker.runtime.base.lease_frames import run_parts
 from spillway.broker.services.admin.convert.destination import destination_proto

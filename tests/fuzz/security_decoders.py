@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 from spillway.broker.core import directory as d
 from spillway.broker.core.access import ADMIN, LEASE, PRODUCE, Grants, Scope, Token
 from spillway.broker.errors import ConfigError, RequestError, Unauthenticated
-from spillway.broker.native_log import explained
+from spillway.broker.library_logs import explained
 from spillway.broker.services.admin.tokens import parse_token, token_proto
 from spillway.broker.services.auth.jwt import Keys, scopes_of
 from spillway.broker.services.rpc.principal import AdminFile, Authenticator, digest_of
@@ -126,5 +126,5 @@ def decoders() -> list[Decoder]:
         Decoder("key-set", _jwks, (ConfigError, Unauthenticated), (JWKS,), (services + "jwt",)),
         Decoder("line-of-grpc", plain(_line), (), (
             b"I1129 02:47:18.9 30703 ssl_transport_security.cc:2563] Handshake failed with error SSL_ERROR_SSL: error:1000007d:SSL "
-            b"routines:OPENSSL_internal:CERTIFICATE_VERIFY_FAILED: certificate has expired",), ("spillway.broker.native_log",)),
+            b"routines:OPENSSL_internal:CERTIFICATE_VERIFY_FAILED: certificate has expired",), ("spillway.broker.library_logs",)),
     ]

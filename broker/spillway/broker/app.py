@@ -10,12 +10,14 @@ import time
 import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
-from spillway.broker import descriptors
+from spillway.broker import file_descriptors
 from spillway.broker.config import NodeConfig, members_of, meta_founders
 from spillway.broker.core import features
+from spillway.broker.data_layout import check_stores, folder_of
 from spillway.broker.datadir import claim, format_of, raise_format
 from spillway.broker.errors import ConfigError, Unavailable
-from spillway.broker.layout import check_stores, folder_of
+from spillway.broker.metrics.collect import Collector
+from spillway.broker.metrics.exporters import Telemetry
 from spillway.broker.ports import check_free
 from spillway.broker.probes import unready_of
 from spillway.broker.runtime.jobs.incident_events import Events
@@ -35,8 +37,6 @@ from spillway.broker.services.peer.tenant_settings import SettingsService
 from spillway.broker.services.rpc.parsing import ParseErrors
 from spillway.broker.services.rpc.principal import TOKEN_CHARACTERS_MAX, AdminFile, Authenticator, Limits
 from spillway.broker.serving import admin_service, cluster_service, explain_of, intake_of, member_service, queue_service, simple_service
-from spillway.broker.telemetry.collect import Collector
-from spillway.broker.telemetry.telemetry import Telemetry
 from spillway.cluster.errors import StorageFailed, StoreRefused
 from spillway.cluster.placement import place
 from spillway.cluster.raft.host import RaftHost
@@ -158,7 +158,8 @@ class App:
         self._sessions = Sessions(authenticator, time.time)
         node.meta.tokens_changed = self._sessions.recheck
 
-        self.server = grpc.aio.server(options=[*CLIENT_OPTIONS, descriptors.at_most(descriptors.client_connections_max())], interceptors=[
+        connections_max = file_descriptors.at_most(file_descriptors.client_connections_max())
+        self.server = grpc.aio.server(options=[*CLIENT_OPTIONS, connections_max], interceptors=[
             Admission(node.freshness, config.auth == "tokens"),
             Authenticate(authenticator, self._sessions, quotas, audit), ParseErrors(), Authorize(audit)])
         named = [PeerNames(node.members)] if self.peer_tls else []
@@ -273,7 +274,7 @@ class App:
         if clients:
             _bind("listen", address_of(self.config.listen, self.process.number), self.server, self.tls)
         _bind("peer_listen", address_of(self.config.peer_listen, self.process.number), self.peer_server, self.peer_tls)
-        self._watching = [asyncio.create_task(work) for work in (self._follow_files(), descriptors.watch())]
+        self._watching = [asyncio.create_task(work) for work in (self._follow_files(), file_descriptors.watch())]
 
         if self.telemetry is not None:
             certificates = {"clients": self.tls, "nodes": self.peer_tls}

@@ -16,11 +16,11 @@ from spillway.broker.core.directory import NODES_MAX
 from spillway.broker.errors import ConfigError
 from spillway.cluster.exports import SNAPSHOT_BYTES_PER_SECOND
 from spillway.cluster.raft.configuration import VOTERS_MAX
+from spillway.contract.files.text import parse_toml, text_of
 from spillway.contract.limits import PAYLOAD_BYTES_CEILING, PAYLOAD_BYTES_MAX, SHARDS_MAX
 from spillway.contract.processes import PORT_STEP, PROCESSES_MAX
 from spillway.contract.telemetry.endpoint import is_http
 from spillway.contract.telemetry.logs import FORMATS
-from spillway.contract.text_files import parse_toml, text_of
 
 
 class NodeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

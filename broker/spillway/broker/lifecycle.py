@@ -16,14 +16,14 @@ from functools import partial
 from typing import Any
 
 import msgspec
-from spillway.broker import datadir, layout
+from spillway.broker import data_layout, datadir
 from spillway.broker.app import App
+from spillway.broker.banner import greet
 from spillway.broker.companions import Companions
 from spillway.broker.config import NodeConfig, check_ports
 from spillway.broker.core import features
 from spillway.broker.errors import ConfigError, DataDirError
 from spillway.broker.exit_codes import EXIT_CONFIG, EXIT_DATA, EXIT_REMOVED
-from spillway.broker.greeting import greet
 from spillway.broker.ports import check_free
 from spillway.broker.probes import LIVENESS, NodeProbes, Probes, ProbeServer
 from spillway.broker.shard_count import with_shards
@@ -50,10 +50,10 @@ def run_alone(config: NodeConfig, shards_named: bool, companions: Companions | N
     async def main() -> int:
         probes = Probes()
         # This comes before the stores are opened: a node that still reads a long log then answers that it has not started.
-        with ProbeServer(probes, config.probe_listen) if config.probe_listen else nullcontext(), layout.locked(config):
+        with ProbeServer(probes, config.probe_listen) if config.probe_listen else nullcontext(), data_layout.locked(config):
             complete, _ = await with_shards(config, shards_named)
-            probes.reset(started=layout.processes_in(complete) > 1)  # see NodeProbes.prepares
-            layout.divide(complete, 1)
+            probes.reset(started=data_layout.processes_in(complete) > 1)  # see NodeProbes.prepares
+            data_layout.divide(complete, 1)
             await _serve(complete, ONLY, probes, lambda: True, companions)
         return 0
 
@@ -71,7 +71,7 @@ def run_supervised(config: NodeConfig, shards_named: bool, wanted: int, begin: C
         return _exit_code(work)
 
     try:
-        with layout.locked(config):
+        with data_layout.locked(config):
             prepare = partial(_prepare, config, shards_named, wanted, probes)
             jobs = [Job("the process that prepares the stores", partial(main, None, prepare), partial(_hangs, probes.of[0]), once=True)]
             if config.probe_listen:
@@ -80,7 +80,7 @@ def run_supervised(config: NodeConfig, shards_named: bool, wanted: int, begin: C
 
             if supervisor.code is None:
                 config = msgspec.structs.replace(config, shards=datadir.shards_in(config))
-                count = layout.processes_in(config)
+                count = data_layout.processes_in(config)
                 probes.begin(count)
                 jobs = []
                 for number, own in enumerate(probes.of[:count]):
@@ -133,20 +133,20 @@ async def _prepare(config: NodeConfig, shards_named: bool, wanted: int, probes: 
         for setting in ("listen", "peer_listen"):
             check_free(f"{setting} of process {number}" if number else setting, address_of(getattr(config, setting), number))
 
-    if not layout.divisible(config):
+    if not data_layout.divisible(config):
         log.info("this node starts its %d processes once its cluster has formed", count)
         app = App(config, shards_of_older=shards_of_older)
         if await _run(app, probes.of[0], partial(_await_level, app), clients=False):
             return EXIT_REMOVED if app.removed else 0
         for number in STOPS:
             signal.signal(number, signal.SIG_DFL)
-        if not layout.divisible(config):
+        if not data_layout.divisible(config):
             log.warning("this node runs one process instead of %d, as its cluster is below feature level %d: upgrade every node, then "
                         "restart this one", count, features.PROCESSES)
             return 0
 
     probes.prepares()
-    layout.divide(config, count)
+    data_layout.divide(config, count)
     return 0
 
 

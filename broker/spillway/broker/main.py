@@ -14,11 +14,11 @@ import msgspec
 from spillway.broker import WHY_INTERPRETED
 from spillway.broker.companions import Companions, Wishes, add_arguments, plan
 from spillway.broker.config import NodeConfig, complete, given, load, parser, settings
-from spillway.broker.cores import processes_of
-from spillway.broker.descriptors import allow_files
+from spillway.broker.cpu_count import processes_of
 from spillway.broker.errors import BrokerError
 from spillway.broker.exit_codes import EXIT_CONFIG, EXIT_DATA
-from spillway.broker.native_log import ask_for_reasons, is_worth_logging, sort_out
+from spillway.broker.file_descriptors import allow_files
+from spillway.broker.library_logs import ask_for_reasons, is_worth_logging, sort_out
 from spillway.broker.restore import check, restore_into
 from spillway.cluster.errors import ClusterError
 from spillway.contract.backup import BackupInvalid, read_manifest

@@ -18,7 +18,7 @@ from types import ModuleType
 import spillway
 
 _PACKAGES = {
-    "broker.core": "gates producers queue rows scopes",
+    "broker.core": "gates producers queue rows subjects",
     "broker.core.scheduler": "background demands flows index limits names scheduler",
     "broker.core.shard": "effects intake leases queues shard usage",
     "broker.runtime.base": "calls lease_buffers lease_frames",

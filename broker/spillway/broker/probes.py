@@ -31,8 +31,8 @@ from typing import Protocol
 import grpc
 from grpc_health.v1 import health_pb2
 from spillway.broker.config import split_address
-from spillway.broker.descriptors import at_most, probe_connections_max
 from spillway.broker.errors import ConfigError
+from spillway.broker.file_descriptors import at_most, probe_connections_max
 from spillway.broker.ports import check_free
 
 log = logging.getLogger(__name__)

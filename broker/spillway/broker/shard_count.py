@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 import grpc
 import msgspec
-from spillway.broker import datadir, layout
+from spillway.broker import data_layout, datadir
 from spillway.broker.config import NodeConfig, members_of
 from spillway.broker.core import features
-from spillway.broker.cores import processes_of
+from spillway.broker.cpu_count import processes_of
 from spillway.broker.errors import DataDirError, Unavailable
 from spillway.broker.runtime.peers.links import channel_at
 from spillway.broker.security import peers_tls
@@ -54,7 +54,7 @@ async def with_shards(config: NodeConfig, named: bool) -> Found:
 def _is_unused(config: NodeConfig) -> bool:
     """Returns whether a directory's number may still change, as after a cluster has refused it."""
     path = datadir.claim(config)
-    return datadir.format_of(path) == features.LEVEL_MIN and (path / "log").exists() and not layout.has_taken_part(config)
+    return datadir.format_of(path) == features.LEVEL_MIN and (path / "log").exists() and not data_layout.has_taken_part(config)
 
 
 async def _of_cluster(config: NodeConfig) -> int:

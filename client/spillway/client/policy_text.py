@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from spillway.client.errors import InvalidArgument
-from spillway.contract.text_files import parse_json, parse_toml, text_of
+from spillway.contract.files.text import parse_json, parse_toml, text_of
 
 _JSON = re.compile(r"\s*(\[\s*)?\{")  # no TOML begins like this
 _BESIDE = {"next_page_token", "nextPageToken", "warnings", "others", "complete"}  # further fields of responses

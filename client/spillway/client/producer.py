@@ -40,7 +40,7 @@ from spillway.client.sequencing import Entry, Refusal, Track
 from spillway.client.streams import Batch, BatchStream, check_answer
 from spillway.client.topology import Router, Topology
 from spillway.contract.ids import SUFFIX_BYTES, unique_id
-from spillway.contract.items import behind
+from spillway.contract.item_errors import behind
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX, PRODUCER_ID_BYTES_MAX, RECORDS_PER_REQUEST_MAX
 from spillway.v1 import queue_service_pb2 as pb
 

@@ -12,8 +12,8 @@ import grpc
 from spillway.client import forks
 from spillway.client.addresses import is_loopback, is_near
 from spillway.client.errors import InvalidArgument, wrong_type
-from spillway.contract.files import stamp_of
-from spillway.contract.text_files import text_of
+from spillway.contract.files.changes import stamp_of
+from spillway.contract.files.text import text_of
 
 log = logging.getLogger("spillway.client")
 

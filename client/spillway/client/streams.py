@@ -14,7 +14,7 @@ import grpc
 from spillway.client.connection import Health, answers
 from spillway.client.errors import InternalError, SpillwayError, Unavailable, from_rpc_error
 from spillway.client.retry import is_final
-from spillway.contract.answers import WATCH_SECONDS, InFlight
+from spillway.contract.in_flight import WATCH_SECONDS, InFlight
 from spillway.v1.message_pb2 import ItemError
 
 log = logging.getLogger("spillway.client")

@@ -13,9 +13,9 @@ from unittest.mock import patch
 from msgspec.structs import replace
 from spillway.broker.core.entry import Option
 from spillway.broker.core.queue import Queue
-from spillway.broker.core.settings import UNSET
 from spillway.broker.core.shard import Shard
 from spillway.broker.core.shard.leases import Leases
+from spillway.broker.core.tenant_settings import UNSET
 from spillway.broker.runtime.base.calls import Batch
 from spillway.broker.runtime.base.lease_frames import run_parts
 from spillway.broker.runtime.jobs.backup import Backups

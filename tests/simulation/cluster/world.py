@@ -16,8 +16,8 @@ from typing import Any
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core.features import PROCESSES
 from spillway.broker.core.outbox import OUTBOX
-from spillway.broker.core.scopes import destination_of
 from spillway.broker.core.shard.kept import REPLAYED
+from spillway.broker.core.subjects import destination_of
 from spillway.broker.runtime.leasing import pacing
 from spillway.broker.services.traffic import produce
 from spillway.cluster.placement import place

@@ -8,10 +8,10 @@ from types import SimpleNamespace
 from typing import Any
 
 from spillway.broker.config import NodeConfig
-from spillway.broker.core.covered import told
 from spillway.broker.core.directory import HttpTarget, Route, Target, destination
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.queue import Counters
+from spillway.broker.core.redaction import told
 from spillway.broker.core.scheduler import Consumer
 from spillway.broker.runtime.base.calls import Call
 from spillway.broker.runtime.base.lease_buffers import Sink

@@ -5,9 +5,9 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from google.protobuf.duration_pb2 import Duration
-from spillway.broker.core import deliveries
-from spillway.broker.core.deliveries import GENERATION_MS, Deliveries
-from spillway.broker.core.incidents import Kind, Notice
+from spillway.broker.core.diagnosis import last_deliveries
+from spillway.broker.core.diagnosis.incidents import Kind, Notice
+from spillway.broker.core.diagnosis.last_deliveries import GENERATION_MS, Deliveries
 from spillway.broker.runtime.jobs.incident_events import event
 from spillway.client import DestinationReport, FailureKind
 from spillway.client.admin_wire import explanation_from_pb, stats_from_pb
@@ -89,7 +89,7 @@ async def test_nothing_moves_without_a_success(leader, monkeypatch):
 
 
 def test_deliveries_are_remembered_for_a_while_and_of_a_bounded_number_of_tenants(monkeypatch):
-    monkeypatch.setattr(deliveries, "TENANTS_MAX", 2)
+    monkeypatch.setattr(last_deliveries, "TENANTS_MAX", 2)
     known = Deliveries(0)
     known.note({b"a": 30, b"b": 1, b"c": 1}, 100)
     assert (known.per_second(b"a", 30_000), known.last_ms(b"a", 30_000), known.last_ms(b"c", 30_000)) == (1.0, 100, 0)

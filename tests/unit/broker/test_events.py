@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from google.protobuf.duration_pb2 import Duration
 from node_world import World
-from spillway.broker.core.incidents import Kind, Notice
+from spillway.broker.core.diagnosis.incidents import Kind, Notice
 from spillway.broker.errors import NotFound
 from spillway.broker.runtime.jobs import incident_events as module
 from spillway.broker.runtime.jobs.incident_events import EVENTS, Events, event

@@ -20,7 +20,7 @@ from spillway.broker.runtime.peers.links import Links, OrderedStream, PeerLink
 from spillway.broker.runtime.peers.node_status import NodeStatus
 from spillway.broker.runtime.peers.reroute import Reroute, _Records
 from spillway.broker.runtime.replica.shards import Shards
-from spillway.contract import answers
+from spillway.contract import in_flight as answers
 from spillway.peer.v1.forward_service_pb2 import Parcel
 from spillway.v1.cluster_service_pb2 import GetNodeStatusRequest, GetNodeStatusResponse
 from spillway.v1.cluster_service_pb2_grpc import ClusterServiceServicer, add_ClusterServiceServicer_to_server

@@ -8,9 +8,9 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from spillway.broker import datadir, layout
+from spillway.broker import data_layout, datadir
 from spillway.broker.config import NodeConfig, check_ports, load
-from spillway.broker.cores import cores, processes_of
+from spillway.broker.cpu_count import cores, processes_of
 from spillway.broker.errors import ConfigError, DataDirError
 from spillway.broker.shard_count import with_shards
 from spillway.cluster.errors import StorageFailed, StoreRefused
@@ -39,7 +39,7 @@ def check(path: Path, count: int) -> None:
     """Checks that each process has the votes and rows of its groups, and of no others."""
     assert len(list(path.glob("process-*"))) == count - 1
     for number in range(count):
-        folder = layout.folder_of(path, number)
+        folder = data_layout.folder_of(path, number)
         with closing(JournalStore(folder / "log", "spillway", "n1")) as log, closing(StateStore(folder / "state")) as state:
             assert (log.node.incarnation, log.node.formed) == ("one", True)
             for group in range(SHARDS + 1):
@@ -52,7 +52,7 @@ def test_a_change_may_break_off_at_any_write(tmp_path: Path, monkeypatch, before
     """The next start finishes it, even if that asks for yet another number of processes."""
     for fails_at in itertools.count():
         config, writes = filled(tmp_path / str(fails_at)), itertools.count(-fails_at)
-        layout.divide(config, before)
+        data_layout.divide(config, before)
 
         def failing(write, writes=writes):
             def fails(store, batch) -> None:
@@ -65,12 +65,12 @@ def test_a_change_may_break_off_at_any_write(tmp_path: Path, monkeypatch, before
             for kind in (RocksDisk, StateStore):
                 patch.setattr(kind, "write", failing(kind.write))
             try:
-                layout.divide(config, after)
+                data_layout.divide(config, after)
             except (StorageFailed, StoreRefused):
                 pass
             else:
                 break
-        layout.divide(config, then)
+        data_layout.divide(config, then)
         check(Path(config.data_dir), then)
 
     check(Path(config.data_dir), after)
@@ -80,21 +80,21 @@ def test_a_change_may_break_off_at_any_write(tmp_path: Path, monkeypatch, before
 def test_no_folder_with_shards_is_deleted_or_made_anew(tmp_path: Path) -> None:
     """Neither an older copy of node.json nor a folder that is deleted in the middle of a change goes unnoticed."""
     config = filled(tmp_path)
-    layout.divide(config, 2)
+    data_layout.divide(config, 2)
     datadir.note(tmp_path, processes=None)
     with pytest.raises(DataDirError, match="process-1 may have shards"):
-        layout.divide(config, 1)
+        data_layout.divide(config, 1)
     datadir.note(tmp_path, processes=2, processes_next=3)
     with pytest.raises(DataDirError, match="process-2/log is missing"):
-        layout.divide(config, 1)
+        data_layout.divide(config, 1)
     check(tmp_path, 2)
 
 
 def test_two_nodes_do_not_share_a_directory(tmp_path: Path, monkeypatch) -> None:
     """The second one is refused even while no store is open."""
-    monkeypatch.setattr(layout, "LOCK_TRIES", 1)
+    monkeypatch.setattr(data_layout, "LOCK_TRIES", 1)
     config = NodeConfig(data_dir=str(tmp_path))
-    with layout.locked(config), pytest.raises(DataDirError, match="in use by another process"), layout.locked(config):
+    with data_layout.locked(config), pytest.raises(DataDirError, match="in use by another process"), data_layout.locked(config):
         pass
 
 
@@ -136,7 +136,7 @@ def test_other_users_cannot_enter_a_data_directory(tmp_path: Path, before, files
         path.chmod(before)
         for name in files:
             (path / name).touch()
-    with layout.locked(NodeConfig(data_dir=str(path))):
+    with data_layout.locked(NodeConfig(data_dir=str(path))):
         assert path.stat().st_mode & 0o777 == after
 
 

@@ -9,10 +9,10 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 from node_world import World
 from spillway.broker.core.policy import Policy
+from spillway.broker.metrics.backlog_scan import PAGE
+from spillway.broker.metrics.collect import Collector
+from spillway.broker.metrics.fairness import WINDOW_MS, jain
 from spillway.broker.telemetry import registry
-from spillway.broker.telemetry.collect import Collector
-from spillway.broker.telemetry.fairness import WINDOW_MS, jain
-from spillway.broker.telemetry.walk import PAGE
 from spillway.cluster.machine import Role
 from spillway.contract.telemetry.metrics import Histogram, Value
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_RETRY, OUTCOME_THROTTLED

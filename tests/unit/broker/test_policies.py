@@ -9,8 +9,8 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 from node_world import Problem, World, payloads
-from spillway.broker.core.covered import told
 from spillway.broker.core.policy import Nack, Policy, Retention, TenantPolicy
+from spillway.broker.core.redaction import told
 from spillway.cluster.machine import Role
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_OVER_BUDGET, Message
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_EXTEND, OUTCOME_REJECT, OUTCOME_RETRY, AckRequest, ProduceRecord, Settlement

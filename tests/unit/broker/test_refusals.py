@@ -8,7 +8,7 @@ import sys
 from typing import Any
 
 import pytest
-from spillway.broker.native_log import explained
+from spillway.broker.library_logs import explained
 from spillway.broker.services.admin.convert.differences import differences
 from spillway.broker.services.auth.audit import Audit
 from spillway.broker.services.auth.refusal_log import EVERY_SECONDS, KINDS_MAX, Counter, Refusals
@@ -144,7 +144,7 @@ def test_what_else_native_code_writes_is_passed_on() -> None:
     """Other output of native code still goes to standard error, as Python's own output does. A flood of it blocks nobody."""
     code = """
 import logging, os, sys, time
-from spillway.broker.native_log import sort_out
+from spillway.broker.library_logs import sort_out
 sort_out()
 logging.basicConfig(stream=sys.stderr, level="INFO")
 remark = "I1129 02:47:18.901446   30703 ssl_transport_security.cc:2563] "

@@ -10,8 +10,8 @@ from google.protobuf.duration_pb2 import Duration
 from node_world import World
 from opentelemetry.proto.trace.v1.trace_pb2 import ScopeSpans
 from spillway.broker.core.directory import Target
-from spillway.broker.telemetry import tracing
-from spillway.broker.telemetry.tracing import Tracing
+from spillway.broker.runtime.base import tracing
+from spillway.broker.runtime.base.tracing import Tracing
 from spillway.cluster.machine import Role
 from spillway.contract.telemetry.context import TraceContext, write
 from spillway.v1.message_pb2 import Message

@@ -4,7 +4,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from spillway.contract.answers import DEAD_SECONDS_MAX, MOVED_SECONDS_MAX, InFlight
+from spillway.contract.in_flight import DEAD_SECONDS_MAX, MOVED_SECONDS_MAX, InFlight
 
 DOES_NOT_ANSWER = "does not answer"
 

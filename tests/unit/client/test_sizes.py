@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from spillway.client import InvalidArgument
 from spillway.client.policy_text import read_tables
+from spillway.contract.files.text import DIGITS_MAX, KEY_PARTS_MAX, parse_json, parse_toml
 from spillway.contract.text import TEXT_CHARACTERS_MAX, brief
-from spillway.contract.text_files import DIGITS_MAX, KEY_PARTS_MAX, parse_json, parse_toml
 
 LONG = "9" * 32_000
 
@@ -46,7 +46,7 @@ def test_a_small_file_takes_little_memory(tmp_path: Path) -> None:
     line = ".".join(f"k{i}" for i in range(KEY_PARTS_MAX))
     (tmp_path / "f.toml").write_text("\n".join(f"{line}{i} = {i}" for i in range(300))[:32_000].rpartition("\n")[0])
     code = ("import resource, sys; resource.setrlimit(resource.RLIMIT_AS, (1 << 30, 1 << 30));"
-            "from spillway.contract.text_files import parse_toml; text = open(sys.argv[1]).read();"
+            "from spillway.contract.files.text import parse_toml; text = open(sys.argv[1]).read();"
             "before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss; parse_toml(text);"
             "print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before)")
     ran = subprocess.run([sys.executable, "-c", code, str(tmp_path / "f.toml")], capture_output=True, text=True, check=True, timeout=60)

@@ -3,7 +3,8 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from spillway.broker.core import failures
+from spillway.broker.core.diagnosis import last_failures
+from spillway.broker.core.diagnosis.last_failures import Failure, Failures
 from spillway.broker.core.entry import (
     DEAD,
     DOWN,
@@ -22,7 +23,6 @@ from spillway.broker.core.entry import (
     encode_entry,
 )
 from spillway.broker.core.errors import CorruptEntry
-from spillway.broker.core.failures import Failure, Failures
 from spillway.broker.core.shard import Effects
 
 from tests.unit.core.shard_log import NOW, OTHER, QUEUE, Log
@@ -106,10 +106,10 @@ def test_the_last_failure_is_known_by_queue_tenant_and_destination(log: Log) -> 
 
 def test_failures_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """A shard forgets first what failed longest ago, and cuts long reasons."""
-    monkeypatch.setattr(failures, "QUEUES_MAX", 2)
+    monkeypatch.setattr(last_failures, "QUEUES_MAX", 2)
     known = Failures()
     for key in (b"a", b"b", b"a", b"c"):
         known.note(b"d\0t\0" + key, 1, NOW, RETRY, "x" * 2000)
     assert [known.of(b"d\0t\0" + key) is not None for key in (b"a", b"b", b"c")] == [True, False, True]
     failure = known.of(b"d")
-    assert failure is not None and len(failure.reason) == failures.REASON_CHARACTERS_MAX
+    assert failure is not None and len(failure.reason) == last_failures.REASON_CHARACTERS_MAX

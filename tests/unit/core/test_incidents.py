@@ -1,7 +1,7 @@
 """Tests when people are told of failures. Time passes by hand."""
 from __future__ import annotations
 
-from spillway.broker.core.incidents import FORGET_MS, Incident, Incidents, Kind, Losses, Notice, Standing
+from spillway.broker.core.diagnosis.incidents import FORGET_MS, Incident, Incidents, Kind, Losses, Notice, Standing
 
 MINUTE = 60_000
 AFTER = 5 * MINUTE

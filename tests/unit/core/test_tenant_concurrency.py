@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import pytest
 from spillway.broker.core.scheduler import Consumer, Scheduler
-from spillway.broker.core.settings import SOME, URLS, Settings, SettingsSource, Tenancy
+from spillway.broker.core.tenant_settings import SOME, URLS, Settings, SettingsSource, Tenancy
 
 
 class OwnUrls(SettingsSource):

@@ -6,7 +6,7 @@ import random
 from itertools import count
 
 import pytest
-from spillway.contract.concurrency import Concurrency
+from spillway.contract.http.concurrency import Concurrency
 
 
 def limits(answer, seconds=120.0, lag=lambda now: 0.0):

@@ -1,8 +1,8 @@
 """The gate that failures close, of a destination or of a tenant: its states, and what leads from one to the next.
 
 A gate closes when a delivery says that the receiver is down or throttles. After a while it is half open: one lease goes out as a probe. The
-gate opens when a message of the probe is acknowledged. The scheduler asks each gate on its way to a queue; `runtime/replica/gates.py` tells it what
-has happened.
+gate opens when a message of the probe is acknowledged. The scheduler asks each gate on its way to a queue; `runtime/replica/gates.py` tells
+it what has happened.
 """
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ from spillway.broker.core.entry import (
     RETRY,
     THROTTLED,
 )
-from spillway.broker.core.scopes import destination_of, tenant_scope_of
+from spillway.broker.core.subjects import destination_of, tenant_scope_of
 
 
 class Outcome(NamedTuple):

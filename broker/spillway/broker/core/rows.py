@@ -51,7 +51,7 @@ from spillway.broker.core.row_values import ProducerRow as ProducerRow
 from spillway.broker.core.row_values import QueueRow as QueueRow
 from spillway.broker.core.row_values import StatsRow as StatsRow
 from spillway.broker.core.row_values import TenantRow as TenantRow
-from spillway.broker.core.settings import UNSET, Settings
+from spillway.broker.core.tenant_settings import UNSET, Settings
 
 QUEUE: Final = b"q"
 MESSAGE: Final = b"m"

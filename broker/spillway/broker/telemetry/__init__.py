@@ -1,7 +1,4 @@
-"""Measures a node, and publishes what it finds.
+"""Defines a node's metrics (`registry`), and holds the counters that the runtime writes (`meters`). `spillway.broker.metrics` reads them.
 
-`registry` defines every metric, once. `meters` counts, `walk` finds what no counter knows, and `collect` gathers all of it when somebody
-asks. `tracing` makes the spans of sampled messages. `telemetry` starts what the settings ask for.
-
-Without such a setting, nothing in here costs a message anything. With one, counting a message changes only a few integers.
+Without a setting that asks for metrics, nothing in here costs a message anything. With one, counting a message changes a few integers.
 """

@@ -14,7 +14,7 @@ from spillway.client.errors import InvalidArgument
 from spillway.client.model import Tenant
 from spillway.client.policy_file import Cell, parse_tenant
 from spillway.client.policy_text import in_response, unique_pairs
-from spillway.contract.text_files import parse_json, parse_toml, text_of
+from spillway.contract.files.text import parse_json, parse_toml, text_of
 
 TOML_BYTES_MAX = 256 << 20  # it must be read as a whole
 _JSON = re.compile(rb"\s*(\{|\[\s*[{\]])")  # no TOML begins like this

@@ -1,7 +1,7 @@
 """Checks the addresses that requests go to."""
 from __future__ import annotations
 
-from spillway.contract.addresses import special
+from spillway.contract.http.addresses import special
 
 
 class AddressForbidden(OSError):

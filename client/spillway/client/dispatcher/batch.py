@@ -20,8 +20,8 @@ from spillway.client.dispatcher.headers import JSON, encode
 from spillway.client.dispatcher.outcome import DELIVERED, RELEASED, Action, Outcome
 from spillway.client.dispatcher.source import Message, Run
 from spillway.client.endpoints import Batch
+from spillway.contract.http.secrets import expanded
 from spillway.contract.limits import BATCH_BYTES, BATCH_MESSAGES
-from spillway.contract.secrets import expanded
 
 LIVE = "live"
 JSON_LINES = "application/x-ndjson"

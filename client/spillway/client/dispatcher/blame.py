@@ -24,7 +24,7 @@ from math import inf, sqrt
 from typing import NamedTuple
 
 from spillway.client.dispatcher.outcome import Action, Outcome
-from spillway.contract.concurrency import WELL_SECONDS
+from spillway.contract.http.concurrency import WELL_SECONDS
 
 # Failures in a row that are taken for the events' own. Each timeout has held a slot for long, so fewer of them are.
 BELIEVED, BELIEVED_TIMEOUTS, BELIEVED_OF_ALL = 4, 2, 16

@@ -18,7 +18,7 @@ from spillway.client.dispatcher.outside import Outside, Sends
 from spillway.client.dispatcher.secrets import PEM_MARK, resolved, values_of
 from spillway.client.dispatcher.source import Target
 from spillway.client.endpoints import Endpoint
-from spillway.contract.withholding import CREDENTIALS, PRIVATE_ADDRESSES
+from spillway.contract.http.withholding import CREDENTIALS, PRIVATE_ADDRESSES
 from spillway.v1 import http_pb2
 
 SECRETS_SECONDS = 2.0  # for which a secret is used before it is read again

@@ -22,7 +22,7 @@ from spillway.client.dispatcher.connection import Connection
 from spillway.client.dispatcher.endpoint import Origin
 from spillway.client.dispatcher.resolver import Address
 from spillway.client.endpoints import Certificates
-from spillway.contract import pem
+from spillway.contract.files import pem
 
 NEXT_ADDRESS_SECONDS = 0.25  # until the next address is tried beside the first (RFC 8305)
 CONTEXTS_MAX = 1024

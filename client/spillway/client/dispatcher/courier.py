@@ -29,7 +29,7 @@ from spillway.client.dispatcher.headers import message_headers, request_headers,
 from spillway.client.dispatcher.outcome import DELIVERED, RELEASED, Action, Outcome, decide, pressure
 from spillway.client.dispatcher.source import Message, Run, Target
 from spillway.client.errors import SpillwayError
-from spillway.contract.concurrency import WELL_SECONDS, Concurrency
+from spillway.contract.http.concurrency import WELL_SECONDS, Concurrency
 from spillway.contract.limits import CONCURRENCY_MAX
 from spillway.contract.telemetry.context import TRACEPARENT, TRACESTATE
 from spillway.contract.telemetry.metrics import Histogram

@@ -9,8 +9,8 @@ from pathlib import Path
 from urllib.parse import quote
 
 from spillway.client.endpoints import Certificates, Endpoint
-from spillway.contract.secrets import REFERENCE, REFERENCE_FORMS, expanded
-from spillway.contract.text_files import text_of
+from spillway.contract.files.text import text_of
+from spillway.contract.http.secrets import REFERENCE, REFERENCE_FORMS, expanded
 
 FILE_BYTES_MAX = 1 << 20
 PEM_MARK = "-----BEGIN "

@@ -9,7 +9,7 @@ import hmac
 from base64 import b64encode
 from collections.abc import Callable, Sequence
 
-from spillway.contract.secrets import ASYMMETRIC, SIGNING_FORMS, signing_key
+from spillway.contract.http.secrets import ASYMMETRIC, SIGNING_FORMS, signing_key
 
 ID, TIMESTAMP, SIGNATURE = "webhook-id", "webhook-timestamp", "webhook-signature"
 SIGNATURE_HEADERS = frozenset((ID, TIMESTAMP, SIGNATURE))

@@ -39,7 +39,7 @@ class Target:
     batch: Batch | None = None
     url_per_tenant: bool = False
     concurrency_auto: bool = False  # the number of requests at a time adapts to the receiver; `concurrency_max` is then only its ceiling
-    withheld: frozenset[str] = frozenset()  # from tenants' own URLs; see `contract.withholding`
+    withheld: frozenset[str] = frozenset()  # from tenants' own URLs; see `contract.http.withholding`
     url_has_secret: bool = False  # one was put in by reference
     referred: tuple[str, ...] = field(default=(), repr=False)  # the values of all secrets that were put in by reference
 

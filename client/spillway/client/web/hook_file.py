@@ -9,9 +9,9 @@ import msgspec
 from spillway.client.errors import InvalidArgument
 from spillway.client.web.senders import SENDERS, STANDARD
 from spillway.client.web.shapes import misfit
+from spillway.contract.files.text import parse_toml, text_of
+from spillway.contract.http.secrets import SYMMETRIC, signing_key
 from spillway.contract.limits import NAME_BYTES_MAX
-from spillway.contract.secrets import SYMMETRIC, signing_key
-from spillway.contract.text_files import parse_toml, text_of
 
 
 class Hook(msgspec.Struct, forbid_unknown_fields=True):

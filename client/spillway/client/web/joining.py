@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from spillway.client.web.nodes import Nodes
 from spillway.client.web.refusals import Refusal
 from spillway.client.web.shares import Customer, Shares
-from spillway.contract.items import moved
+from spillway.contract.item_errors import moved
 from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE, ItemError
 from spillway.v1.simple_service_pb2 import Receipt, SendRequest, SendResponse, SettleRequest, SettleResponse
 

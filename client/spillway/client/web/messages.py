@@ -12,7 +12,7 @@ from spillway.client.web.receiving import Receiving
 from spillway.client.web.refusals import invalid, json_response, of_item
 from spillway.client.web.requests import token_of
 from spillway.client.web.traces import carry_trace
-from spillway.contract.items import deciding
+from spillway.contract.item_errors import deciding
 from spillway.v1 import simple_service_pb2 as pb
 
 

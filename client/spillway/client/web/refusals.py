@@ -8,7 +8,7 @@ import msgspec
 from aiohttp import web
 from google.rpc import error_details_pb2, status_pb2
 from spillway.client.errors import SpillwayError
-from spillway.contract.items import STATUS_OF_ITEM
+from spillway.contract.item_errors import STATUS_OF_ITEM
 from spillway.contract.text import brief
 from spillway.v1.message_pb2 import ItemError
 

@@ -18,7 +18,7 @@ from spillway.client.web.requests import checked_token, token_of
 from spillway.client.web.shares import Customer
 from spillway.client.web.tokens import Place, Tokens
 from spillway.client.web.traces import carry_trace
-from spillway.contract.items import deciding
+from spillway.contract.item_errors import deciding
 from spillway.contract.text import printable
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT
 

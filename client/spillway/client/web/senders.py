@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import NamedTuple
 
-from spillway.contract.secrets import signing_key
+from spillway.contract.http.secrets import signing_key
 
 TOLERANCE_SECONDS = 300  # for the time in a signature
 SIGNATURES_BYTES_MAX = 8 << 10  # that are read; a header can be repeated until it has a megabyte

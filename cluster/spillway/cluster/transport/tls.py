@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import grpc
 from spillway.cluster.errors import ClusterError
-from spillway.contract.files import stamp_of
+from spillway.contract.files.changes import stamp_of
 
 log = logging.getLogger(__name__)
 

@@ -93,7 +93,7 @@ class Destination(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_f
     revision: Number  # log index of its last change: its etag
     policy: Policy
     http: HttpTarget | None = None
-    traits: Count = 0  # of its tenants' settings, see `core.settings`; a change of the destination only ever adds some
+    traits: Count = 0  # of its tenants' settings, see `core.tenant_settings`; a change of the destination only ever adds some
 
     def current(self) -> Destination:
         """Returns itself, as the older shapes return this one."""

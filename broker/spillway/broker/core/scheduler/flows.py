@@ -9,8 +9,8 @@ from spillway.broker.core.gates import FOR_EVER, OPEN
 from spillway.broker.core.policy import UNLIMITED, Adaptive, Limit, Policy, TenantPolicy, tenant_limit
 from spillway.broker.core.scheduler.limits import Bucket, Congestion, lower, slots
 from spillway.broker.core.scheduler.names import NameQueue
-from spillway.broker.core.settings import UNIFORM, UNSET, Settings, SettingsSource, Tenancy
-from spillway.contract.concurrency import Concurrency, Round
+from spillway.broker.core.tenant_settings import UNIFORM, UNSET, Settings, SettingsSource, Tenancy
+from spillway.contract.http.concurrency import Concurrency, Round
 from spillway.contract.patterns import fits
 
 # A failure counts as much as four successes, so a tenant's count rises if more than a fifth of its leases fail. It is failing from the

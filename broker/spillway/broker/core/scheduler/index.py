@@ -16,7 +16,7 @@ from spillway.broker.core.scheduler.background import Background
 from spillway.broker.core.scheduler.flows import WHOLE, Consumer, Destination, FlowAccount, Subscription, Tenant, TenantFractions
 from spillway.broker.core.scheduler.limits import lower
 from spillway.broker.core.scheduler.names import Lanes
-from spillway.broker.core.settings import NO_SETTINGS
+from spillway.broker.core.tenant_settings import NO_SETTINGS
 from spillway.contract.hashing import BULK
 
 _PLAIN = Policy()

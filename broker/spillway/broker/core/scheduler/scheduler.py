@@ -62,8 +62,8 @@ from spillway.broker.core.scheduler.flows import (
     Subscription,
     Tenant,
 )
-from spillway.broker.core.settings import URLS
-from spillway.contract.concurrency import Concurrency
+from spillway.broker.core.tenant_settings import URLS
+from spillway.contract.http.concurrency import Concurrency
 from spillway.contract.limits import CONCURRENCY
 
 COST_PER_MESSAGE_MS: Final = 0.05  # what a message costs a consumer beside its bytes and time

@@ -7,10 +7,10 @@ from spillway.broker.core import rows
 from spillway.broker.core.entry import DEAD
 from spillway.broker.core.message import Gap, Message
 from spillway.broker.core.queue import Queue
-from spillway.broker.core.scopes import destination_of, tenant_scope_of
 from spillway.broker.core.shard.effects import Effects
 from spillway.broker.core.shard.queues import Queues
 from spillway.broker.core.shard.usage import Usage
+from spillway.broker.core.subjects import destination_of, tenant_scope_of
 from spillway.broker.core.view import Checkpoint, View
 
 

@@ -5,12 +5,12 @@ from spillway.broker.core.bounds import check_queue, check_time
 from spillway.broker.core.entry import Enqueue, Option
 from spillway.broker.core.message import Message
 from spillway.broker.core.producers import Producers
-from spillway.broker.core.scopes import destination_of
 from spillway.broker.core.shard.copiers import Copiers
 from spillway.broker.core.shard.dedup import DedupIds
 from spillway.broker.core.shard.effects import Effects
 from spillway.broker.core.shard.queues import Queues
 from spillway.broker.core.shard.usage import Usage
+from spillway.broker.core.subjects import destination_of
 
 _NO_OPTION = Option(0, 0, b"", 0)
 

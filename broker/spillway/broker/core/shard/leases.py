@@ -5,9 +5,9 @@ from collections import deque
 
 from spillway.broker.core import rows
 from spillway.broker.core.bounds import check_time
+from spillway.broker.core.diagnosis.last_failures import Failures
 from spillway.broker.core.entry import ACK, EXPIRED, EXTEND, KEEP, Expire, Grant, Settle
 from spillway.broker.core.errors import CorruptEntry
-from spillway.broker.core.failures import Failures
 from spillway.broker.core.outcomes import OUTCOMES
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.shard.dead_letters import DeadLetters

@@ -12,9 +12,9 @@ import zlib
 
 from spillway.broker.core import rows
 from spillway.broker.core.bounds import check_scope
+from spillway.broker.core.diagnosis.last_failures import Failures
 from spillway.broker.core.entry import VERSION_OF_SHARES, Entry, HeadsEntry, Notes
 from spillway.broker.core.errors import CorruptEntry
-from spillway.broker.core.failures import Failures
 from spillway.broker.core.producers import Producers
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.shard.attempts import Attempts

@@ -8,7 +8,7 @@ from spillway.broker.core import rows
 from spillway.broker.core.bounds import check_scope, decoded
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.queue import Counters, Queue, Tenant
-from spillway.broker.core.scopes import destination_of
+from spillway.broker.core.subjects import destination_of
 from spillway.broker.core.view import Checkpoint, View
 
 TENANTS_KEPT_MAX = 2048  # about 400 KB; each saves a read for every queue of it that is made or loaded

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 
 from spillway.broker.config import NodeConfig
 from spillway.broker.core.policy import Policy
-from spillway.broker.core.settings import NO_SETTINGS, Tenancy
+from spillway.broker.core.tenant_settings import NO_SETTINGS, Tenancy
 from spillway.broker.runtime.base.idle_timer import Lull
 from spillway.broker.runtime.base.spare_time import SpareTime
+from spillway.broker.runtime.base.tracing import Tracing
 from spillway.broker.telemetry.meters import Meters
-from spillway.broker.telemetry.tracing import Tracing
 from spillway.cluster.clock import Clock
 from spillway.contract.hashing import shard_of
 

@@ -9,10 +9,10 @@ from contextlib import suppress
 from spillway.broker.core import directory as d
 from spillway.broker.core import features
 from spillway.broker.core.access import TOKENS_MAX, Token
-from spillway.broker.core.covered import named
 from spillway.broker.core.directory import Change, Command, Destination, Directory, Home, Member, Route
 from spillway.broker.core.policy import Policy, level_of
-from spillway.broker.core.settings import UNIFORM, URLS, Tenancy
+from spillway.broker.core.redaction import named
+from spillway.broker.core.tenant_settings import UNIFORM, URLS, Tenancy
 from spillway.broker.errors import AlreadyExists, EtagMismatch, NotFound, RequestError, Unavailable
 from spillway.cluster.machine import Role
 from spillway.cluster.state_store import GroupRows

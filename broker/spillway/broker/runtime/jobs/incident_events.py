@@ -18,9 +18,9 @@ from heapq import nsmallest
 from typing import Any
 
 import grpc
-from spillway.broker.core.covered import told
+from spillway.broker.core.diagnosis.incidents import LOSSES_MAX, Incident, Incidents, Losses, Notice, Standing
 from spillway.broker.core.directory import Directory
-from spillway.broker.core.incidents import LOSSES_MAX, Incident, Incidents, Losses, Notice, Standing
+from spillway.broker.core.redaction import told
 from spillway.broker.errors import BrokerError, NotFound
 from spillway.broker.runtime.base.calls import Call
 from spillway.broker.runtime.base.context import Context

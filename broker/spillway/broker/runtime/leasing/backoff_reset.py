@@ -4,7 +4,7 @@ from __future__ import annotations
 import asyncio
 
 from spillway.broker.core.entry import KEEP, Head
-from spillway.broker.core.scopes import destination_of, tenant_scope_of
+from spillway.broker.core.subjects import destination_of, tenant_scope_of
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.runtime.replica.shards import Shards

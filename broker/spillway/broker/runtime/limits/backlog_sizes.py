@@ -3,7 +3,7 @@ is."""
 from __future__ import annotations
 
 from spillway.broker.core.policy import UNBOUNDED, UNLIMITED, Policy
-from spillway.broker.core.settings import AGES, BUDGETS, LIMITS
+from spillway.broker.core.tenant_settings import AGES, BUDGETS, LIMITS
 from spillway.broker.runtime.base.idle_timer import Lull
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.base.spare_time import SCAN_PAGE, SpareTime

@@ -2,9 +2,9 @@
 from __future__ import annotations
 
 from spillway.broker.core.access import ANY
-from spillway.broker.core.covered import named, only_for
 from spillway.broker.core.policy import UNBOUNDED, Policy, Retention, tenant_retention
-from spillway.broker.core.settings import BUDGETS, SettingsSource
+from spillway.broker.core.redaction import named, only_for
+from spillway.broker.core.tenant_settings import BUDGETS, SettingsSource
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.limits.backlog_sizes import Holdings
 from spillway.broker.runtime.limits.disk_share import Crowding

@@ -10,8 +10,8 @@ import logging
 from collections.abc import Callable, Iterable
 from heapq import nlargest
 
-from spillway.broker.core.covered import named, only_for
 from spillway.broker.core.queue import Counters
+from spillway.broker.core.redaction import named, only_for
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.replica.shards import Shards
 

@@ -14,7 +14,7 @@ from spillway.broker.runtime.peers.members import Members
 from spillway.cluster.errors import WireInvalid
 from spillway.cluster.transport.grpc import CONNECT_MS_MAX
 from spillway.cluster.transport.tls import TlsFiles, TlsInvalid
-from spillway.contract.answers import WATCH_SECONDS, InFlight
+from spillway.contract.in_flight import WATCH_SECONDS, InFlight
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
 from spillway.contract.processes import node_of
 from spillway.peer.v1.forward_service_pb2 import Parcel

@@ -16,7 +16,7 @@ import grpc
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.rows import decode_settings
 from spillway.broker.core.scheduler import Scheduler
-from spillway.broker.core.settings import Settings, SettingsSource, Tenancy
+from spillway.broker.core.tenant_settings import Settings, SettingsSource, Tenancy
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.leasing.backoff_reset import end_backoffs

@@ -11,8 +11,8 @@ from spillway.broker.core.entry import Entry, Head, HeadsEntry, Trim
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.queue import Queue
-from spillway.broker.core.scopes import destination_of
 from spillway.broker.core.shard import Effects, Shard
+from spillway.broker.core.subjects import destination_of
 from spillway.broker.errors import Unavailable
 
 TRIMS_PER_ENTRY_MAX = 256

@@ -19,7 +19,7 @@ from spillway.broker.core.directory import Hold
 from spillway.broker.core.gates import CLOSED, FOR_EVER, HALF_OPEN, OPEN, Event, after
 from spillway.broker.core.policy import park_ms
 from spillway.broker.core.scheduler import Pick, Scheduler
-from spillway.broker.core.scopes import destination_of, tenant_scope_of
+from spillway.broker.core.subjects import destination_of, tenant_scope_of
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.timers import Timers
 

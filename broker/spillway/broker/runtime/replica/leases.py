@@ -5,8 +5,8 @@ from spillway.broker.core import entry as e
 from spillway.broker.core.policy import dead_reason
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.scheduler import Pick
-from spillway.broker.core.scopes import destination_of
 from spillway.broker.core.shard import Shard
+from spillway.broker.core.subjects import destination_of
 from spillway.broker.runtime.base.context import Context
 
 OVER_MAX = 16_384  # ended leases that may stay listed until their deadline, in addition to as many as there are live ones

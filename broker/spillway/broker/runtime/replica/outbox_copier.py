@@ -10,10 +10,10 @@ import asyncio
 import logging
 from collections import deque
 
-from spillway.broker.core.covered import told
 from spillway.broker.core.entry import Option
 from spillway.broker.core.message import Message, count_before
 from spillway.broker.core.outbox import OUTBOX, copy_number, decode_promise
+from spillway.broker.core.redaction import told
 from spillway.broker.core.shard import Shard
 from spillway.broker.runtime.base.calls import Batch, Call, Reroutes
 from spillway.broker.runtime.base.context import Context

@@ -7,20 +7,20 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 from spillway.broker.core import entry as e
+from spillway.broker.core.diagnosis.last_failures import REASON_CHARACTERS_MAX
 from spillway.broker.core.entry import Settle
-from spillway.broker.core.failures import REASON_CHARACTERS_MAX
 from spillway.broker.core.message import count_before
 from spillway.broker.core.outcomes import OUTCOMES
 from spillway.broker.core.policy import backoff_ms, dead_reason
 from spillway.broker.core.queue import Queue
-from spillway.broker.core.scopes import destination_of
-from spillway.broker.core.settings import URLS
 from spillway.broker.core.shard import Shard
+from spillway.broker.core.subjects import destination_of
+from spillway.broker.core.tenant_settings import URLS
 from spillway.broker.runtime.base.calls import Call, Release, Reroutes
 from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.tracing import TracedLeases
 from spillway.broker.runtime.replica.gates import Gates
 from spillway.broker.runtime.replica.leases import Leases
-from spillway.broker.telemetry.tracing import TracedLeases
 from spillway.contract.limits import REASON_BYTES_MAX
 from spillway.contract.text import cut, printable
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_PERMISSION_DENIED, ERROR_CODE_STALE_TOKEN

@@ -13,7 +13,7 @@ from typing import Final
 
 from spillway.broker.core import entry as e
 from spillway.broker.core import features
-from spillway.broker.core.deliveries import Deliveries
+from spillway.broker.core.diagnosis.last_deliveries import Deliveries
 from spillway.broker.core.entry import Enqueue, Entry, HeadsEntry, decode_entry, encode_entry
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.outcomes import OUTCOMES
@@ -28,6 +28,7 @@ from spillway.broker.runtime.base.lease_buffers import Sink
 from spillway.broker.runtime.base.lease_frames import extend_run, run_parts
 from spillway.broker.runtime.base.timers import Timers
 from spillway.broker.runtime.base.topology import Topology
+from spillway.broker.runtime.base.tracing import TracedLeases
 from spillway.broker.runtime.replica import settling
 from spillway.broker.runtime.replica.arrivals import Arrival, foresee
 from spillway.broker.runtime.replica.bundle import Bundle
@@ -41,7 +42,6 @@ from spillway.broker.runtime.replica.outbox_copier import Copier
 from spillway.broker.runtime.replica.settling import STALE, Asked, Settling
 from spillway.broker.runtime.replica.side_rows import Noting
 from spillway.broker.runtime.replica.stuck_queues import Stuck
-from spillway.broker.telemetry.tracing import TracedLeases
 from spillway.cluster.errors import StorageFailed
 from spillway.cluster.machine import Role
 from spillway.cluster.state_store import GroupRows

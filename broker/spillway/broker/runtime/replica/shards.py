@@ -3,8 +3,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from spillway.broker.core.deliveries import Deliveries
-from spillway.broker.core.failures import Failure
+from spillway.broker.core.diagnosis.last_deliveries import Deliveries
+from spillway.broker.core.diagnosis.last_failures import Failure
 from spillway.broker.runtime.base.timers import Timers
 from spillway.broker.runtime.replica.shard import ShardRuntime
 

@@ -9,9 +9,9 @@ from collections.abc import Callable
 from heapq import nsmallest
 from itertools import islice
 
-from spillway.broker.core.failures import Failures
+from spillway.broker.core.diagnosis.last_failures import Failures
 from spillway.broker.core.outbox import OUTBOX
-from spillway.broker.core.scopes import destination_of, tenant_scope_of
+from spillway.broker.core.subjects import destination_of, tenant_scope_of
 from spillway.contract.hashing import BULK, PART
 
 STUCK_MAX = 65_536  # queues of a shard; if there are more, `complete` is False

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 from spillway.broker.core.rows import DeadRow
-from spillway.broker.core.scopes import tenant_scope_of
+from spillway.broker.core.subjects import tenant_scope_of
 from spillway.broker.errors import TooMuch
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.limits.budgets import Budgets

@@ -12,8 +12,8 @@ from typing import Any
 import grpc
 from spillway.broker.core.entry import Option
 from spillway.broker.core.rows import KEPT, KeptRow, numbered_key, sequence_of
-from spillway.broker.core.scopes import tenant_scope_of
 from spillway.broker.core.shard.kept import REPLAYED
+from spillway.broker.core.subjects import tenant_scope_of
 from spillway.broker.errors import RequestError, TooMuch, Unavailable
 from spillway.broker.runtime.base.calls import Batch, Call
 from spillway.broker.runtime.base.context import Context

@@ -1,7 +1,8 @@
 """Serves AdminService's calls about stuck queues, whose first message keeps failing: lists them, retries them at once, or dead-letters that
 message.
 
-Each leader answers for its shards, from what it remembers of failures (`runtime.replica.stuck_queues`). So queues that are well need not be looked at.
+Each leader answers for its shards, from what it remembers of failures (`runtime.replica.stuck_queues`). So queues that are well need
+not be looked at.
 """
 from __future__ import annotations
 

@@ -23,8 +23,8 @@ from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import PAGE_BYTES_MAX, page_size, shard_position, shard_token
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
 from spillway.contract.hashing import shard_of_tenant
+from spillway.contract.http.withholding import PRIVATE_ADDRESSES
 from spillway.contract.limits import TENANTS_PER_REQUEST_MAX
-from spillway.contract.withholding import PRIVATE_ADDRESSES
 from spillway.peer.v1.settings_service_pb2 import AddTraitsRequest
 from spillway.v1 import admin_service_pb2 as pb
 

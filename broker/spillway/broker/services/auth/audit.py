@@ -19,7 +19,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from google.protobuf.duration_pb2 import Duration
-from spillway.broker.core.covered import told
+from spillway.broker.core.redaction import told
 from spillway.broker.services.auth.refusal_log import EVERY_SECONDS, Counter
 
 log = logging.getLogger("spillway.audit")

@@ -18,9 +18,9 @@ from spillway.broker.core.access import ACTIONS, ANY, LEASE, SCOPES_MAX, Grants,
 from spillway.broker.errors import ConfigError, RequestError, Unauthenticated
 from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.principal import Principal
-from spillway.contract.files import stamp_of
+from spillway.contract.files.changes import stamp_of
+from spillway.contract.files.text import text_of
 from spillway.contract.program import how_to_install
-from spillway.contract.text_files import text_of
 
 log = logging.getLogger(__name__)
 

@@ -9,12 +9,12 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from spillway.broker.core.access import ANY
-from spillway.broker.core.covered import only_for
+from spillway.broker.core.diagnosis.last_failures import Failure
 from spillway.broker.core.directory import HttpTarget
 from spillway.broker.core.entry import THROTTLED
-from spillway.broker.core.failures import Failure
 from spillway.broker.core.gates import CLOSED, FOR_EVER, PROBING
 from spillway.broker.core.queue import Queue
+from spillway.broker.core.redaction import only_for
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.scheduler.index import Waiting
 from spillway.broker.core.scheduler.limits import slots

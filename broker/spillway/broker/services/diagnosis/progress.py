@@ -6,8 +6,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from spillway.broker.core.deliveries import GENERATION_MS
-from spillway.broker.core.failures import Failure
+from spillway.broker.core.diagnosis.last_deliveries import GENERATION_MS
+from spillway.broker.core.diagnosis.last_failures import Failure
 from spillway.broker.core.gates import FOR_EVER
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.runtime.replica.gates import Gates

@@ -3,7 +3,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from spillway.broker.core.settings import ALL_TRAITS
+from spillway.broker.core.tenant_settings import ALL_TRAITS
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.peers.tenant_cache import KnownSettings
 from spillway.broker.services.rpc.fields import check_destination, count

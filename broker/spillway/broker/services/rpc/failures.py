@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 from spillway.broker.core import entry as e
-from spillway.broker.core.failures import Failure
+from spillway.broker.core.diagnosis.last_failures import Failure
 from spillway.broker.core.outcomes import OUTCOMES
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import Outcome

@@ -1,4 +1,4 @@
-"""Checks names and durations that callers send. Every error names the field."""
+"""Checks names, durations and other single values that callers send, and fills in defaults. Every error names the field."""
 from __future__ import annotations
 
 import json

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple, Protocol
 from spillway.broker.core.access import ADMIN, Grants, Scope, Token
 from spillway.broker.core.directory import Directory
 from spillway.broker.errors import ConfigError, Unauthenticated
-from spillway.contract.files import stamp_of
-from spillway.contract.text_files import text_of
+from spillway.contract.files.changes import stamp_of
+from spillway.contract.files.text import text_of
 
 log = logging.getLogger(__name__)
 

@@ -1,11 +1,11 @@
-"""Shows callers only those marked parts of errors and explanations that their token covers; see `core.covered`."""
+"""Shows callers only those marked parts of errors and explanations that their token covers; see `core.redaction`."""
 from __future__ import annotations
 
 from typing import Any
 
 from google.protobuf.message import Message
 from google.rpc import error_details_pb2, status_pb2
-from spillway.broker.core.covered import SOME, told
+from spillway.broker.core.redaction import SOME, told
 from spillway.broker.services.rpc.principal import current
 
 STATUS_KEY = "grpc-status-details-bin"  # where gRPC has the google.rpc.Status of an error

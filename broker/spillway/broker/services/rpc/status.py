@@ -15,7 +15,7 @@ from google.rpc import error_details_pb2, status_pb2
 from grpc_status import rpc_status
 from spillway.broker import errors as e
 from spillway.broker.services.rpc.redaction import STATUS_KEY
-from spillway.contract.items import STATUS_OF_ITEM
+from spillway.contract.item_errors import STATUS_OF_ITEM
 from spillway.v1.message_pb2 import ItemError
 
 DOMAIN = "spillway"

@@ -16,7 +16,7 @@ from spillway.broker.core.policy import Policy
 from spillway.broker.core.shard import Shard
 from spillway.broker.runtime.base.calls import REPETITION, Call
 from spillway.broker.runtime.limits.budgets import Budgets, Usage
-from spillway.contract.items import behind
+from spillway.contract.item_errors import behind
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_OVER_BUDGET
 
 

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Generator
 
-from spillway.broker.core.covered import named
 from spillway.broker.core.directory import Directory, Route, Target
 from spillway.broker.core.filters import Filter, FilterError, compile_filter
 from spillway.broker.core.outbox import Choice, CopyTo
 from spillway.broker.core.policy import Policy
+from spillway.broker.core.redaction import named
 from spillway.v1.message_pb2 import Message
 
 COPIES_MAX = 1024  # copies of one message

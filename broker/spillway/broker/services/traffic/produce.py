@@ -15,12 +15,12 @@ from typing import Any, NamedTuple
 from google.protobuf.message import DecodeError
 from spillway.broker.core.access import PRODUCE, Grants
 from spillway.broker.core.bounds import TIME_MS_MAX
-from spillway.broker.core.covered import named
 from spillway.broker.core.entry import Option
 from spillway.broker.core.features import LANES, PRODUCERS
 from spillway.broker.core.outbox import OUTBOX, Choice, CopyTo, Promise, encode_promise
 from spillway.broker.core.policy import UNBOUNDED, Policy
-from spillway.broker.core.settings import BUDGETS
+from spillway.broker.core.redaction import named
+from spillway.broker.core.tenant_settings import BUDGETS
 from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.base.calls import Batch, Call, joined
 from spillway.broker.runtime.base.context import Context

@@ -1,4 +1,9 @@
-"""Holds a Lease stream inside the node, from which Receive calls take messages. It has credit only while calls wait."""
+"""Holds Lease streams inside the node, from which Receive calls take messages. Such a receiver has credit only while calls wait.
+
+Receivers are kept between calls, so that a call needs no new streams to other nodes, and tenants are served fairly across calls. Calls
+without a worker share a receiver. A worker has its own, with a session. Opening that makes every node give back the worker's earlier
+leases.
+"""
 from __future__ import annotations
 
 import asyncio

@@ -9,7 +9,7 @@ from spillway.broker.runtime.base.calls import REPETITION, Call
 from spillway.broker.services.traffic.produce import Intake
 from spillway.contract.hashing import shards_of
 from spillway.contract.ids import unique_id
-from spillway.contract.items import PASSING, behind, moved
+from spillway.contract.item_errors import PASSING, behind, moved
 from spillway.v1.message_pb2 import (
     ERROR_CODE_OUT_OF_SEQUENCE,
     ERROR_CODE_OVER_BUDGET,

@@ -23,7 +23,7 @@ from spillway.broker.services.traffic.acks import Acks
 from spillway.broker.services.traffic.receive import Receivers, Unsettled
 from spillway.broker.services.traffic.send import Sending
 from spillway.contract import limits
-from spillway.contract.items import deciding
+from spillway.contract.item_errors import deciding
 from spillway.contract.text import cut
 from spillway.v1 import queue_service_pb2 as streams
 from spillway.v1 import simple_service_pb2 as pb

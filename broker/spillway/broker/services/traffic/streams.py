@@ -19,7 +19,7 @@ from spillway.broker.core.access import ADMIN, LEASE, PRODUCE, Grants
 from spillway.broker.core.directory import Destination
 from spillway.broker.core.scheduler import Consumer
 from spillway.broker.core.scheduler.flows import Subscription
-from spillway.broker.core.settings import LOGINS
+from spillway.broker.core.tenant_settings import LOGINS
 from spillway.broker.errors import PermissionDenied, RequestError, TooMuch
 from spillway.broker.runtime.base.calls import Call
 from spillway.broker.runtime.base.context import Context

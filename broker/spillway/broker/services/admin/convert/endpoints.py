@@ -7,10 +7,10 @@ from urllib.parse import urlsplit
 
 from spillway.broker.errors import RequestError
 from spillway.broker.services.rpc.fields import entry
-from spillway.contract import pem
-from spillway.contract.addresses import special_host
+from spillway.contract.files import pem
+from spillway.contract.http.addresses import special_host
+from spillway.contract.http.secrets import NAME, REFERENCE, REFERENCE_FORMS, SIGNING_FORMS, signing_key, used_in
 from spillway.contract.limits import HTTP_HEADERS_BYTES_MAX
-from spillway.contract.secrets import NAME, REFERENCE, REFERENCE_FORMS, SIGNING_FORMS, signing_key, used_in
 from spillway.v1.admin_service_pb2 import HttpTarget
 from spillway.v1.http_pb2 import Endpoint
 

@@ -5,8 +5,8 @@ import msgspec
 from spillway.broker.core.filters import FilterError, check_over_json
 from spillway.broker.errors import RequestError
 from spillway.broker.services.rpc.fields import count, duration
+from spillway.contract.http.secrets import expanded, used_in
 from spillway.contract.limits import BATCH_BYTES, BATCH_BYTES_MAX, BATCH_MESSAGES, BATCH_MESSAGES_MAX, BATCH_WAIT_MS_MAX
-from spillway.contract.secrets import expanded, used_in
 from spillway.v1.http_pb2 import Batch
 
 TEXT_BYTES_MAX = 4096

@@ -6,14 +6,14 @@ import re
 from collections.abc import Mapping
 
 from spillway.broker.core import directory as d
-from spillway.broker.core.settings import URLS
+from spillway.broker.core.tenant_settings import URLS
 from spillway.broker.errors import RequestError
 from spillway.broker.services.admin.convert.endpoints import check_endpoint, hide_secrets, no_longer_signed, unreachable, unresolved
 from spillway.broker.services.admin.convert.http_batch import parse_batch
 from spillway.broker.services.admin.convert.inherited_credentials import destination_warnings
 from spillway.broker.services.rpc.fields import count, duration, entry
+from spillway.contract.http.withholding import WITHHELD
 from spillway.contract.limits import CONCURRENCY, CONCURRENCY_MAX
-from spillway.contract.withholding import WITHHELD
 from spillway.v1 import admin_service_pb2 as pb
 
 CONTENT_TYPE_BYTES_MAX = 255

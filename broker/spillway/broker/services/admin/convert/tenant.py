@@ -4,7 +4,7 @@ from __future__ import annotations
 from spillway.broker.core.filters import FilterError, compile_filter
 from spillway.broker.core.policy import TenantPolicy
 from spillway.broker.core.rows import decode_settings
-from spillway.broker.core.settings import UNSET, Settings
+from spillway.broker.core.tenant_settings import UNSET, Settings
 from spillway.broker.errors import RequestError
 from spillway.broker.services.admin.convert.destination import parse_tenant_policy, tenant_policy_proto
 from spillway.broker.services.admin.convert.endpoints import check_endpoint

@@ -14,6 +14,8 @@ from pathlib import Path
 from spillway.broker.core.meter import OUTCOMES, Meter
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.scheduler.flows import INTERNAL
+from spillway.broker.metrics.backlog_scan import Walk
+from spillway.broker.metrics.fairness import Fairness
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.disk import Disk
 from spillway.broker.runtime.base.load import Load
@@ -23,9 +25,7 @@ from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.replica.gates import Gates
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.telemetry import registry as r
-from spillway.broker.telemetry.fairness import Fairness
 from spillway.broker.telemetry.meters import FIELDS, Meters
-from spillway.broker.telemetry.walk import Walk
 from spillway.cluster.machine import Role
 from spillway.cluster.raft.host import RaftHost
 from spillway.contract.telemetry import process

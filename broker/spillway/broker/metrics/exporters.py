@@ -9,10 +9,10 @@ from typing import Any
 import grpc
 from spillway.broker.config import split_address
 from spillway.broker.errors import ConfigError, Unavailable
+from spillway.broker.metrics.collect import Collector
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.members import Members
-from spillway.broker.telemetry.collect import Collector
 from spillway.contract.cancelling import cancel_all
 from spillway.contract.telemetry.metrics import sample_lines
 from spillway.contract.telemetry.scrape import PATH, Fields, ScrapeServer, Seen
@@ -37,7 +37,7 @@ class Telemetry:
         self._push: Any = None  # what only OTLP needs is imported only if there is an endpoint for it
         self._spans: Any = None
         if config.otlp_endpoint:
-            from spillway.broker.telemetry.tracing import Tracing
+            from spillway.broker.runtime.base.tracing import Tracing
             from spillway.contract.telemetry import otlp
 
             who = otlp.resource("spillway", members.process_id, **{"spillway.cluster": config.cluster})

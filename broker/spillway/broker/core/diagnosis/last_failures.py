@@ -6,7 +6,7 @@ bounded. After a restart of all replicas they are forgotten until something fail
 from __future__ import annotations
 
 import msgspec
-from spillway.broker.core.scopes import destination_of, tenant_scope_of
+from spillway.broker.core.subjects import destination_of, tenant_scope_of
 
 REASON_CHARACTERS_MAX = 256  # longer reasons are cut
 DESTINATIONS_MAX, TENANTS_MAX, QUEUES_MAX = 16_384, 1024, 1024  # that a shard remembers; what failed longest ago is forgotten first

@@ -1,0 +1,1 @@
+"""Reads the runtime when somebody asks for metrics, and publishes them."""

@@ -1,0 +1,1 @@
+"""What nodes, clients and dispatchers must agree on about HTTP targets."""
