@@ -101,13 +101,13 @@ class Worker(Child):
 
 def dispatcher(directory: Path, addresses: Sequence[str]) -> Child:
     """Returns an HTTP dispatcher that has not been started yet."""
-    command = [sys.executable, "-m", "spillway.client.cli", "dispatch", "--address", ",".join(addresses)]
+    command = [sys.executable, "-m", "spillway.cli.main", "dispatch", "--address", ",".join(addresses)]
     return Child("dispatcher", command, directory)
 
 
 def web_server(directory: Path, addresses: Sequence[str], port: int, children: Children) -> Child:
     """Starts `spillway web`, and returns it once it takes calls."""
-    command = [sys.executable, "-m", "spillway.client.cli", "web", "--listen", f"127.0.0.1:{port}", "--address", ",".join(addresses)]
+    command = [sys.executable, "-m", "spillway.cli.main", "web", "--listen", f"127.0.0.1:{port}", "--address", ",".join(addresses)]
     web = Child("web", command, directory)
     children.start(web)
     poll(lambda: "passes calls on" in web.tail(), 60, "the HTTP server", children)

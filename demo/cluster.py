@@ -136,4 +136,4 @@ def _complete(topology: pb.Topology | None) -> bool:
 
 def spillway(command: str) -> list[str]:
     """Returns the words that run a command of `spillway` with this interpreter."""
-    return [sys.executable, "-c", "import sys; from spillway.client.cli import main; sys.exit(main())", command]
+    return [sys.executable, "-c", "import sys; from spillway.cli.main import main; sys.exit(main())", command]

@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import typer
-from spillway.client.command_names import HEADINGS
-from spillway.client.commands import program
-from spillway.client.commands.arguments import CONNECTION
-from spillway.client.exit_codes import EXIT_CODES
-from spillway.client.plugins import PLUGINS
+from spillway.cli.command_names import HEADINGS
+from spillway.cli.commands import program
+from spillway.cli.options.arguments import CONNECTION
+from spillway.cli.plugins import PLUGINS
+from spillway.client.programs.exit_codes import EXIT_CODES
 
 PAGE = Path(__file__).parents[1] / "docs" / "cli.md"
 

@@ -16,12 +16,13 @@ import subprocess
 import sys
 import sysconfig
 import time
+import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
-ROOTS = ("protos", "client", "broker", "cluster")
+ROOTS = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["dev-mode-dirs"]
 WORK = Path("build/native")
 
 sys.path[:0] = [str(ROOT / root) for root in ROOTS]

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import dashboards
 from spillway.broker.telemetry import registry
-from spillway.client.dispatcher import metrics
-from spillway.client.web import metrics as web_metrics
 from spillway.contract.telemetry.metrics import table
+from spillway.dispatcher.monitor import metrics
+from spillway.web.monitor import metrics as web_metrics
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGE = ROOT / "docs/observability.md"

@@ -10,15 +10,15 @@ from typing import Any
 
 from google.protobuf.descriptor import FieldDescriptor as Field
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
-from spillway.client.web.administration import METHODS
-from spillway.client.web.json_form import DURATION, PROTOBUF_JSON, TIMESTAMP, is_map
-from spillway.client.web.records import QUERY
-from spillway.client.web.segment import CALLS
 from spillway.contract.version import VERSION
 from spillway.v1 import simple_service_pb2
+from spillway.web.api.admin import METHODS
+from spillway.web.api.json_form import DURATION, PROTOBUF_JSON, TIMESTAMP, is_map
+from spillway.web.api.records import QUERY
+from spillway.web.incoming.segment_api import CALLS
 
 ROOT = Path(__file__).resolve().parent.parent
-FILE = ROOT / "client/spillway/client/web/openapi.json"
+FILE = ROOT / "web/spillway/web/openapi.json"
 TEXT = {"type": "string"}
 SCALARS = {Field.CPPTYPE_STRING: TEXT, Field.CPPTYPE_BOOL: {"type": "boolean"}, Field.CPPTYPE_DOUBLE: {"type": "number"},
            Field.CPPTYPE_INT32: {"type": "integer"}, Field.CPPTYPE_UINT32: {"type": "integer", "minimum": 0},

@@ -141,9 +141,9 @@ def commands() -> dict[str, str]:
     import typer
     from spillway.broker.companions import add_arguments
     from spillway.broker.config import parser as node
-    from spillway.client.commands import program
-    from spillway.client.dispatcher.program import parser as dispatch
-    from spillway.client.web.program import parser as web
+    from spillway.cli.commands import program
+    from spillway.dispatcher.program import parser as dispatch
+    from spillway.web.program import parser as web
 
     found = dict(typed("spillway", typer.main.get_command(program())))
     for name in ("serve", "dev", "config", "restore", "dispatch", "web"):  # these parse their own arguments

@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
-from spillway.client import cli
-from spillway.client.connecting import OPTIONS, Option
+from spillway.cli import main
+from spillway.client.programs.connecting import OPTIONS, Option
 
 from tests.two_ends import NICENESS, TwoEnds, begins_at_the_end
 
@@ -96,7 +96,7 @@ def command_line(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyP
     def run(*arguments: str, stdin: str = "") -> tuple[int, str, str]:
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(stdin.encode())))
         capsys.readouterr()
-        code = cli.main(list(arguments))
+        code = main.main(list(arguments))
         out = capsys.readouterr()
         return code, out.out, out.err
 

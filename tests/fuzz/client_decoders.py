@@ -17,21 +17,30 @@ from urllib.parse import unquote
 
 import typer
 from google.protobuf.message import DecodeError
-from spillway.client import admin_wire, policy_defaults, policy_file, producer, settlements
-from spillway.client.cluster import status_from_pb
-from spillway.client.commands import json_values, messages, options, reading, records
-from spillway.client.connection import Health
-from spillway.client.consumer import Consumer
-from spillway.client.dispatcher import addresses, answer, endpoint, excerpt, headers, outcome, response, signing, waiting
+from spillway.cli.commands import messages
+from spillway.cli.input import files, records
+from spillway.cli.options import shared as options
+from spillway.cli.output import json_values
+from spillway.client.admin import convert
+from spillway.client.admin.cluster import status_from_pb
+from spillway.client.consumer import settlements
+from spillway.client.consumer.consumer import Consumer
+from spillway.client.consumer.settlements import ACK, RETRY, Settlement
 from spillway.client.errors import InternalError, InvalidArgument, PartialFailure, SpillwayError
+from spillway.client.files import policy_defaults, policy_file
 from spillway.client.holdings import Lease
 from spillway.client.leases import LeasedRun
 from spillway.client.model import Record
-from spillway.client.sequencing import Entry
-from spillway.client.settlements import ACK, RETRY, Settlement
-from spillway.client.topology import Router, Topology, TopologyWatch, merged
+from spillway.client.net.connection import Health
+from spillway.client.net.topology import Router, Topology, TopologyWatch, merged
+from spillway.client.producer import producer
+from spillway.client.producer.sequencing import Entry
 from spillway.contract import backup, snapshot
 from spillway.contract.backup import Manifest
+from spillway.dispatcher.http import addresses, excerpt, headers, result, signing
+from spillway.dispatcher.http import retry_after as waiting
+from spillway.dispatcher.http import statuses as outcome
+from spillway.dispatcher.http1 import response, url
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.cluster_service_pb2 import GetClusterStatusResponse, Node, Shard
 from spillway.v1.cluster_service_pb2 import Topology as TopologyProto
@@ -241,24 +250,24 @@ def _admin(data: bytes) -> None:
 
 
 def _destination_again(found: pb.Destination) -> object:
-    made = admin_wire.destination_from_pb(found)
+    made = convert.destination_from_pb(found)
     policy_defaults.filled(made)
     with suppress(InvalidArgument):  # what no broker accepts cannot be sent
-        admin_wire.destination_to_pb(made)
+        convert.destination_to_pb(made)
     return made
 
 
 def _stats(found: pb.GetDestinationStatsResponse) -> object:
-    return admin_wire.stats_from_pb(found.stats, tuple(found.shards_missing))
+    return convert.stats_from_pb(found.stats, tuple(found.shards_missing))
 
 
 _ADMIN: list[tuple[Any, Callable[[Any], object]]] = [
-    (pb.Destination, _destination_again), (pb.Route, admin_wire.route_from_pb), (pb.GetDestinationStatsResponse, _stats),
-    (pb.DeadLetter, admin_wire.dead_letter_from_pb), (pb.Gate, admin_wire.gate_from_pb),
-    (pb.ExplainResponse, admin_wire.explanation_from_pb), (pb.PeekedMessage, admin_wire.peeked_from_pb),
-    (pb.ListDestinationStatsResponse, admin_wire.reports_from_pb), (pb.StuckQueue, admin_wire.stuck_from_pb),
-    (pb.FindMessageResponse, admin_wire.found_from_pb), (pb.WaitingQueue, admin_wire.waiting_from_pb),
-    (Token, admin_wire.token_from_pb), (GetClusterStatusResponse, status_from_pb)]
+    (pb.Destination, _destination_again), (pb.Route, convert.route_from_pb), (pb.GetDestinationStatsResponse, _stats),
+    (pb.DeadLetter, convert.dead_letter_from_pb), (pb.Gate, convert.gate_from_pb),
+    (pb.ExplainResponse, convert.explanation_from_pb), (pb.PeekedMessage, convert.peeked_from_pb),
+    (pb.ListDestinationStatsResponse, convert.reports_from_pb), (pb.StuckQueue, convert.stuck_from_pb),
+    (pb.FindMessageResponse, convert.found_from_pb), (pb.WaitingQueue, convert.waiting_from_pb),
+    (Token, convert.token_from_pb), (GetClusterStatusResponse, status_from_pb)]
 
 
 def _admin_samples() -> tuple[bytes, ...]:
@@ -324,13 +333,13 @@ def _policies() -> Iterator[Decode]:
                 for one in policy_file.load_destinations(file.path).values():
                     json_values.plain(policy_defaults.filled(one))
                     with suppress(InvalidArgument):  # only brokers know the valid ranges
-                        again = admin_wire.destination_from_pb(admin_wire.destination_to_pb(one))
+                        again = convert.destination_from_pb(convert.destination_to_pb(one))
                         expect(again.name == one.name, one)
             except InvalidArgument as error:  # a file may have one kind and not the other
                 refused.append(error)
             try:
                 for route in policy_file.load_routes(file.path).values():
-                    admin_wire.route_from_pb(admin_wire.route_to_pb(route))
+                    convert.route_from_pb(convert.route_to_pb(route))
             except InvalidArgument as error:
                 refused.append(error)
             if len(refused) == 2:
@@ -355,7 +364,7 @@ def _options(data: bytes) -> None:
 
 def _lines(data: bytes) -> None:
     """Reads a file as `produce --json` does, in any form."""
-    for some in reading.values(reading.Text(io.BytesIO(data))):
+    for some in files.values(files.Text(io.BytesIO(data))):
         for number, value in some:
             record = records.record(Record("d", b"", headers={"a": "b"}), number, value)
             expect(isinstance(record.payload, bytes), record)
@@ -379,14 +388,14 @@ def _answer(data: bytes) -> None:
     parts = [part.decode("utf-8", "surrogateescape") for part in split(data[2:])]
     status = max(int.from_bytes(data[:2], "big") % 1000, 100)
     for name in ("Retry-After", "RateLimit", "X-RateLimit-Reset"):
-        made = outcome.decide(answer.Answer(status, {name: parts[0]} if parts else {}, text="".join(parts)), NOW / 1000)
+        made = outcome.decide(result.Answer(status, {name: parts[0]} if parts else {}, text="".join(parts)), NOW / 1000)
         expect(made.delay is None or 0 < made.delay <= waiting.WAIT_SECONDS_MAX, made)
         expect(made.reason.isprintable(), made)
 
 
 def _location(data: bytes) -> None:
     """Reads where a redirect leads. It must be HTTPS, and nothing in it may end the request line."""
-    to = endpoint.redirected(endpoint.parse("https://user@example.com/x?y"), data.decode("utf-8", "surrogateescape"))
+    to = url.redirected(url.parse("https://user@example.com/x?y"), data.decode("utf-8", "surrogateescape"))
     expect(isinstance(to, str) or (to.origin[0] and to.origin[1] and re.fullmatch("/[!-~]*", to.target)), to)
 
 
@@ -455,7 +464,7 @@ def _group() -> Iterator[Decode]:
 
 def decoders() -> list[Decoder]:
     """Returns all decoders of this module. gRPC itself refuses what it cannot parse."""
-    client, dispatcher = "spillway.client.", "spillway.client.dispatcher."
+    client, dispatcher = "spillway.client.", "spillway.dispatcher."
     broken = (InternalError, DecodeError)
     errors = [ItemError(index=1, code=ERROR_CODE_UNAVAILABLE, description="why"),
               ItemError(index=3, code=ERROR_CODE_INVALID_ARGUMENT, field="records[3].tenant", description="why")]

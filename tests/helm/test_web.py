@@ -7,10 +7,10 @@ from pathlib import Path
 
 import helm_python
 import pytest
-from spillway.client.web.hook_file import Hook, load_hooks
-from spillway.client.web.program import CLOSE_SECONDS, GRACE_SECONDS, parser
-from spillway.client.web.senders import SENDERS
 from spillway.contract.telemetry.otlp import SHUTDOWN_SECONDS
+from spillway.web.incoming.hook_file import Hook, load_hooks
+from spillway.web.incoming.signatures import SENDERS
+from spillway.web.program import CLOSE_SECONDS, GRACE_SECONDS, parser
 
 from tests.helm.chart import Object, Values, chart, complete, find, render
 from tests.helm.test_chart import ALL_TLS, CASES, SECURE, SIGNED, WEB_CASES

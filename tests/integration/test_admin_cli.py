@@ -27,7 +27,7 @@ from spillway.client import (
     TenantPolicy,
     sync,
 )
-from spillway.client.policy_defaults import filled
+from spillway.client.files.policy_defaults import filled
 
 Make = Callable[..., ClusterProcesses]
 Run = Callable[..., tuple[int, str, str]]

@@ -37,7 +37,7 @@ BEFORE, ACKED = 30, 10  # messages of each queue when the backup begins, and how
 
 async def spillway(*arguments: str) -> tuple[int, str, str]:
     """Runs the command. Returns the exit code, standard output and standard error."""
-    process = await asyncio.create_subprocess_exec(sys.executable, "-m", "spillway.client.cli", *arguments, stdout=subprocess.PIPE,
+    process = await asyncio.create_subprocess_exec(sys.executable, "-m", "spillway.cli.main", *arguments, stdout=subprocess.PIPE,
                                                    stderr=subprocess.PIPE)
     out, err = await asyncio.wait_for(process.communicate(), 60)
     return process.returncode or 0, out.decode(), err.decode()

@@ -24,7 +24,7 @@ from demo.ports import free_ports
 pytestmark = pytest.mark.xdist_group("cli")  # one process runs all tests that share the node
 
 Run = Callable[..., tuple[int, str, str]]
-PROGRAM = [sys.executable, "-m", "spillway.client.cli"]
+PROGRAM = [sys.executable, "-m", "spillway.cli.main"]
 SECONDS_MAX = 60.0
 
 

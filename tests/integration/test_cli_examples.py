@@ -17,7 +17,8 @@ from pathlib import Path
 
 import pytest
 from cluster_process import ClusterProcesses
-from spillway.client import AlreadyExists, Record, cli, sync
+from spillway.cli import main
+from spillway.client import AlreadyExists, Record, sync
 
 from demo.ports import free_ports
 from tests.scripts import load
@@ -112,7 +113,7 @@ class World:
                 patch.setenv(name, value)
             patch.chdir(self.directory)
             patch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO()))
-            code = cli.main(shlex.split(line)[1:])
+            code = main.main(shlex.split(line)[1:])
         assert code == 0, f"{line}\n{out.buffer.getvalue().decode()}"  # type: ignore[attr-defined]
 
     def _start(self, line: str, env: dict[str, str]) -> None:

@@ -15,7 +15,7 @@ from demo.ports import free_ports
 from tests.web.server import Server, is_settled, until
 
 SERVICES = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]
-PROGRAMS = {"spillway": [sys.executable, "-m", "spillway.client.cli"], "python": [sys.executable]}
+PROGRAMS = {"spillway": [sys.executable, "-m", "spillway.cli.main"], "python": [sys.executable]}
 
 
 def test_the_services_form_a_cluster_and_deliver_an_event(tmp_path):

@@ -89,7 +89,7 @@ def receiver() -> Iterator[Receiver]:
 def dispatching(address: str, log: Path) -> Iterator[None]:
     """Runs `spillway dispatch` while the block runs."""
     with log.open("wb") as out:
-        process = subprocess.Popen([sys.executable, "-m", "spillway.client.cli", "dispatch", "--address", address], stdout=out, stderr=out)
+        process = subprocess.Popen([sys.executable, "-m", "spillway.cli.main", "dispatch", "--address", address], stdout=out, stderr=out)
         try:
             yield
         finally:

@@ -22,7 +22,7 @@ from demo.ports import free_ports
 pytestmark = pytest.mark.xdist_group("files-and-signals")  # one process runs all tests that share the nodes
 
 Run = Callable[..., tuple[int, str, str]]
-PROGRAM = [sys.executable, "-m", "spillway.client.cli"]
+PROGRAM = [sys.executable, "-m", "spillway.cli.main"]
 LARGEST = PAYLOAD_BYTES_CEILING - 100
 
 

@@ -98,7 +98,7 @@ def test_the_first_event(cluster: Callable[..., ClusterProcesses], tmp_path: Pat
     environment = {"SPILLWAY_ADDRESS": address, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     log = tmp_path / "receiver.log"
     with (running(argv, directory if framework == "express" else APPS, log, {"PORT": str(port)}),
-          running([sys.executable, "-m", "spillway.client.cli", "dispatch"], ROOT, tmp_path / "dispatcher.log", environment)):
+          running([sys.executable, "-m", "spillway.cli.main", "dispatch"], ROOT, tmp_path / "dispatcher.log", environment)):
         until(lambda: listens(port), log)
         for number, page in enumerate(PAGES, 1):
             for command in commands(page):

@@ -36,5 +36,5 @@ def test_curl_alone_sends_receives_and_settles_and_the_console_ends_with_the_nod
     (("--listen", "0.0.0.0:0"), "--behind-proxy"), (("--listen", "8070"), "host:port"), (("--https-cert", "missing.pem"), "--https-key"),
     (("--hooks", "missing.toml"), "missing.toml: No such file")])
 def test_the_server_refuses_to_start_and_says_why(flags, said):
-    done = subprocess.run([sys.executable, "-m", "spillway.client.cli", "web", *flags], capture_output=True, text=True, timeout=60)
+    done = subprocess.run([sys.executable, "-m", "spillway.cli.main", "web", *flags], capture_output=True, text=True, timeout=60)
     assert done.returncode == 2 and said in done.stderr

@@ -23,11 +23,12 @@ import pytest
 from doc_page import ROOT
 
 from demo.ports import free_ports
+from tests import checkout
 from tests.web.server import until
 
 pytestmark = pytest.mark.xdist_group("installation")  # one process runs all tests that share the installations
 
-SOURCES = ("protos", "client", "broker", "cluster", "scripts", "requirements", "pyproject.toml", "README.md", "LICENSE")
+SOURCES = (*checkout.SOURCES, "scripts", "requirements", "pyproject.toml", "README.md", "LICENSE")
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("SPILLWAY_", "PYTHON", "GIT_"))}
 PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet"]
 OFFLINE = ["--no-deps", "--no-index", "--no-build-isolation", "--no-cache-dir"]

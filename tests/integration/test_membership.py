@@ -271,7 +271,7 @@ def test_the_status_of_a_cluster_is_for_people_and_programs(cluster: Make) -> No
 
     def spillway(*arguments: str) -> tuple[int, str, str]:
         address = processes.nodes["n1"].address
-        done = subprocess.run([sys.executable, "-m", "spillway.client.cli", "cluster", *arguments, "--address", address],
+        done = subprocess.run([sys.executable, "-m", "spillway.cli.main", "cluster", *arguments, "--address", address],
                               capture_output=True, text=True, timeout=60)
         return done.returncode, done.stdout, done.stderr
 

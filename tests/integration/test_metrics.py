@@ -91,7 +91,7 @@ async def of_web(nodes: Any) -> dict[str, float]:
     """Returns the series of `spillway web` after one webhook."""
     listen, metrics = (f"127.0.0.1:{port}" for port in free_ports(2))
     (hooks := nodes.directory / "hooks.toml").write_text('[[hook]]\nname = "shop"\ndestination = "orders"\n')
-    program = await asyncio.create_subprocess_exec(sys.executable, "-m", "spillway.client.cli", "web", "--address", nodes.addresses[0],
+    program = await asyncio.create_subprocess_exec(sys.executable, "-m", "spillway.cli.main", "web", "--address", nodes.addresses[0],
                                                    "--listen", listen, "--metrics-listen", metrics, "--hooks", str(hooks),
                                                    stderr=subprocess.PIPE)
     try:
@@ -112,7 +112,7 @@ async def test_rules_and_dashboards_find_what_they_name(cluster: Cluster, target
     address, of_dispatcher = (f"127.0.0.1:{port}" for port in free_ports(2))
     nodes = cluster(flags=["--metrics-listen", address])
     dispatcher = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "spillway.client.cli", "dispatch", "--address", nodes.addresses[0], "--metrics-listen", of_dispatcher)
+        sys.executable, "-m", "spillway.cli.main", "dispatch", "--address", nodes.addresses[0], "--metrics-listen", of_dispatcher)
     try:
         async with Client(nodes.addresses) as client:
             await client.wait_ready(SECONDS_MAX)

@@ -106,7 +106,7 @@ def test_a_dispatcher(cluster: Make) -> None:
     """A dispatcher is alive whatever happens to the cluster, and ready as long as a node gives it leases."""
     (port,) = free_ports(1)
     node = cluster(1, start=False).nodes["n1"]
-    dispatcher = subprocess.Popen([sys.executable, "-m", "spillway.client.cli", "dispatch", "--address", node.address,
+    dispatcher = subprocess.Popen([sys.executable, "-m", "spillway.cli.main", "dispatch", "--address", node.address,
                                    "--probe-listen", f"127.0.0.1:{port}"])
 
     def until_ready_says(wanted: int, why: str) -> None:

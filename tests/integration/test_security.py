@@ -414,7 +414,7 @@ async def test_a_cluster_goes_on_while_all_certificates_are_replaced_and_leaders
 
 def spillway(cluster: SecureCluster, *arguments: str, code: int = 0, stdin: str = "", **env: str) -> subprocess.CompletedProcess[str]:
     """Runs one command, which must end with this exit code."""
-    done = subprocess.run([sys.executable, "-m", "spillway.client.cli", *arguments], input=stdin, capture_output=True, text=True,
+    done = subprocess.run([sys.executable, "-m", "spillway.cli.main", *arguments], input=stdin, capture_output=True, text=True,
                           timeout=LONG, check=False, env={
                               **os.environ, "SPILLWAY_ADDRESS": cluster.nodes["n1"].address,
                               "SPILLWAY_TLS_CA": str(cluster.clients.path), **env})
@@ -464,7 +464,7 @@ async def test_a_dispatcher_that_is_refused_is_not_ready(started: Any) -> None:
     try:
         for port, token, wanted in zip(ports, ("x" * 40, right), (503, 200), strict=True):
             processes.append(await asyncio.create_subprocess_exec(
-                sys.executable, "-m", "spillway.client.cli", "dispatch", "--address", cluster.nodes["n1"].address,
+                sys.executable, "-m", "spillway.cli.main", "dispatch", "--address", cluster.nodes["n1"].address,
                 "--tls-ca", str(cluster.clients.path), "--probe-listen", f"127.0.0.1:{port}", env={**os.environ, "SPILLWAY_TOKEN": token}))
             await until(f"it answers {wanted}", lambda port=port, wanted=wanted: ready(port) == wanted)
         assert ready(ports[0]) == 503  # it was started before the other one

@@ -14,7 +14,7 @@ from typing import Any
 
 from spillway.client import DeliveryPolicy, Destination, NackPolicy, Record, sync
 
-PROGRAM = [sys.executable, "-m", "spillway.client.cli", "produce"]
+PROGRAM = [sys.executable, "-m", "spillway.cli.main", "produce"]
 
 
 def test_lines_are_sent_as_they_come(cluster: Callable[..., Any]) -> None:
@@ -70,7 +70,7 @@ def test_a_slow_reader_gets_each_message_once(cluster: Callable[..., Any]) -> No
         client.admin.create_destination(Destination("d", DeliveryPolicy(lease_seconds=1.0, nack_policy=NackPolicy.SKIP)))
         with client.producer() as producer:
             producer.send_many(Record("d", b"%d " % n + b"x" * (2000 if n else 300_000), key=str(n)) for n in range(100))
-        with subprocess.Popen([sys.executable, "-m", "spillway.client.cli", "consume", "d", "-n", "100", "-a", address],
+        with subprocess.Popen([sys.executable, "-m", "spillway.cli.main", "consume", "d", "-n", "100", "-a", address],
                               stdout=subprocess.PIPE) as consume:
             assert consume.stdout is not None
             lines = [consume.stdout.readline()]

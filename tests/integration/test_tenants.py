@@ -11,21 +11,10 @@ from aiohttp import web
 from cluster_process import ClusterProcesses
 from doc_page import ROOT
 from doc_page import blocks as blocks_of
-from spillway.client import (
-    Batch,
-    Client,
-    DeliveryPolicy,
-    Destination,
-    Endpoint,
-    HttpTarget,
-    Record,
-    ResourceExhausted,
-    Retention,
-    Tenant,
-    cli,
-)
-from spillway.client.dispatcher.broker import ClientBroker
-from spillway.client.dispatcher.dispatcher import Dispatcher
+from spillway.cli import main
+from spillway.client import Batch, Client, DeliveryPolicy, Destination, Endpoint, HttpTarget, Record, ResourceExhausted, Retention, Tenant
+from spillway.dispatcher.dispatcher import Dispatcher
+from spillway.dispatcher.engine.broker import ClientBroker
 
 from demo.ports import free_ports
 from tests.integration.http_receiver import SECONDS_MAX, Receiver
@@ -69,7 +58,7 @@ async def client(nodes):
 @pytest.fixture
 def spillway(nodes, capsys):
     def run(*words, code=0):
-        assert cli.main([*" ".join(words).split(), "--address", nodes.addresses[1]]) == code, capsys.readouterr()
+        assert main.main([*" ".join(words).split(), "--address", nodes.addresses[1]]) == code, capsys.readouterr()
         return "".join(capsys.readouterr())
     return run
 

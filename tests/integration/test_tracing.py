@@ -171,7 +171,7 @@ async def test_a_delivery_over_http_is_traced_with_its_retry(cluster: Cluster, r
             await client.admin.create_destination(Destination("web", policy=POLICY, http=HttpTarget(
                 str(target.make_url("/")), allow_private_addresses=True)))
             dispatcher = await asyncio.create_subprocess_exec(
-                sys.executable, "-m", "spillway.client.cli", "dispatch", "--address", nodes.addresses[0], "--otlp-endpoint",
+                sys.executable, "-m", "spillway.cli.main", "dispatch", "--address", nodes.addresses[0], "--otlp-endpoint",
                 receiver.endpoint, "--name", "d1")
             async with client.producer() as producer:
                 token = trace.context_api.attach(unsampled())

@@ -12,9 +12,9 @@ from spillway.broker.core.policy import Policy, level_of
 from spillway.broker.errors import RequestError
 from spillway.broker.services.admin.convert.destination import destination_proto, parse_destination
 from spillway.client import DeliveryPolicy, Destination
-from spillway.client.admin_wire import destination_from_pb, destination_to_pb, ignored, python_field
-from spillway.client.policy_export import as_tables
-from spillway.client.policy_file import load_destinations
+from spillway.client.admin.convert import destination_from_pb, destination_to_pb, ignored, python_field
+from spillway.client.files.policy_export import as_tables
+from spillway.client.files.policy_file import load_destinations
 
 
 def put(policy: Policy) -> bytes:

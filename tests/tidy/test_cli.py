@@ -11,7 +11,7 @@ from types import ModuleType
 from typing import Any
 
 import pytest
-from spillway.client.command_names import HEADINGS
+from spillway.cli.command_names import HEADINGS
 
 from tests.scripts import load
 
@@ -42,8 +42,8 @@ def literals(tree: ast.AST) -> Iterator[tuple[str, ...]]:
                 texts.append(one.value)
             elif texts and texts[-1] != "-m":
                 break
-        if "spillway.client.cli" in texts:
-            texts = texts[texts.index("spillway.client.cli") + 1:]
+        if "spillway.cli.main" in texts:
+            texts = texts[texts.index("spillway.cli.main") + 1:]
         if texts:
             yield tuple(texts)
 
@@ -58,7 +58,7 @@ def test_every_command_has_a_test_with_real_nodes(script: ModuleType) -> None:
 def test_the_check_for_tests_can_fail() -> None:
     """A command that is only named does not count as run."""
     called = set(literals(ast.parse('run("top", "-o", "json")\nnothing("pause")\nrun(x, "park")\nf([sys.executable, "-m", '
-                                    '"spillway.client.cli", "cluster", "drain", name])')))
+                                    '"spillway.cli.main", "cluster", "drain", name])')))
     assert ("top", "-o", "json") in called and ("cluster", "drain") in called
     assert not any(texts[0] == "pause" for texts in called)
 
@@ -135,7 +135,7 @@ def test_the_package_gives_what_it_says_it_has() -> None:
 
 def test_commands_print_only_by_what_keeps_a_terminal_safe() -> None:
     """Commands print only with `printing` and `tables`, which escape what would control a terminal."""
-    for file in (ROOT / "client" / "spillway" / "client" / "commands").glob("*.py"):
+    for file in (ROOT / "cli" / "spillway" / "cli").glob("*/**/*.py"):
         bare = [node.lineno for node in ast.walk(ast.parse(file.read_text()))
                 if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "print"]
         assert not bare or file.name == "printing.py", f"{file}: lines {bare}"

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 import typer.main
-from spillway.client.commands import program
+from spillway.cli.commands import program
 
 from tests.scripts import load
 
@@ -179,8 +179,8 @@ def plugged_parser(name: str) -> Any:
     """Returns the parser of a command that parses its own arguments."""
     from spillway.broker.companions import add_arguments
     from spillway.broker.config import parser as settings
-    from spillway.client.dispatcher.program import parser as dispatch
-    from spillway.client.web.program import parser as web
+    from spillway.dispatcher.program import parser as dispatch
+    from spillway.web.program import parser as web
 
     found = dispatch() if name == "dispatch" else web() if name == "web" else settings(f"spillway {name}")
     if name == "dev":

@@ -14,11 +14,12 @@ from google.protobuf.descriptor import FieldDescriptor
 from spillway.broker.core.directory import PutDestination, destination, encode_command
 from spillway.broker.core.policy import Adaptive, Limit, Policy, Retention, TenantPolicy, stored_name
 from spillway.broker.services.admin.convert.destination import destination_proto, parse_destination
-from spillway.client.admin_wire import destination_from_pb
-from spillway.client.policy_defaults import DEFAULT_POLICY
+from spillway.client.admin.convert import destination_from_pb
+from spillway.client.files.policy_defaults import DEFAULT_POLICY
 from spillway.contract.policy import BYTES, COUNT, FIELDS, NACK_POLICY, NUMBER, SWITCH, TENANTS
 from spillway.v1 import admin_service_pb2 as pb
 
+from tests.checkout import SOURCES
 from tests.scripts import load
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -87,7 +88,7 @@ LINES = {
 def test_a_new_field_takes_three_lines(tmp_path: Path) -> None:
     """A new field takes one line in each of the files above. This adds a duration, a number and a switch, and then everything knows
     them."""
-    for folder in ("protos", "client", "broker", "cluster", "scripts", "docs"):
+    for folder in (*SOURCES, "scripts", "docs"):
         shutil.copytree(ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("__pycache__", "plots", "*.svg", "*.png"))
     for path, (before, lines) in LINES.items():
         text = (tmp_path / path).read_text()
@@ -97,7 +98,7 @@ def test_a_new_field_takes_three_lines(tmp_path: Path) -> None:
 
     def run(*argv: str) -> str:
         done = subprocess.run([sys.executable, *argv], cwd=tmp_path, capture_output=True, text=True, timeout=120, env={
-            **os.environ, "PYTHONPATH": os.pathsep.join(str(tmp_path / folder) for folder in ("protos", "client", "broker", "cluster"))})
+            **os.environ, "PYTHONPATH": os.pathsep.join(str(tmp_path / folder) for folder in SOURCES)})
         assert not done.returncode, done.stdout + done.stderr
         return done.stdout
 
@@ -106,5 +107,5 @@ def test_a_new_field_takes_three_lines(tmp_path: Path) -> None:
     without = encode_command([PutDestination("n", 1, destination("d", Policy()), True, True, 0)])
     run(str(ROOT / "tests" / "tidy" / "new_fields.py"), without.hex())
     assert "| `grace` | none | 1 s to 1 h | Wait for this long |" in (tmp_path / "docs" / "policies.md").read_text()
-    told = run("-m", "spillway.client.cli", "destination", "apply", "--help")
+    told = run("-m", "spillway.cli.main", "destination", "apply", "--help")
     assert "--grace DURATION" in told and "--loud / --quiet" in told and "--share" not in told

@@ -12,14 +12,14 @@ from types import ModuleType
 
 import pytest
 
+from tests.checkout import SOURCES
 from tests.scripts import FOLDER, load
 
 ROOT = FOLDER.parent
-SOURCES = ("protos", "client", "broker", "cluster")
 # A word of a file, what becomes of it, and what the check says then.
 BREAKS = (
     ("client/spillway/client/client.py", r"\blinger\b", "patience", "spillway.client.Client.producer: linger is gone"),
-    ("client/spillway/client/commands/messages.py", r"\bdedup_id\b", "unique_id", "spillway produce --dedup-id= is gone"),
+    ("cli/spillway/cli/commands/messages.py", r"\bdedup_id\b", "unique_id", "spillway produce --dedup-id= is gone"),
     ("broker/spillway/broker/config.py", r"\bzone\b", "room", "the setting zone is gone"),
     ("helm/spillway/values.yaml", r"^clusterDomain:", "domain:", "the chart's value clusterDomain is gone"),
     ("protos/spillway/v1/message.proto", r"\bpayload = 3;", "payload = 4;", 'field "3" with name "payload" on message "Message"'),

@@ -24,9 +24,10 @@ from spillway.broker.core.features import LEVELS
 from spillway.peer.v1 import queue_view_pb2
 from spillway.v1 import queue_service_pb2
 
-ROOT = Path(__file__).resolve().parents[2]
-ROOTS = ("protos", "client", "broker", "cluster")
-TYPED = ("spillway/v1", "spillway/peer", "spillway/contract", "spillway/client", "spillway/broker", "spillway/cluster")
+from tests.checkout import ROOT, SOURCES
+
+TYPED = ("spillway/v1", "spillway/peer", "spillway/contract", "spillway/client", "spillway/broker", "spillway/cluster",
+         "spillway/dispatcher", "spillway/web", "spillway/cli")
 
 
 def run(*argv: str) -> subprocess.CompletedProcess[str]:
@@ -42,13 +43,13 @@ def succeeds(code: str) -> None:
 
 def test_the_namespace_has_no_package_file() -> None:
     """One stray spillway/__init__.py would hide the other folders' parts."""
-    assert not [r for r in ROOTS if (ROOT / r / "spillway" / "__init__.py").exists()]
+    assert not [r for r in SOURCES if (ROOT / r / "spillway" / "__init__.py").exists()]
 
 
 def test_every_part_is_typed() -> None:
     """Each part of the namespace has a py.typed."""
-    found = {str(p.parent.relative_to(ROOT / r)) for r in ROOTS for p in (ROOT / r / "spillway").glob("*/py.typed")}
-    parts = {str(p.relative_to(ROOT / r)) for r in ROOTS for p in (ROOT / r / "spillway").iterdir() if [*p.rglob("*.py")]}
+    found = {str(p.parent.relative_to(ROOT / r)) for r in SOURCES for p in (ROOT / r / "spillway").glob("*/py.typed")}
+    parts = {str(p.relative_to(ROOT / r)) for r in SOURCES for p in (ROOT / r / "spillway").iterdir() if [*p.rglob("*.py")]}
     assert found == parts == set(TYPED)
 
 
@@ -71,7 +72,7 @@ lint_imports_command()
 
 def contracts(root: Path, *options: str) -> tuple[int, dict[str, str]]:
     """Returns (exit code, contract -> KEPT or BROKEN) for a tree."""
-    roots, here = (":".join(str(r / folder) for folder in ROOTS) for r in (root, ROOT))
+    roots, here = (":".join(str(r / folder) for folder in SOURCES) for r in (root, ROOT))
     done = subprocess.run([sys.executable, "-c", LINT, roots, here, *options], cwd=root, capture_output=True, text=True,
                           timeout=120)
     verdicts = dict(re.findall(r"^(.+) (KEPT|BROKEN)$", done.stdout, re.MULTILINE))
@@ -87,7 +88,7 @@ def test_the_layers_hold() -> None:
 
 def test_no_contract_is_asleep(tmp_path: Path) -> None:
     """Every import contract fails if its forbidden import is added, so none of them checks packages that do not exist."""
-    for root in ROOTS:
+    for root in SOURCES:
         shutil.copytree(ROOT / root, tmp_path / root)
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     for path, line in (("protos/spillway/contract/limits.py", "import spillway.cluster.clock"),
@@ -107,7 +108,7 @@ def test_no_contract_is_asleep(tmp_path: Path) -> None:
 
 def test_only_the_raft_adapter_names_its_library() -> None:
     """pysyncobj's private names stay in one package."""
-    users = {str(p.relative_to(ROOT).parent) for r in ROOTS for p in (ROOT / r).rglob("*.py")
+    users = {str(p.relative_to(ROOT).parent) for r in SOURCES for p in (ROOT / r).rglob("*.py")
              if re.search(r"^\s*(import|from) pysyncobj", p.read_text(), re.MULTILINE)}
     assert users == {"cluster/spillway/cluster/raft"}
 
@@ -123,11 +124,11 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> zipfile.ZipFile:
 
 
 def test_the_wheel_has_one_tree_and_no_tests(wheel: zipfile.ZipFile) -> None:
-    """The wheel is the four folders laid over one another: each of their modules once, typed, below spillway/, and nothing
+    """The wheel is the folders of source laid over one another: each of their modules once, typed, below spillway/, and nothing
     of the tests, the demo or the benchmarks."""
     names = [n for n in wheel.namelist() if ".dist-info/" not in n]
     assert len(names) == len(set(names))
-    sources = {str(p.relative_to(ROOT / r)) for r in ROOTS for p in (ROOT / r / "spillway").rglob("*")
+    sources = {str(p.relative_to(ROOT / r)) for r in SOURCES for p in (ROOT / r / "spillway").rglob("*")
                if p.suffix in (".py", ".pyi") or p.name == "py.typed"}
     assert {n for n in names if n.endswith((".py", ".pyi", "py.typed"))} == sources
     assert {f"{part}/py.typed" for part in TYPED} <= sources
@@ -160,7 +161,7 @@ def test_the_wheels_programs_exist(wheel: zipfile.ZipFile) -> None:
 def test_the_client_needs_no_storage_engine_and_no_consensus_library() -> None:
     """spillway.client imports where neither rocksdict nor pysyncobj is installed."""
     succeeds("import sys; sys.modules['rocksdict'] = sys.modules['pysyncobj'] = None\n"
-            "import spillway.client, spillway.client.sync, spillway.client.cli\n"
+            "import spillway.client, spillway.client.sync, spillway.cli.main\n"
             "assert not [m for m in sys.modules if m.startswith(('spillway.broker', 'spillway.cluster'))]")
 
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 import pytest
-from spillway.client.policy_file import load_destinations, load_routes
+from spillway.client.files.policy_file import load_destinations, load_routes
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.doc_page import blocks
@@ -89,7 +89,7 @@ def test_programs_of_a_release_are_typed(released: Path) -> None:
 def test_a_client_that_breaks_programs_is_found(released: Path, address: str, tmp_path: Path) -> None:
     """If an argument is renamed, the example that uses it fails. So these tests do notice a client that breaks programs."""
     shutil.copytree(ROOT / "client", tmp_path / "client")
-    producer = tmp_path / "client" / "spillway" / "client" / "producer.py"
+    producer = tmp_path / "client" / "spillway" / "client" / "producer" / "producer.py"
     producer.write_text(producer.read_text().replace("dedup_id", "unique_id"))
     found = failures([released / "examples" / "produce.py"], address, {"PYTHONPATH": str(tmp_path / "client")})
     assert "dedup_id" in found["produce.py"]

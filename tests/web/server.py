@@ -76,7 +76,7 @@ def serving(nodes, *flags, tls=None):
     """Runs the program. It must end well, and log no traceback."""
     server = Server(tls)
     log = server.log = nodes.directory / f"web-{server.address}.log"
-    command = [sys.executable, "-m", "spillway.client.cli", "web", "--listen", server.address, "-a", ",".join(nodes.addresses), *flags]
+    command = [sys.executable, "-m", "spillway.cli.main", "web", "--listen", server.address, "-a", ",".join(nodes.addresses), *flags]
     with log.open("w") as out, subprocess.Popen(command, stderr=out) as process:
         server.process = process
         try:

@@ -13,9 +13,9 @@ import jsonschema
 import pytest
 import trustme
 from google.protobuf import json_format
-from spillway.client.web import records
 from spillway.v1.admin_service_pb2 import PeekMessagesResponse
 from spillway.v1.simple_service_pb2 import ReceiveResponse
+from spillway.web.api import records
 
 from tests.web.server import serving
 

@@ -240,7 +240,7 @@ def test_a_delivered_message_is_sent_again_and_secrets_stay_hidden(page, server)
     server.send("hooks", "{}", tenant="acme")
     programs = [subprocess.Popen([sys.executable, *words]) for words in (
         [ROOT / "examples" / "receiver.py", "--port", str(port)],
-        ["-m", "spillway.client.cli", "dispatch", "-a", server.nodes.addresses[0], "--token", server.token])]
+        ["-m", "spillway.cli.main", "dispatch", "-a", server.nodes.addresses[0], "--token", server.token])]
     try:
         page.visit("show", destination="hooks", tenant="acme")
         change(page, "Send again", "adds 1 message", "Queued 1 message")

@@ -9,7 +9,7 @@ from base64 import b64encode
 from datetime import UTC, datetime
 
 import pytest
-from spillway.client.web.hook_headers import is_kept
+from spillway.web.incoming.hook_headers import is_kept
 from standardwebhooks import Webhook
 
 from tests.web.server import serving

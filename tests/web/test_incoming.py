@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 
 import pytest
 from spillway.client import InvalidArgument
-from spillway.client.web.hook_file import load_hooks
+from spillway.web.incoming.hook_file import load_hooks
 from standardwebhooks import Webhook
 
 from tests.web.server import serving

@@ -8,11 +8,11 @@ import pytest
 from google.protobuf import json_format
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message_factory import GetMessageClass
-from spillway.client.web import records
-from spillway.client.web.administration import METHODS
-from spillway.client.web.json_form import DURATION, TIMESTAMP, is_map, parse, plain
-from spillway.client.web.refusals import Refusal
 from spillway.v1.simple_service_pb2 import ReceiveRequest, ReceiveResponse, SendRequest, SendResponse, SettleRequest
+from spillway.web.api import records
+from spillway.web.api.admin import METHODS
+from spillway.web.api.json_form import DURATION, TIMESTAMP, is_map, parse, plain
+from spillway.web.errors import Refusal
 
 SCALARS = {FieldDescriptor.CPPTYPE_STRING: "-_8=", FieldDescriptor.CPPTYPE_BOOL: True, FieldDescriptor.CPPTYPE_DOUBLE: 0.1,
            FieldDescriptor.CPPTYPE_UINT64: str(2 ** 64 - 1)}

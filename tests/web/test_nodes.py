@@ -8,11 +8,12 @@ from types import SimpleNamespace
 import grpc
 import pytest
 from grpc_health.v1.health_pb2 import HealthCheckResponse
-from spillway.client.connection import Channels
-from spillway.client.web import joining, nodes
-from spillway.client.web.refusals import Refusal
+from spillway.client.net.connection import Channels
 from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE
 from spillway.v1.simple_service_pb2 import SendRequest, SendResponse
+from spillway.web import nodes
+from spillway.web.api import coalescing
+from spillway.web.errors import Refusal
 
 from tests.web.server import SECONDS_MAX
 
@@ -79,15 +80,15 @@ async def test_a_call_at_a_node_that_hangs_fails_once_another_node_answers(hurri
 @pytest.mark.parametrize("fault", ["fails calls", "fails records"])
 async def test_a_node_that_answers_but_reaches_no_leader_is_left(hurried, fault):
     async with two_nodes(fault) as (made, _):
-        calls = joining.Joining(made)
+        calls = coalescing.Joining(made)
         while isinstance(result := (await asyncio.gather(calls.send(REQUEST, ""), return_exceptions=True))[0], Refusal) or result.errors:
             await asyncio.sleep(0.02)
 
 
 async def test_the_calls_of_callers_that_hung_up_take_bounded_memory(monkeypatch):
-    monkeypatch.setattr(joining, "HELD_BYTES_MAX", 10_000)
+    monkeypatch.setattr(coalescing, "HELD_BYTES_MAX", 10_000)
     async with two_nodes("slow") as (made, stand_ins):
-        calls = joining.Joining(made)
+        calls = coalescing.Joining(made)
         first = calls.send(REQUEST, "")
         with pytest.raises(Refusal, match="under way"):
             for _ in range(20):

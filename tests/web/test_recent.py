@@ -4,8 +4,8 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from spillway.client.web.recent import Recent
-from spillway.client.web.refusals import Refusal
+from spillway.web.api.response_cache import Recent
+from spillway.web.errors import Refusal
 
 
 class Node:

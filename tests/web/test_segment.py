@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import sync_playwright
 from spillway.client import InvalidArgument
-from spillway.client.web.cors import Cors
-from spillway.client.web.segment import TYPES
+from spillway.web.incoming.cors import Cors
+from spillway.web.incoming.segment_api import TYPES
 
 from demo.ports import free_ports
 from tests.web.server import SECONDS_MAX, running, serving

@@ -8,9 +8,9 @@ from uuid import UUID
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from spillway.client.web.mending import mended
-from spillway.client.web.refusals import Refusal
-from spillway.client.web.segment_events import read, records
+from spillway.web.errors import Refusal
+from spillway.web.incoming.json_repair import mended
+from spillway.web.incoming.segment_events import read, records
 
 NOW, RECEIVED = datetime(2030, 1, 31, 8, 0, 0, 250_999, UTC), "2030-01-31T08:00:00.250Z"
 NUMBERS = b"[1.123456789012345678,90071992547409.93,19.90,1e400,1E-400,-0.0,%b]" % (b"9" * 5000)

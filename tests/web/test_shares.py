@@ -14,14 +14,15 @@ from unittest.mock import Mock
 import pytest
 from aiohttp import ClientSession, StreamReader, web
 from aiohttp.test_utils import make_mocked_request
-from spillway.client.web import bodies, connections, joining, parse_time, strangers
-from spillway.client.web.application import application
-from spillway.client.web.hook_file import Hook
-from spillway.client.web.nodes import Node
-from spillway.client.web.parse_time import STRANGERS, ParseTime
-from spillway.client.web.refusals import Refusal
-from spillway.client.web.unpacking import GZIP_MEMBERS_MAX, unpacked
 from spillway.v1.simple_service_pb2 import SendRequest, SendResponse
+from spillway.web.api import coalescing
+from spillway.web.application import application
+from spillway.web.errors import Refusal
+from spillway.web.guards import bodies, connections, parse_time, unverified
+from spillway.web.guards.decompress import GZIP_MEMBERS_MAX, unpacked
+from spillway.web.guards.parse_time import STRANGERS, ParseTime
+from spillway.web.incoming.hook_file import Hook
+from spillway.web.nodes import Node
 
 from tests.web.test_incoming import BODY, SECRET, signed
 
@@ -107,7 +108,7 @@ async def test_a_customer_that_fills_its_share_of_the_memory_keeps_nobody_else_o
 
 
 async def test_calls_under_way_count_for_their_token_even_after_it_has_hung_up(monkeypatch):
-    monkeypatch.setattr(joining, "HELD_BYTES_MAX", 800_000)
+    monkeypatch.setattr(coalescing, "HELD_BYTES_MAX", 800_000)
     async with serving() as served:
         send = partial(served.post, "/v1/send/d", bytes(60_000))
         first = asyncio.create_task(send("limited"))
@@ -186,7 +187,7 @@ async def test_the_time_for_parsing_is_charged_to_the_caller(monkeypatch, path, 
 async def test_stalled_uploads_of_strangers_make_room_for_honest_ones(monkeypatch, path):
     monkeypatch.setattr(bodies, "BODIES_BYTES_MAX", 8 * 40_000)
     monkeypatch.setattr(bodies, "STALL_SECONDS", 60)
-    monkeypatch.setattr(strangers, "STRANGERS_BYTES_MAX", 100_000)
+    monkeypatch.setattr(unverified, "STRANGERS_BYTES_MAX", 100_000)
     async with serving() as served:
         stalled = [await served.begin(upload(path, 20_000)) for _ in range(6)]
         assert b" 429 " in await stalled[0].readline()

@@ -8,9 +8,9 @@ import urllib.request
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer, make_mocked_request
-from spillway.client.web import metrics, traces
 from spillway.contract.limits import FRAME_BYTES_MAX, HTTP_HEADERS_BYTES_MAX
 from spillway.v1.simple_service_pb2 import SendRequest
+from spillway.web.monitor import metrics, traces
 
 from demo.ports import free_ports
 from tests.integration.otlp_receiver import Receiver
@@ -103,7 +103,7 @@ async def test_a_batch_delivery_keeps_the_traces_of_its_messages(server, collect
             "url": str(target.make_url("/")), "allow_private_addresses": True, "batch": {"messages_max": 10}}})
         assert server.request("/v1/send", listed(name), HEADERS)[0] == 200
         dispatcher = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "spillway.client.cli", "dispatch", "-a", server.nodes.addresses[0], "--token", server.token,
+            sys.executable, "-m", "spillway.cli.main", "dispatch", "-a", server.nodes.addresses[0], "--token", server.token,
             "--destination", name, *["--otlp-endpoint", collector.endpoint] * spans)
         try:
             headers, parent = await got.get(), CALLER

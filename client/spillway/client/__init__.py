@@ -12,15 +12,18 @@ Parts are imported when they are first used, because the command line must not l
 """
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from spillway.client.moved import FormerPaths
+
 if TYPE_CHECKING:
-    from spillway.client.admin import Admin
-    from spillway.client.backup import verify_backup
+    from spillway.client.admin.admin import Admin
+    from spillway.client.admin.backup import verify_backup
+    from spillway.client.admin.cluster import Cluster
     from spillway.client.client import Client
-    from spillway.client.cluster import Cluster
-    from spillway.client.consumer import Consumer, ConsumerState
+    from spillway.client.consumer.consumer import Consumer, ConsumerState
     from spillway.client.endpoints import Batch, Certificates, Endpoint, OAuth2
     from spillway.client.errors import (
         AlreadyExists,
@@ -95,19 +98,19 @@ if TYPE_CHECKING:
         WayOut,
         WayOutKind,
     )
+    from spillway.client.net.topology import Topology
     from spillway.client.outcomes import Down, Outcome, Reject, Release, Retry, Throttled
     from spillway.client.policy import AdaptiveLimit, DeliveryPolicy, Limit, NackPolicy, Retention, TenantPolicy
-    from spillway.client.producer import Producer
-    from spillway.client.topology import Topology
+    from spillway.client.producer.producer import Producer
     from spillway.contract.backup import GroupFile, Manifest
 
 # Modules of the names above, for `__getattr__`. A test compares the two lists.
 _HOMES = {
-    "spillway.client.admin": "Admin",
-    "spillway.client.backup": "verify_backup",
+    "spillway.client.admin.admin": "Admin",
+    "spillway.client.admin.backup": "verify_backup",
     "spillway.client.client": "Client",
-    "spillway.client.cluster": "Cluster",
-    "spillway.client.consumer": "Consumer ConsumerState",
+    "spillway.client.admin.cluster": "Cluster",
+    "spillway.client.consumer.consumer": "Consumer ConsumerState",
     "spillway.client.endpoints": "Batch Certificates Endpoint OAuth2",
     "spillway.client.errors": (
         "AlreadyExists BackupError BufferFull Closed Conflict DestinationNotFound Forked InternalError InvalidArgument "
@@ -122,10 +125,11 @@ _HOMES = {
         "StallCause StuckQueue Tenant TenantChange TenantStats Token TokenScope TopTenants WaitingQueue WayOut WayOutKind"),
     "spillway.client.outcomes": "Down Outcome Reject Release Retry Throttled",
     "spillway.client.policy": "AdaptiveLimit DeliveryPolicy Limit NackPolicy Retention TenantPolicy",
-    "spillway.client.producer": "Producer",
-    "spillway.client.topology": "Topology",
+    "spillway.client.producer.producer": "Producer",
+    "spillway.client.net.topology": "Topology",
     "spillway.contract.backup": "GroupFile Manifest",
 }
+sys.meta_path.insert(0, FormerPaths())
 _HOME_OF = {name: module for module, names in _HOMES.items() for name in names.split()}
 
 

@@ -9,21 +9,21 @@ from types import TracebackType
 from typing import TYPE_CHECKING, TypeVar
 
 from spillway.client import forks
-from spillway.client.admin import Admin
-from spillway.client.cluster import Cluster
-from spillway.client.connection import Channels, Health
-from spillway.client.consumer import CREDIT_BYTES, CREDIT_MESSAGES, LEASE_TOTAL_SECONDS, Consumer
+from spillway.client.admin.admin import Admin
+from spillway.client.admin.cluster import Cluster
+from spillway.client.consumer.consumer import CREDIT_BYTES, CREDIT_MESSAGES, LEASE_TOTAL_SECONDS, Consumer
 from spillway.client.errors import Closed, InvalidArgument, SpillwayError, Unavailable, texts
 from spillway.client.leases import LeasedRun
-from spillway.client.producer import IN_FLIGHT_BYTES_MAX, Producer
-from spillway.client.security import Security
-from spillway.client.topology import Router, Topology, TopologyWatch
+from spillway.client.net.connection import Channels, Health
+from spillway.client.net.security import Security
+from spillway.client.net.topology import Router, Topology, TopologyWatch
+from spillway.client.producer.producer import IN_FLIGHT_BYTES_MAX, Producer
 from spillway.client.tracing import tracing
 from spillway.contract.limits import PAYLOAD_BYTES_MAX
 
 if TYPE_CHECKING:
     from opentelemetry.trace import TracerProvider
-    from spillway.client.on_demand import Listener, OnDemandConsumer
+    from spillway.client.consumer.on_demand import Listener, OnDemandConsumer
 
 Part = TypeVar("Part", bound=Producer | Consumer)
 
@@ -163,7 +163,7 @@ class Client:
         """Makes a consumer for a program that passes on messages of very many destinations. `listener` is told which of them have
         messages, and only leases come that the program asks for. `http_only` leaves out destinations without an HTTP target. The other
         options are those of `consumer`."""
-        from spillway.client.on_demand import OnDemandConsumer
+        from spillway.client.consumer.on_demand import OnDemandConsumer
 
         router, channels = self._open()
         return self._kept(OnDemandConsumer(router, channels, destinations, listener, name=name, lease_seconds=lease_seconds,

@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
-from spillway.client.clocks import Clocks
+from spillway.client.lease_clock import Clocks
 from spillway.client.outcomes import ACK, EXTEND
 from spillway.contract.credits import Change
 

@@ -14,10 +14,10 @@ from datetime import UTC, datetime
 from types import TracebackType
 from typing import Any, Protocol
 
-from spillway.client import wire
 from spillway.client.errors import Closed, InternalError, SpillwayError, StaleLease, wrong_type
 from spillway.client.holdings import Lease
 from spillway.client.model import Gap
+from spillway.client.net import frames
 from spillway.client.outcomes import (
     ACK,
     DOWN,
@@ -212,7 +212,7 @@ class LeasedRun(Lease):
         if self.ended:
             return self._stale()
         if seconds is not None:
-            wire.duration("seconds", seconds)
+            frames.duration("seconds", seconds)
         settlement = Settlement(self, EXTEND, 0, 0, self.lease_seconds if seconds is None else seconds, "")
         self._consumer.submit(settlement)
         return settlement
@@ -289,7 +289,7 @@ class LeasedRun(Lease):
 def _check(delay: float | None, reason: str) -> None:
     """Raises InvalidArgument for values that cannot be sent. Call it before anything changes."""
     if delay is not None:
-        wire.duration("delay", delay)
+        frames.duration("delay", delay)
     if not isinstance(reason, str):
         raise wrong_type("reason", reason, "str")
 

@@ -8,7 +8,6 @@ from datetime import datetime
 from typing import Literal, NamedTuple
 
 from spillway.client.endpoints import Batch, Certificates, Endpoint, OAuth2
-from spillway.client.errors import InvalidArgument
 from spillway.client.policy import DeliveryPolicy, TenantPolicy
 
 
@@ -31,13 +30,6 @@ class BulkRecord(Record):
     """A record in the bulk lane, which is for imports. The tenant's live messages overtake it, also those with the same key."""
 
     __slots__ = ()
-
-
-def record_type(lane: str) -> type[Record]:
-    """Returns the type of the records in a lane. Raises InvalidArgument."""
-    if lane not in ("live", "bulk"):
-        raise InvalidArgument("lane", f'{lane!r} is neither "live" nor "bulk"')
-    return Record if lane == "live" else BulkRecord
 
 
 class Receipt(NamedTuple):

@@ -26,15 +26,15 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, cast
 
 from spillway.client import client as aio
-from spillway.client import consumer as aio_consumer
 from spillway.client import forks
 from spillway.client import leases as aio_leases
-from spillway.client import producer as aio_producer
+from spillway.client.consumer import consumer as aio_consumer
 from spillway.client.errors import Closed, SpillwayError
 from spillway.client.loop_thread import LoopThread
 from spillway.client.model import Gap, Receipt, Record
+from spillway.client.net.topology import Topology
+from spillway.client.producer import producer as aio_producer
 from spillway.client.sync_admin import Admin
-from spillway.client.topology import Topology
 from spillway.contract.limits import PAYLOAD_BYTES_MAX
 
 if TYPE_CHECKING:

@@ -7,9 +7,9 @@ from datetime import datetime
 from typing import Any, TypeVar
 
 from spillway.client import client as aio
-from spillway.client.admin import FIND_TIMEOUT_SECONDS, PURGE_TIMEOUT_SECONDS, REDRIVE_TIMEOUT_SECONDS
-from spillway.client.admin_tenants import REPLAY_TIMEOUT_SECONDS
-from spillway.client.calls import TIMEOUT_SECONDS
+from spillway.client.admin.admin import FIND_TIMEOUT_SECONDS, PURGE_TIMEOUT_SECONDS, REDRIVE_TIMEOUT_SECONDS
+from spillway.client.admin.calls import TIMEOUT_SECONDS
+from spillway.client.admin.tenants import REPLAY_TIMEOUT_SECONDS
 from spillway.client.errors import SpillwayError
 from spillway.client.loop_thread import LoopThread
 from spillway.client.model import (

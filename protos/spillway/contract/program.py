@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-NAME, PACKAGE, MODULE = "spillway", "spillway-queue", "spillway.client.cli"
+NAME, PACKAGE, MODULE = "spillway", "spillway-queue", "spillway.cli.main"
 _IN_HINT = re.compile(rf"(?:^|(?<=[:;] )|(?<=see )){NAME}(?= [a-z])")
 
 

@@ -41,13 +41,12 @@ from spillway.client import (
     SpillwayError,
     StaleLease,
     Unavailable,
-    lease_streams,
-    retry,
-    security,
 )
-from spillway.client import consumer as consumer_module
-from spillway.client.admin_wire import destination_from_pb, route_from_pb
-from spillway.client.model import record_type
+from spillway.client.admin.convert import destination_from_pb, route_from_pb
+from spillway.client.consumer import consumer as consumer_module
+from spillway.client.consumer import lease_streams
+from spillway.client.lanes import record_type
+from spillway.client.net import retry, security
 from spillway.contract import ids
 from spillway.v1 import admin_service_pb2 as admin_pb
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_RELEASE, AckRequest, Credit, LeaseRequest, LeaseResponse, Subscribe

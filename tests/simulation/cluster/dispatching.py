@@ -5,8 +5,8 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from spillway.client import ConsumerState, LeasedRun, SpillwayError
-from spillway.client.dispatcher.slots import Slots
-from spillway.client.on_demand import OnDemandConsumer
+from spillway.client.consumer.on_demand import OnDemandConsumer
+from spillway.dispatcher.engine.slots import Slots
 from spillway.v1.queue_service_pb2 import BundleDemand
 
 from tests.simulation.cluster.applications import ConsumingApplication

@@ -27,12 +27,12 @@ from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.admin import replay
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.traffic import produce
-from spillway.client.consumer import Consumer as ClientConsumer
-from spillway.client.lease_streams import LeaseStream as ClientStream
-from spillway.client.producer import Producer as ClientProducer
-from spillway.client.retry import Verdict
-from spillway.client.sequencing import Track
-from spillway.client.settlements import Settlement
+from spillway.client.consumer.consumer import Consumer as ClientConsumer
+from spillway.client.consumer.lease_streams import LeaseStream as ClientStream
+from spillway.client.consumer.settlements import Settlement
+from spillway.client.net.retry import Verdict
+from spillway.client.producer.producer import Producer as ClientProducer
+from spillway.client.producer.sequencing import Track
 from spillway.cluster.raft import wire
 
 from tests.properties import test_shard_mutants as shards

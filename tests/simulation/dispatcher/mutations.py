@@ -12,12 +12,12 @@ from unittest.mock import patch
 
 from spillway.broker.core.scheduler.scheduler import Scheduler
 from spillway.broker.runtime.replica.gates import Gates
-from spillway.client.dispatcher import slots
-from spillway.client.dispatcher.batch import Batches
-from spillway.client.dispatcher.blame import Blame
-from spillway.client.dispatcher.courier import Courier
-from spillway.client.dispatcher.outcome import DELIVERED, Action, Outcome
-from spillway.client.dispatcher.pace import Pace
+from spillway.dispatcher.engine import slots
+from spillway.dispatcher.engine.batch import Batches
+from spillway.dispatcher.engine.blame import Blame
+from spillway.dispatcher.engine.courier import Courier
+from spillway.dispatcher.engine.pace import Pace
+from spillway.dispatcher.http.statuses import DELIVERED, Action, Outcome
 
 from tests.simulation.dispatcher.scenes import Event, Scene, Site, Spell, Tenant
 

@@ -9,8 +9,8 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from spillway.client.dispatcher.answer import Answer, Failure
-from spillway.client.dispatcher.source import Target
+from spillway.dispatcher.http.result import Answer, Failure
+from spillway.dispatcher.source import Target
 
 from tests.simulation.dispatcher.scenes import HANG, REFUSE, TIMEOUT_SECONDS, Event, Scene, Tenant
 

@@ -15,11 +15,11 @@ from functools import partial
 
 from spillway.broker.core.entry import Entry
 from spillway.client import Batch, Destination, Endpoint, HttpTarget, Receipt, Tenant, Unavailable
-from spillway.client.admin_wire import destination_from_pb
-from spillway.client.dispatcher.broker import ClientBroker
-from spillway.client.dispatcher.dispatcher import Dispatcher
-from spillway.client.dispatcher.outside import Outside
-from spillway.client.dispatcher.turns import Turns
+from spillway.client.admin.convert import destination_from_pb
+from spillway.dispatcher.dispatcher import Dispatcher
+from spillway.dispatcher.engine.broker import ClientBroker
+from spillway.dispatcher.engine.loop_load import Turns
+from spillway.dispatcher.outside import Outside
 from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1.message_pb2 import Message
 

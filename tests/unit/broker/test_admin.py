@@ -16,8 +16,8 @@ from spillway.broker.services.admin.convert.destination import destination_proto
 from spillway.broker.services.admin.convert.endpoints import RESERVED_HEADERS
 from spillway.broker.services.admin.convert.http_target import warnings
 from spillway.broker.services.rpc.fields import parse_etag
-from spillway.client.dispatcher.headers import CONNECTION_HEADERS
 from spillway.contract.policy import FIELDS
+from spillway.dispatcher.http.headers import CONNECTION_HEADERS
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.admin_service_pb2 import (
     DEAD_LETTER_POLICY_DISCARD,

@@ -9,14 +9,14 @@ from spillway.broker.core.directory.records import decode_record, encode_record
 from spillway.broker.services.admin.convert.destination import destination_proto, parse_destination
 from spillway.broker.services.admin.convert.differences import differences
 from spillway.client import Destination, HttpTarget, InvalidArgument
-from spillway.client.admin_wire import destination_from_pb, destination_to_pb, ignored
-from spillway.client.dispatcher.broker import _target
-from spillway.client.policy_export import as_tables
-from spillway.client.policy_file import _http
-from spillway.client.web.json_form import parse
-from spillway.client.web.refusals import Refusal
+from spillway.client.admin.convert import destination_from_pb, destination_to_pb, ignored
+from spillway.client.files.policy_export import as_tables
+from spillway.client.files.policy_file import _http
 from spillway.contract.limits import CONCURRENCY, CONCURRENCY_MAX
+from spillway.dispatcher.engine.broker import _target
 from spillway.v1 import admin_service_pb2 as pb
+from spillway.web.api.json_form import parse
+from spillway.web.errors import Refusal
 
 AUTO = Destination("d", http=HttpTarget("https://h/", concurrency_max="auto"))
 

@@ -9,11 +9,11 @@ from spillway.broker.core.diagnosis import last_deliveries
 from spillway.broker.core.diagnosis.incidents import Kind, Notice
 from spillway.broker.core.diagnosis.last_deliveries import GENERATION_MS, Deliveries
 from spillway.broker.runtime.jobs.incident_events import event
+from spillway.cli.commands.check.health import Bounds, Level, judge
 from spillway.client import DestinationReport, FailureKind
-from spillway.client.admin_wire import explanation_from_pb, stats_from_pb
-from spillway.client.commands.health import Bounds, Level, judge
-from spillway.client.dispatcher.answer import Failure
+from spillway.client.admin.convert import explanation_from_pb, stats_from_pb
 from spillway.contract.reasons import is_throttling
+from spillway.dispatcher.http.result import Failure
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_REJECT, OUTCOME_RETRY, OUTCOME_THROTTLED
 

@@ -19,7 +19,7 @@ from spillway.broker.core.shard import Shard
 from spillway.broker.datadir import FILE, RESTORING, claim
 from spillway.broker.errors import DataDirError
 from spillway.broker.runtime.base.meta_group import MetaRuntime
-from spillway.client.backup import BackupWriter
+from spillway.client.admin.backup import BackupWriter
 from spillway.cluster.errors import StorageFailed, StoreRefused
 from spillway.cluster.raft import restored
 from spillway.cluster.raft.configuration import Configuration, decode_configuration

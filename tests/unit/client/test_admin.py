@@ -44,12 +44,11 @@ from spillway.client import (
     Unavailable,
     WayOut,
     WayOutKind,
-    admin_wire,
-    many,
     sync,
 )
-from spillway.client import admin as admin_module
-from spillway.client.admin_wire import python_field
+from spillway.client.admin import admin as admin_module
+from spillway.client.admin import chunked, convert
+from spillway.client.admin.convert import python_field
 from spillway.contract.policy import FIELDS
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import message_pb2 as m
@@ -101,7 +100,7 @@ async def test_destinations_are_read_a_hundred_at_a_time(old: bool, calls: int) 
 
 def test_what_an_older_node_leaves_out_is_warned_of() -> None:
     """The answer of an older node lacks the fields that it does not know. Each of them gives a warning."""
-    from spillway.client.admin_wire import destination_to_pb, ignored
+    from spillway.client.admin.convert import destination_to_pb, ignored
 
     sent, stored = destination_to_pb(FULL), destination_to_pb(FULL)
     assert ignored(sent, stored) == []
@@ -113,7 +112,7 @@ def test_what_an_older_node_leaves_out_is_warned_of() -> None:
 
 def test_no_field_of_the_protocol_is_forgotten() -> None:
     """The round trip above sets each field of a destination and of all that it holds, up to those of later feature levels."""
-    from spillway.client.admin_wire import destination_to_pb
+    from spillway.client.admin.convert import destination_to_pb
 
     later = {field.proto for fields in FIELDS.values() for field in fields if field.level > 1}
     out = destination_to_pb(FULL)
@@ -125,11 +124,11 @@ def test_no_field_of_the_protocol_is_forgotten() -> None:
 
 
 @pytest.mark.parametrize(("kind", "read"), [
-    (pb.DeadLetter, admin_wire.dead_letter_from_pb), (pb.DestinationStats, lambda found: admin_wire.stats_from_pb(found, ())),
-    (pb.ExplainResponse, admin_wire.explanation_from_pb), (pb.Gate, admin_wire.gate_from_pb),
-    (pb.FindMessageResponse, admin_wire.found_from_pb),
-    (pb.PeekedMessage, admin_wire.peeked_from_pb), (pb.StuckQueue, admin_wire.stuck_from_pb),
-    (pb.WaitingQueue, admin_wire.waiting_from_pb), (token_pb2.Token, admin_wire.token_from_pb)])
+    (pb.DeadLetter, convert.dead_letter_from_pb), (pb.DestinationStats, lambda found: convert.stats_from_pb(found, ())),
+    (pb.ExplainResponse, convert.explanation_from_pb), (pb.Gate, convert.gate_from_pb),
+    (pb.FindMessageResponse, convert.found_from_pb),
+    (pb.PeekedMessage, convert.peeked_from_pb), (pb.StuckQueue, convert.stuck_from_pb),
+    (pb.WaitingQueue, convert.waiting_from_pb), (token_pb2.Token, convert.token_from_pb)])
 def test_a_time_that_is_none_is_the_brokers_fault(kind: type[Any], read: Callable[[Any], object]) -> None:
     """An invalid time in any field of an answer raises InternalError, and not an error that callers do not expect."""
     times = [field.name for field in kind.DESCRIPTOR.fields if field.message_type is Timestamp.DESCRIPTOR]
@@ -150,7 +149,7 @@ async def test_an_answer_for_other_destinations_is_refused(answered: int) -> Non
             return pb.UpdateDestinationsResponse(responses=[pb.UpdateDestinationResponse()] * answered)
 
     with pytest.raises(InternalError, match=f"answered {answered} changes, of a request of 2"):
-        await many.update(Broker(), [Destination("a"), Destination("b")], False, 1.0)  # type: ignore[arg-type]
+        await chunked.update(Broker(), [Destination("a"), Destination("b")], False, 1.0)  # type: ignore[arg-type]
 
 
 async def test_calls_stay_at_the_node_that_answered() -> None:

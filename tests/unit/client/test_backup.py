@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from spillway.client import BackupError, BackupProgress, InternalError, InvalidArgument, Manifest, Unavailable, cluster, verify_backup
+from spillway.client import BackupError, BackupProgress, InternalError, InvalidArgument, Manifest, Unavailable, verify_backup
+from spillway.client.admin import cluster
 from spillway.contract import backup as b
 from spillway.contract.backup import BackupInvalid, GroupFile, decode_manifest, encode_manifest, read_chunks, read_manifest
 

@@ -6,8 +6,8 @@ import re
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from spillway.client.commands.health import Bounds, Finding, Level, judge, worst
-from spillway.client.commands.monitors import nagios, prometheus
+from spillway.cli.commands.check.formats import nagios, prometheus
+from spillway.cli.commands.check.health import Bounds, Finding, Level, judge, worst
 from spillway.client.model import ClusterStatus, DestinationReport, DestinationStats, Failure, FailureKind, GroupReport, Problem
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 
 import grpc
 import pytest
+from spillway.cli import main
 from spillway.client import (
     AlreadyExists,
     Client,
@@ -29,12 +30,11 @@ from spillway.client import (
     ResourceExhausted,
     StaleLease,
     Unavailable,
-    cli,
     sync,
 )
-from spillway.client.connection import calls_under_way
 from spillway.client.errors import from_item_error, from_rpc_error
 from spillway.client.loop_thread import LoopThread
+from spillway.client.net.connection import calls_under_way
 from spillway.v1 import message_pb2 as m
 
 from tests.unit.client.fake_broker import FakeCluster
@@ -210,7 +210,7 @@ def test_statuses_become_errors() -> None:
 
 def run(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
     """Runs one command. Returns (exit code, stdout, stderr)."""
-    code = cli.main(list(arguments))
+    code = main.main(list(arguments))
     out = capsys.readouterr()
     return code, out.out, out.err
 
@@ -310,10 +310,10 @@ def test_the_client_needs_neither_storage_nor_consensus_nor_the_command_lines_li
 import sys
 for name in ("rocksdict", "pysyncobj", "msgspec", "typer", "click", "rich", "uvloop", "aiohttp", "grpc_status"):
     sys.modules[name] = None
-import spillway.client, spillway.client.sync, spillway.client.cli
+import spillway.client, spillway.client.sync, spillway.cli.main
 loaded = [n for n in sys.modules if n.startswith(("spillway.broker", "spillway.cluster", "spillway.peer"))]
 assert not loaded, loaded
-assert spillway.client.cli.main(["status"]) == 2
+assert spillway.cli.main.main(["status"]) == 2
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr

@@ -6,9 +6,9 @@ from typing import Any
 
 import grpc
 import pytest
+from spillway.cli.commands import cluster as commands
 from spillway.client import NodeState, Unavailable
-from spillway.client.cluster import status_from_pb, thin_without
-from spillway.client.commands import cluster as commands
+from spillway.client.admin.cluster import status_from_pb, thin_without
 from spillway.client.errors import InternalError
 from spillway.v1 import cluster_service_pb2 as pb
 from typer.testing import CliRunner
@@ -125,7 +125,7 @@ def test_stoppable_says_so_by_its_exit_code(
 
     async def somebody(_: Any) -> None:
         pass
-    monkeypatch.setattr("spillway.client.cluster.Cluster.status", status)
-    monkeypatch.setattr("spillway.client.commands.reach.somebody", somebody)
+    monkeypatch.setattr("spillway.client.admin.cluster.Cluster.status", status)
+    monkeypatch.setattr("spillway.cli.frame.preflight.somebody", somebody)
     ran = CliRunner().invoke(commands.app, ["stoppable", "a", "--wait", "10ms", "--address", "127.0.0.1:1"])
     assert ran.exit_code == code and said in ran.output

@@ -392,8 +392,8 @@ def test_produce_takes_json_payloads(run: Run, cluster: FakeCluster, line: str, 
 
 def test_commands_are_found_without_loading_all() -> None:
     """The table of modules names every command, and the module that defines it. Help lists them in the order of their headings."""
-    from spillway.client.commands import COMMANDS, GROUPS, program
-    from spillway.client.commands.headings import HEADINGS
+    from spillway.cli.commands import COMMANDS, GROUPS, program
+    from spillway.cli.frame.headings import HEADINGS
 
     known = [name for names in (*COMMANDS.values(), *GROUPS.values()) for name in names]
     listed = list(typer.main.get_command(program()).commands)

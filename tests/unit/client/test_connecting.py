@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 from spillway.client import InvalidArgument
-from spillway.client.connecting import ADDRESS, OPTIONS, Connection, Option, connect, resolve
-from spillway.client.contexts import KEYS, ContextError, Contexts, default_path
+from spillway.client.programs.connecting import ADDRESS, OPTIONS, Connection, Option, connect, resolve
+from spillway.client.programs.contexts import KEYS, ContextError, Contexts, default_path
 
 Run = Callable[..., tuple[int, str, str]]
 

@@ -24,11 +24,11 @@ from spillway.client import (
     SpillwayError,
     StaleLease,
     Throttled,
-    lease_streams,
 )
-from spillway.client import consumer as consumer_module
-from spillway.client.clocks import Clocks
-from spillway.client.retry import Backoff
+from spillway.client.consumer import consumer as consumer_module
+from spillway.client.consumer import lease_streams
+from spillway.client.lease_clock import Clocks
+from spillway.client.net.retry import Backoff
 from spillway.contract.hashing import queue_key, shard_of
 from spillway.v1 import message_pb2 as m
 from spillway.v1 import queue_service_pb2 as q

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 from spillway.broker.config import load
+from spillway.cli.input.records import Form, read
 from spillway.client import InvalidArgument, Record
-from spillway.client.commands.records import Form, read
-from spillway.client.contexts import Contexts
-from spillway.client.policy_file import load_destinations
-from spillway.client.security import Security
+from spillway.client.files.policy_file import load_destinations
+from spillway.client.net.security import Security
+from spillway.client.programs.contexts import Contexts
 
 SECTION = (Path(__file__).resolve().parents[3] / "docs" / "cli.md").read_text().partition("\n## Files\n")[2].partition("\n## ")[0]
 TABLES = [re.findall(r"^\| (.+?) \|", table, re.MULTILINE)[2:] for table in SECTION.split("\n\n") if table.startswith("|")]

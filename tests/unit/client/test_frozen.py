@@ -6,7 +6,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
-from spillway.client import Client, Destination, lease_streams, streams
+from spillway.client import Client, Destination
+from spillway.client.consumer import lease_streams
+from spillway.client.net import streams
 
 from tests.unit.client.fake_broker import FakeCluster
 

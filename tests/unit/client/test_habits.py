@@ -7,9 +7,9 @@ from collections.abc import Callable
 from functools import partial
 
 import pytest
-from spillway.client.addresses import addresses
-from spillway.client.cli import as_meant
-from spillway.client.connecting import ADDRESS
+from spillway.cli.main import as_meant
+from spillway.client.net.addresses import addresses
+from spillway.client.programs.connecting import ADDRESS
 from spillway.contract.version import VERSION
 
 from demo.ports import free_ports

@@ -12,6 +12,12 @@ import typer
 from google.protobuf import json_format
 from hypothesis import given
 from hypothesis import strategies as st
+from spillway.cli.commands.route_order import targets_first
+from spillway.cli.input.csv_rows import rows
+from spillway.cli.input.files import Text
+from spillway.cli.input.records import Form, read
+from spillway.cli.input.tenant_file import tenants_in
+from spillway.cli.options.shared import moment, moment_or_ago, seconds
 from spillway.client import (
     DeliveryPolicy,
     Destination,
@@ -26,15 +32,9 @@ from spillway.client import (
     Tenant,
     TenantPolicy,
 )
-from spillway.client.admin_wire import destination_to_pb, route_to_pb, tenant_to_pb
-from spillway.client.commands.options import moment, moment_or_ago, seconds
-from spillway.client.commands.reading import Text
-from spillway.client.commands.records import Form, read
-from spillway.client.commands.route_order import targets_first
-from spillway.client.commands.spreadsheet import rows
-from spillway.client.commands.tenant_file import tenants_in
+from spillway.client.admin.convert import destination_to_pb, route_to_pb, tenant_to_pb
+from spillway.client.files.policy_file import load_destinations, load_routes, parse_size
 from spillway.client.model import BulkRecord
-from spillway.client.policy_file import load_destinations, load_routes, parse_size
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import message_pb2, queue_service_pb2
 

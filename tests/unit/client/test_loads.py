@@ -4,8 +4,8 @@ from __future__ import annotations
 import random
 
 import pytest
-from spillway.client.commands.histogram import Histogram
-from spillway.client.commands.phrases import size, span
+from spillway.cli.commands.bench.histogram import Histogram
+from spillway.cli.output.formatting import size, span
 
 
 def test_a_histogram_is_right_to_one_percent_whatever_it_counts() -> None:

@@ -23,9 +23,9 @@ from spillway.client import (
     RouteTarget,
     TenantPolicy,
 )
-from spillway.client.policy_defaults import filled
-from spillway.client.policy_export import as_tables
-from spillway.client.policy_file import load_destinations, load_routes
+from spillway.client.files.policy_defaults import filled
+from spillway.client.files.policy_export import as_tables
+from spillway.client.files.policy_file import load_destinations, load_routes
 
 TEXT = st.text(st.characters(exclude_categories=("Cs",)), max_size=8)
 NAME = TEXT.filter(bool)

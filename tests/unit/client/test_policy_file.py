@@ -23,8 +23,8 @@ from spillway.client import (
     RouteTarget,
     TenantPolicy,
 )
-from spillway.client.policy_defaults import DEFAULT_HTTP, DEFAULT_POLICY, filled
-from spillway.client.policy_file import (
+from spillway.client.files.policy_defaults import DEFAULT_HTTP, DEFAULT_POLICY, filled
+from spillway.client.files.policy_file import (
     in_file,
     load_destinations,
     load_routes,

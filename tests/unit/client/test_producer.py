@@ -18,8 +18,8 @@ from spillway.client import (
     ResourceExhausted,
     SendTimeout,
     Unavailable,
-    streams,
 )
+from spillway.client.net import streams
 from spillway.contract.hashing import queue_key, shard_of
 from spillway.v1 import message_pb2 as m
 

@@ -7,8 +7,8 @@ import json
 from collections.abc import Callable
 
 import pytest
+from spillway.cli.input.files import Text, values
 from spillway.client import InvalidArgument
-from spillway.client.commands.reading import Text, values
 
 EVENTS = [{"payload": {"name": "Zoë", "total": n}, "key": f"k{n}"} for n in range(5)]
 LINES = "\n".join(json.dumps(one, ensure_ascii=False) for one in EVENTS)

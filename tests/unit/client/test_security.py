@@ -9,8 +9,8 @@ import grpc
 import pytest
 import trustme
 from spillway.client import Client, InvalidArgument
-from spillway.client.connection import Channels
-from spillway.client.security import Security
+from spillway.client.net.connection import Channels
+from spillway.client.net.security import Security
 
 
 class Server:

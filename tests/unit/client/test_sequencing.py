@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from spillway.client.errors import InvalidArgument, OutcomeUnknown, SpillwayError, Unavailable
 from spillway.client.model import Receipt
-from spillway.client.retry import Verdict
-from spillway.client.sequencing import Entry, Refusal, Track
+from spillway.client.net.retry import Verdict
+from spillway.client.producer.sequencing import Entry, Refusal, Track
 
 BAD = InvalidArgument("payload", "bad")
 

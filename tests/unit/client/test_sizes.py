@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from spillway.client import InvalidArgument
-from spillway.client.policy_text import read_tables
+from spillway.client.files.policy_text import read_tables
 from spillway.contract.files.text import DIGITS_MAX, KEY_PARTS_MAX, parse_json, parse_toml
 from spillway.contract.text import TEXT_CHARACTERS_MAX, brief
 
@@ -66,7 +66,7 @@ def test_json_policies(tmp_path: Path, content: str, says: str) -> None:
 
 def test_numbers_of_events_stay_as_they_are(command_line: object, tmp_path: Path) -> None:
     """Numbers in payloads stay as they were written, however long they are."""
-    from spillway.client.commands.reading import Text, values
+    from spillway.cli.input.files import Text, values
 
     line = json.dumps({"n": 1})[:-2] + LONG + "}"
     (tmp_path / "f").write_bytes(line.encode())

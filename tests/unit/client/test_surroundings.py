@@ -12,8 +12,8 @@ from types import ModuleType
 
 import pytest
 from rich.console import Console
-from spillway.client.commands.tables import fitted
-from spillway.client.contexts import Contexts, default_path
+from spillway.cli.output.tables import fitted
+from spillway.client.programs.contexts import Contexts, default_path
 
 from tests.scripts import load
 from tests.unit.client.serving import serving
@@ -24,7 +24,7 @@ WITHOUT_UTF8 = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
 
 async def typed(line: str, **environment: str) -> subprocess.CompletedProcess[str]:
     """Runs a line with `spillway` in it in a shell."""
-    line = line.replace("spillway", f"{sys.executable} -m spillway.client.cli")
+    line = line.replace("spillway", f"{sys.executable} -m spillway.cli.main")
     return await asyncio.to_thread(subprocess.run, line, shell=True, capture_output=True, text=True, timeout=60, check=False,
                                    env={**os.environ, **environment})
 

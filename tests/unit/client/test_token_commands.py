@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from spillway.client import InvalidArgument, TokenScope
-from spillway.client.admin_wire import scope_to_pb
+from spillway.client.admin.convert import scope_to_pb
 
 
 @pytest.mark.parametrize("option", ["--produce", "--lease", "--admin"])

@@ -7,11 +7,11 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from rich.console import Console
-from spillway.client.commands.live import named
-from spillway.client.commands.sorting import Sort
-from spillway.client.commands.top_screen import View, drawn
-from spillway.client.commands.traffic import Row, Sums, destination_row, ranked
-from spillway.client.commands.traffic_tables import DESTINATION_HEAD
+from spillway.cli.commands.top.rates import Row, Sums, destination_row, ranked
+from spillway.cli.commands.top.rows import DESTINATION_HEAD
+from spillway.cli.commands.top.screen import View, drawn
+from spillway.cli.commands.top.sorting import Sort
+from spillway.cli.output.terminal import named
 from spillway.client.model import DestinationStats
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)

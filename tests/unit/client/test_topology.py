@@ -5,10 +5,11 @@ import asyncio
 
 import grpc
 import pytest
-from spillway.client import Client, Topology, topology
-from spillway.client.connection import Health
-from spillway.client.retry import Backoff, Verdict, is_final, verdict_of
-from spillway.client.topology import merged
+from spillway.client import Client, Topology
+from spillway.client.net import topology
+from spillway.client.net.connection import Health
+from spillway.client.net.retry import Backoff, Verdict, is_final, verdict_of
+from spillway.client.net.topology import merged
 from spillway.v1 import cluster_service_pb2 as pb
 from spillway.v1 import message_pb2 as m
 

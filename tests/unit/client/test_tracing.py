@@ -47,7 +47,7 @@ def test_without_opentelemetry_there_is_nothing() -> None:
 
 def test_opentelemetry_is_not_loaded_for_nothing() -> None:
     """OpenTelemetry is loaded only if it is used, as it takes longer to load than the rest of the client."""
-    code = ("import sys, spillway.client, spillway.client.sync, spillway.client.cli\n"
+    code = ("import sys, spillway.client, spillway.client.sync, spillway.cli.main\n"
             "spillway.client.Client()\n"
             "assert not [m for m in sys.modules if m.startswith('opentelemetry')]")
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)

@@ -6,8 +6,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from spillway.client import wire
 from spillway.client.errors import InvalidArgument
+from spillway.client.net import frames
 from spillway.contract.hashing import queue_key, shard_of
 from spillway.contract.varint import varint
 from spillway.v1 import queue_service_pb2 as q
@@ -22,11 +22,11 @@ def test_a_record_parses_as_what_it_was(destination: str, tenant: str, key: str,
                                         id: str, delay: float | None, at: datetime | None, ttl: float | None, dedup_id: str,
                                         number: int, producer: str) -> None:
     """Every field survives, and nothing else appears."""
-    name = wire.queue_name(destination, tenant, key, 16)
+    name = frames.queue_name(destination, tenant, key, 16)
     if delay is not None:
         at = None
-    body = wire.record(name, payload, headers, id, wire.record_options(delay, at, ttl, dedup_id), 1 << 20)
-    request = q.ProduceRequest.FromString(wire.produce_head(producer) + body + wire.number(number))
+    body = frames.record(name, payload, headers, id, frames.record_options(delay, at, ttl, dedup_id), 1 << 20)
+    request = q.ProduceRequest.FromString(frames.produce_head(producer) + body + frames.number(number))
     (record,) = request.records
     assert request.producer_id == producer
     assert (record.destination, record.tenant, record.key, record.producer_sequence) == (destination, tenant, key, number)
@@ -55,7 +55,7 @@ def test_a_record_parses_as_what_it_was(destination: str, tenant: str, key: str,
 def test_a_settlement_parses_as_what_it_was(shard: int, token: int, sequence: int, outcome: int, delay: float | None,
                                             reason: str) -> None:
     """Every field survives; a long reason is cut between characters."""
-    request = q.AckRequest.FromString(wire.settlement(shard, token, sequence, outcome, delay, reason))
+    request = q.AckRequest.FromString(frames.settlement(shard, token, sequence, outcome, delay, reason))
     (one,) = request.settlements
     assert (one.shard, one.fencing_token, one.sequence, one.outcome) == (shard, token, sequence, outcome)
     assert one.HasField("delay") == (delay is not None)
@@ -67,7 +67,7 @@ def test_a_settlement_parses_as_what_it_was(shard: int, token: int, sequence: in
 def test_durations_out_of_range_are_refused(seconds: float) -> None:
     """A duration that is out of range is refused, and the error names its field."""
     with pytest.raises(InvalidArgument) as error:
-        wire.duration("delay", seconds)
+        frames.duration("delay", seconds)
     assert error.value.field == "delay"
 
 
@@ -90,5 +90,5 @@ def test_varints_are_protobufs(value: int) -> None:
 def test_wrong_options_are_refused_by_field(options: tuple[float | None, datetime | None, float | None, str], field: str) -> None:
     """Wrong options of a record are refused before anything is sent, and the error names the field."""
     with pytest.raises(InvalidArgument) as refused:
-        wire.record_options(*options)
+        frames.record_options(*options)
     assert refused.value.field == field

@@ -8,7 +8,7 @@ from spillway.broker.core import rows
 from spillway.broker.core.entry import ACK, RETRY, Attempted, Keep, Notes, PutSettings, Settle
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.shard.attempts import KEPT_MS
-from spillway.broker.core.shard.settings import RECENT_MAX
+from spillway.broker.core.shard.tenant_settings import RECENT_MAX
 from spillway.broker.core.tenant_settings import Settings
 
 from tests.unit.core.shard_log import NOW, OTHER, QUEUE, Log

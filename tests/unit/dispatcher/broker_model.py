@@ -8,10 +8,10 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from spillway.client.dispatcher.patterns import matcher
-from spillway.client.dispatcher.source import Target
+from spillway.client.consumer.on_demand import Listener
 from spillway.client.errors import SpillwayError, StaleLease, Unavailable
-from spillway.client.on_demand import Listener
+from spillway.dispatcher.engine.patterns import matcher
+from spillway.dispatcher.source import Target
 
 QueueName = tuple[str, str, str]
 NODE = "n1"

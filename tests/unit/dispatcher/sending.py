@@ -8,13 +8,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 
-from spillway.client.dispatcher.answer import Answer
-from spillway.client.dispatcher.connecting import AddressCheck
-from spillway.client.dispatcher.connection import Connection
-from spillway.client.dispatcher.connections import Connections
-from spillway.client.dispatcher.resolver import Address, LookUp, Resolver, look_up, numeric
-from spillway.client.dispatcher.sender import Sender
-from spillway.client.dispatcher.source import Target
+from spillway.dispatcher.http.result import Answer
+from spillway.dispatcher.http.sender import Sender
+from spillway.dispatcher.http1.connection import Connection
+from spillway.dispatcher.http1.dial import AddressCheck
+from spillway.dispatcher.http1.pool import Connections
+from spillway.dispatcher.http1.resolver import Address, LookUp, Resolver, look_up, numeric
+from spillway.dispatcher.source import Target
 
 MESSAGE = {"Spillway-Message-Id": "1-7", "Content-Type": "application/json", "X-Mine": "1"}
 

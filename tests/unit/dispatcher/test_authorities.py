@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 import trustme
-from spillway.client.dispatcher.connecting import tls_context
+from spillway.dispatcher.http1.dial import tls_context
 
 
 def test_an_authority_of_ones_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,16 +8,16 @@ from collections import Counter, defaultdict
 
 import pytest
 from spillway.client import Batch
-from spillway.client.dispatcher.answer import Answer, Failure
-from spillway.client.dispatcher.attempts import AttemptLog
-from spillway.client.dispatcher.batch import NOT_JSON, Batches
-from spillway.client.dispatcher.batch_answer import Unreadable, refusals_in
-from spillway.client.dispatcher.batching import Batching
-from spillway.client.dispatcher.callers import Callers, Shared
-from spillway.client.dispatcher.courier import Courier
-from spillway.client.dispatcher.network import HttpNetwork
-from spillway.client.dispatcher.outside import Outside
-from spillway.client.dispatcher.sender import Sender
+from spillway.dispatcher.engine.attempts import AttemptLog
+from spillway.dispatcher.engine.batch import NOT_JSON, Batches
+from spillway.dispatcher.engine.batch_courier import Batching
+from spillway.dispatcher.engine.courier import Courier
+from spillway.dispatcher.http.batch_response import Unreadable, refusals_in
+from spillway.dispatcher.http.callers import Callers, Shared
+from spillway.dispatcher.http.network import HttpNetwork
+from spillway.dispatcher.http.result import Answer, Failure
+from spillway.dispatcher.http.sender import Sender
+from spillway.dispatcher.outside import Outside
 
 from tests.unit.dispatcher.broker_model import FakeBroker
 from tests.unit.dispatcher.sending import connecting, local
@@ -106,7 +106,7 @@ async def test_live_events_go_first_and_do_not_wait_for_the_bulk_in_their_bundle
         return Answer(204)
 
     monkeypatch.setattr(Sender, "post", post)
-    monkeypatch.setattr("spillway.client.dispatcher.batching.SLICE_SECONDS", 3600)
+    monkeypatch.setattr("spillway.dispatcher.engine.batch_courier.SLICE_SECONDS", 3600)
     with connecting() as connections:
         courier = courier_of(connections, settings, live.broker)
         await Batching(courier, settings).deliver(runs)
@@ -126,7 +126,7 @@ async def test_the_bulk_is_given_back_if_a_live_lease_turns_out_to_be_lost_after
         return Answer(204)
 
     monkeypatch.setattr(Sender, "post", post)
-    monkeypatch.setattr("spillway.client.dispatcher.batching.SLICE_SECONDS", 3600)
+    monkeypatch.setattr("spillway.dispatcher.engine.batch_courier.SLICE_SECONDS", 3600)
     with connecting() as connections:
         courier = courier_of(connections, settings, live.broker)
         delivering = asyncio.create_task(Batching(courier, settings).deliver(runs))
@@ -143,8 +143,8 @@ async def deliver(monkeypatch, runs, answer, settings=None):
         return answer(sent[-1])
 
     monkeypatch.setattr(Sender, "post", post)
-    monkeypatch.setattr("spillway.client.dispatcher.batching.SLICE_SECONDS", 3600)
-    monkeypatch.setattr("spillway.client.dispatcher.batching.AGAIN_SECONDS", 0)
+    monkeypatch.setattr("spillway.dispatcher.engine.batch_courier.SLICE_SECONDS", 3600)
+    monkeypatch.setattr("spillway.dispatcher.engine.batch_courier.AGAIN_SECONDS", 0)
     with connecting() as connections:
         await Batching(courier_of(connections, settings, runs[0].broker), settings).deliver(runs)
     return sent
@@ -214,7 +214,7 @@ class RandomReceiver:
 @pytest.mark.parametrize("form", [{}, {"partial": True}, {"failed": "body.errors"}], ids=["all or nothing", "207", "expression"])
 async def test_random_answers_lose_double_and_reorder_nothing(form, monkeypatch):
     """Each event is applied exactly once and in its key's order, or is a dead letter if the receiver never takes it."""
-    monkeypatch.setattr("spillway.client.dispatcher.batching.AGAIN_SECONDS", 0)
+    monkeypatch.setattr("spillway.dispatcher.engine.batch_courier.AGAIN_SECONDS", 0)
     for seed in range(150):
         chance, broker, expected = random.Random(seed), FakeBroker(), defaultdict(list)
         settings = Batch(chance.choice((1, 3, 10, 100)), chance.choice((30, 200, 10_000)), lines=chance.random() < 0.5, **form)

@@ -4,10 +4,10 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
-from spillway.client.dispatcher import blame
-from spillway.client.dispatcher.answer import Answer, Failure
-from spillway.client.dispatcher.blame import Blame, Event
-from spillway.client.dispatcher.outcome import Action, decide
+from spillway.dispatcher.engine import blame
+from spillway.dispatcher.engine.blame import Blame, Event
+from spillway.dispatcher.http.result import Answer, Failure
+from spillway.dispatcher.http.statuses import Action, decide
 
 TIMEOUT, NOBODY = Answer(0, failure=Failure.TIMEOUT), Answer(0, failure=Failure.CONNECT)
 

@@ -9,11 +9,11 @@ import zlib
 
 import pytest
 from spillway.client import Batch
-from spillway.client.dispatcher.batch_answer import Unreadable, refusals_in
-from spillway.client.dispatcher.response import BODY_BYTES_MAX, Headers, Response
-from spillway.client.dispatcher.sender import BATCH_ANSWER_BYTES_MAX
-from spillway.client.dispatcher.shares import CREDIT_SECONDS, Receiver, Shares
-from spillway.client.dispatcher.ticks import Ticks
+from spillway.dispatcher.http.batch_response import Unreadable, refusals_in
+from spillway.dispatcher.http.sender import BATCH_ANSWER_BYTES_MAX
+from spillway.dispatcher.http1.read_shares import CREDIT_SECONDS, Receiver, Shares
+from spillway.dispatcher.http1.response import BODY_BYTES_MAX, Headers, Response
+from spillway.dispatcher.http1.timeouts import Ticks
 
 from tests.unit.dispatcher.sending import local, post
 

@@ -17,15 +17,15 @@ from typing import NamedTuple
 import pytest
 from aiohttp import ClientSession, hdrs, web
 from aiohttp.test_utils import TestServer
-from spillway.client.dispatcher.counts import Counts
-from spillway.client.dispatcher.courier import SLICE_SECONDS
-from spillway.client.dispatcher.dispatcher import Dispatcher
-from spillway.client.dispatcher.patterns import matcher
-from spillway.client.dispatcher.reports import state_of
-from spillway.client.dispatcher.sender import AddressForbidden
-from spillway.client.dispatcher.source import Target
-from spillway.client.dispatcher.status import status_server
 from spillway.client.errors import PermissionDenied
+from spillway.dispatcher.dispatcher import Dispatcher
+from spillway.dispatcher.engine.counts import Counts
+from spillway.dispatcher.engine.courier import SLICE_SECONDS
+from spillway.dispatcher.engine.patterns import matcher
+from spillway.dispatcher.http.sender import AddressForbidden
+from spillway.dispatcher.monitor.probes import status_server
+from spillway.dispatcher.monitor.status_log import state_of
+from spillway.dispatcher.source import Target
 from standardwebhooks import Webhook, WebhookVerificationError
 
 from tests.unit.dispatcher.broker_model import WAIT_SECONDS_MAX, FakeBroker
@@ -197,7 +197,7 @@ async def test_partial_run(receiver: Receiver, answer: web.Response, settlement:
                            monkeypatch: pytest.MonkeyPatch) -> None:
     """If a message of a run fails, those before it are acknowledged, and it is settled with its outcome. The rest goes back untouched,
     and is delivered in order later. One tenant's refusal parks only that tenant."""
-    monkeypatch.setattr("spillway.client.dispatcher.courier.SLICE_SECONDS", 1000.0)
+    monkeypatch.setattr("spillway.dispatcher.engine.courier.SLICE_SECONDS", 1000.0)
     broker = FakeBroker(target(receiver, "a"))
     receiver.answers["/a"] += [web.Response(), web.Response(status=201), answer]
     broker.run_messages = 5
@@ -373,7 +373,7 @@ async def test_isolation(receiver: Receiver) -> None:
 
 async def test_lost_lease_stops_the_run(receiver: Receiver, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a lease is lost, no more of its messages are sent, because somebody else may have the queue by then."""
-    monkeypatch.setattr("spillway.client.dispatcher.courier.SLICE_SECONDS", 1000.0)
+    monkeypatch.setattr("spillway.dispatcher.engine.courier.SLICE_SECONDS", 1000.0)
     receiver.handlers["/a"] = receiver.hang
     broker = FakeBroker(target(receiver, "a", concurrency_max=2))
     broker.run_messages = 3
@@ -474,7 +474,7 @@ async def test_unusable_url(receiver: Receiver, caplog: pytest.LogCaptureFixture
 
 async def test_subscription_refused(receiver: Receiver, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     """If the broker refuses the subscription, the log says why, and the dispatcher subscribes again."""
-    monkeypatch.setattr("spillway.client.dispatcher.dispatcher.SUBSCRIBE_SECONDS", 0.0)
+    monkeypatch.setattr("spillway.dispatcher.dispatcher.SUBSCRIBE_SECONDS", 0.0)
     broker = FakeBroker(target(receiver, "a"))
     async with dispatching(broker):
         await spin(lambda: broker.leases is not None)

@@ -8,7 +8,7 @@ from urllib.parse import unquote
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from spillway.client.dispatcher.headers import encode, message_headers, request_headers, run_headers, type_of
+from spillway.dispatcher.http.headers import encode, message_headers, request_headers, run_headers, type_of
 
 
 @dataclass

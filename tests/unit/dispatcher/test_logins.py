@@ -16,16 +16,16 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from spillway.client import Certificates, OAuth2
-from spillway.client.dispatcher.answer import Answer, Failure
-from spillway.client.dispatcher.attempts import AttemptLog, Exchange
-from spillway.client.dispatcher.callers import SECRETS_SECONDS, Caller, Callers, Shared
-from spillway.client.dispatcher.courier import Courier
-from spillway.client.dispatcher.network import HttpNetwork
-from spillway.client.dispatcher.oauth import AGAIN_SECONDS, Tokens
-from spillway.client.dispatcher.outcome import DELIVERED, decide
-from spillway.client.dispatcher.outside import Outside
-from spillway.client.dispatcher.proxy import Proxy
 from spillway.client.spans import Tracing
+from spillway.dispatcher.engine.attempts import AttemptLog, Exchange
+from spillway.dispatcher.engine.courier import Courier
+from spillway.dispatcher.http.callers import SECRETS_SECONDS, Caller, Callers, Shared
+from spillway.dispatcher.http.network import HttpNetwork
+from spillway.dispatcher.http.oauth import AGAIN_SECONDS, Tokens
+from spillway.dispatcher.http.result import Answer, Failure
+from spillway.dispatcher.http.statuses import DELIVERED, decide
+from spillway.dispatcher.http1.proxy import Proxy
+from spillway.dispatcher.outside import Outside
 from spillway.v1.http_pb2 import Endpoint
 
 from tests.unit.dispatcher.broker_model import FakeBroker

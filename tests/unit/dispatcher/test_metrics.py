@@ -4,10 +4,10 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from spillway.client.dispatcher.counts import Counts
-from spillway.client.dispatcher.metrics import collect
-from spillway.client.dispatcher.totals import DESTINATIONS_MAX, Totals
 from spillway.contract.telemetry.metrics import Histogram
+from spillway.dispatcher.engine.counts import Counts
+from spillway.dispatcher.engine.totals import DESTINATIONS_MAX, Totals
+from spillway.dispatcher.monitor.metrics import collect
 
 
 def courier(delivered: int = 0) -> Any:

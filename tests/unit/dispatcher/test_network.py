@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 import pytest
-from spillway.client.dispatcher.network import connections_in_memory
+from spillway.dispatcher.http.network import connections_in_memory
 
 
 @pytest.mark.parametrize(("limit", "connections"), [(f"{512 << 20}\n", 4096), ("max\n", 16_384)])
@@ -17,7 +17,7 @@ def test_connections_follow_the_memory_limit(tmp_path, limit, connections):
 def test_a_look_up_that_hangs_does_not_keep_the_process_from_ending():
     program = """
 import threading
-from spillway.client.dispatcher.network import open_network
+from spillway.dispatcher.http.network import open_network
 network = open_network(None, None)
 network._threads.submit(threading.Event().wait)
 assert network._threads.submit(int, "7").result() == 7

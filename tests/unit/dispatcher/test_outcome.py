@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from multidict import CIMultiDict
-from spillway.client.dispatcher.answer import Answer, Failure
-from spillway.client.dispatcher.outcome import Action, Outcome, decide, rules_of
-from spillway.client.dispatcher.waiting import retry_after
+from spillway.dispatcher.http.result import Answer, Failure
+from spillway.dispatcher.http.retry_after import retry_after
+from spillway.dispatcher.http.statuses import Action, Outcome, decide, rules_of
 
 NOW = 784_111_777.0  # Sun, 06 Nov 1994 08:49:37 GMT, the example of RFC 9110
 IN_A_MINUTE = "Sun, 06 Nov 1994 08:50:37 GMT"

@@ -1,7 +1,7 @@
 """The window of requests grows as far as receivers need it, and no further than the process can keep up."""
 from __future__ import annotations
 
-from spillway.client.dispatcher.pace import STEP_SECONDS, WINDOW_MIN, YOUNG_SECONDS, Pace
+from spillway.dispatcher.engine.pace import STEP_SECONDS, WINDOW_MIN, YOUNG_SECONDS, Pace
 
 
 def after(pace: Pace, seconds: float, full: bool, turns: int) -> int:

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 from spillway.client import Destination, HttpTarget
-from spillway.client.connecting import from_arguments
-from spillway.client.contexts import Contexts, default_path
-from spillway.client.dispatcher import main
-from spillway.client.dispatcher.broker import ClientBroker
-from spillway.client.dispatcher.program import EXIT_USAGE, parser
-from spillway.client.dispatcher.source import Target
+from spillway.client.programs.connecting import from_arguments
+from spillway.client.programs.contexts import Contexts, default_path
+from spillway.dispatcher import main
+from spillway.dispatcher.engine.broker import ClientBroker
+from spillway.dispatcher.program import EXIT_USAGE, parser
+from spillway.dispatcher.source import Target
 
 SECRET = "whsec_" + "QUFB" * 8
 

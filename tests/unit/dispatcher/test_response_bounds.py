@@ -2,10 +2,10 @@
 from __future__ import annotations
 
 import pytest
-from spillway.client.dispatcher.answer import Answer
-from spillway.client.dispatcher.batch_answer import TRANSLATED_MAX, Unreadable, refusals_in
-from spillway.client.dispatcher.response import CHUNK_LINES_MAX, INTERIM_MAX, Response
 from spillway.client.endpoints import Batch
+from spillway.dispatcher.http.batch_response import TRANSLATED_MAX, Unreadable, refusals_in
+from spillway.dispatcher.http.result import Answer
+from spillway.dispatcher.http1.response import CHUNK_LINES_MAX, INTERIM_MAX, Response
 
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 

@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 import pytest
 from aiohttp import web
-from spillway.client.dispatcher import resolver
-from spillway.client.dispatcher import sender as module
-from spillway.client.dispatcher.addresses import AddressForbidden
-from spillway.client.dispatcher.answer import Failure
-from spillway.client.dispatcher.sender import Sender
+from spillway.dispatcher.http import sender as module
+from spillway.dispatcher.http.addresses import AddressForbidden
+from spillway.dispatcher.http.result import Failure
+from spillway.dispatcher.http.sender import Sender
+from spillway.dispatcher.http1 import resolver
 from standardwebhooks import Webhook
 
 from tests.unit.dispatcher.sending import MESSAGE, Names, connecting, local, post, public, sending

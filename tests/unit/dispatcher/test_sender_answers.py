@@ -5,8 +5,8 @@ import asyncio
 from base64 import b64encode
 
 import pytest
-from spillway.client.dispatcher.answer import Answer, Failure
-from spillway.client.dispatcher.response import HEAD_BYTES_MAX, Headers, Response
+from spillway.dispatcher.http.result import Answer, Failure
+from spillway.dispatcher.http1.response import HEAD_BYTES_MAX, Headers, Response
 
 from tests.unit.dispatcher.sending import MESSAGE, local, sending
 

@@ -15,11 +15,12 @@ from pathlib import Path
 
 import pytest
 import trustme
-from spillway.client.dispatcher import connecting as tls
-from spillway.client.dispatcher import ticks
-from spillway.client.dispatcher.answer import Failure
-from spillway.client.dispatcher.connection import TOGETHER_MAX, Connection, End, Outbox
-from spillway.client.dispatcher.connections import (
+from spillway.dispatcher.http.result import Failure
+from spillway.dispatcher.http.sender import Sender
+from spillway.dispatcher.http1 import dial as tls
+from spillway.dispatcher.http1 import timeouts
+from spillway.dispatcher.http1.connection import TOGETHER_MAX, Connection, End, Outbox
+from spillway.dispatcher.http1.pool import (
     AGE_SECONDS_MAX,
     IDLE_SECONDS,
     IDLE_SECONDS_MAX,
@@ -28,11 +29,10 @@ from spillway.client.dispatcher.connections import (
     idle_seconds,
     raise_file_limit,
 )
-from spillway.client.dispatcher.endpoint import Origin
-from spillway.client.dispatcher.response import Response
-from spillway.client.dispatcher.sender import Sender
-from spillway.client.dispatcher.shares import Share, Shares
-from spillway.client.dispatcher.source import Target
+from spillway.dispatcher.http1.read_shares import Share, Shares
+from spillway.dispatcher.http1.response import Response
+from spillway.dispatcher.http1.url import Origin
+from spillway.dispatcher.source import Target
 
 from tests.unit.dispatcher.sending import MESSAGE, FakeTransport, arrive, connecting, local, post, public, sending
 
@@ -215,7 +215,7 @@ async def test_answer_before_the_request_is_sent() -> None:
 
 def _idle(outbox: Outbox) -> tuple[Connection, FakeTransport]:
     transport = FakeTransport()
-    clock = ticks.Ticks()
+    clock = timeouts.Ticks()
     connection = Connection(Origin(False, "a", 80), 0.0, outbox, clock, Share(Shares(clock)), lambda one: None)
     connection.connection_made(transport)
     connection.usable_until = 1.0
@@ -413,7 +413,7 @@ class _Waiter:
 async def test_limits_are_seconds(turns: list[float], expires_at: int) -> None:
     """However slow the event loop is, a limit ends one look at the sockets after its seconds. Only a single stall does not count."""
     now = 0.0
-    clock, waiter = ticks.Ticks(lambda: now), _Waiter()
+    clock, waiter = timeouts.Ticks(lambda: now), _Waiter()
     clock.watch(clock.after(2.0), waiter)
     expired = []
     for seconds in turns:
@@ -425,11 +425,11 @@ async def test_limits_are_seconds(turns: list[float], expires_at: int) -> None:
 
 async def test_the_lag_is_how_late_ticks_come() -> None:
     now = 0.0
-    clock = ticks.Ticks(lambda: now)
+    clock = timeouts.Ticks(lambda: now)
     clock.watch(clock.after(100.0), _Waiter())
     for late in (0.0, 0.08, 0.0):
         for _ in range(40):
-            now += ticks.TICK_SECONDS + late
+            now += timeouts.TICK_SECONDS + late
             clock.tick()
         assert clock.lag == pytest.approx(late, abs=0.001)
 

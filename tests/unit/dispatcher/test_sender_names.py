@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from spillway.client.dispatcher import resolver
-from spillway.client.dispatcher.resolver import FRESH_SECONDS, REMEMBERED_SECONDS_MAX, Address, Resolver, numeric
-from spillway.client.dispatcher.shares import Receiver
-from spillway.client.dispatcher.ticks import Ticks
+from spillway.dispatcher.http1 import resolver
+from spillway.dispatcher.http1.read_shares import Receiver
+from spillway.dispatcher.http1.resolver import FRESH_SECONDS, REMEMBERED_SECONDS_MAX, Address, Resolver, numeric
+from spillway.dispatcher.http1.timeouts import Ticks
 
 WAIT_SECONDS_MAX = 20.0
 RECEIVER = Receiver("d", "http://host.example/")

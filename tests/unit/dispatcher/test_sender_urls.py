@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 import pytest
-from spillway.client.dispatcher.endpoint import HTTP, credentials, parse, redirected
+from spillway.dispatcher.http1.url import HTTP, credentials, parse, redirected
 
 
 @pytest.mark.parametrize("target", [

@@ -8,13 +8,13 @@ from itertools import count
 
 import pytest
 import trustme
-from spillway.client.dispatcher import shares
-from spillway.client.dispatcher.connection import READ_SECONDS, Connection, End, Outbox
-from spillway.client.dispatcher.endpoint import Origin
-from spillway.client.dispatcher.response import Response
-from spillway.client.dispatcher.sender import Sender
-from spillway.client.dispatcher.shares import CREDIT_SECONDS, LOOP_PART, MEMORY_BYTES, OWN_SECONDS, READ_BYTES, Receiver, Shares
-from spillway.client.dispatcher.ticks import TICK_SECONDS, Ticks
+from spillway.dispatcher.http.sender import Sender
+from spillway.dispatcher.http1 import read_shares
+from spillway.dispatcher.http1.connection import READ_SECONDS, Connection, End, Outbox
+from spillway.dispatcher.http1.read_shares import CREDIT_SECONDS, LOOP_PART, MEMORY_BYTES, OWN_SECONDS, READ_BYTES, Receiver, Shares
+from spillway.dispatcher.http1.response import Response
+from spillway.dispatcher.http1.timeouts import TICK_SECONDS, Ticks
+from spillway.dispatcher.http1.url import Origin
 
 from tests.unit.dispatcher.sending import MESSAGE, FakeTransport, arrive, connecting, local
 from tests.unit.dispatcher.test_sender_connections import ANSWER, receiving
@@ -99,7 +99,7 @@ async def test_long_responses_share_the_memory() -> None:
 
 async def test_paused_response_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """A response that finds no memory is read once more when its time is up, and then no longer."""
-    monkeypatch.setattr(shares, "MEMORY_BYTES", 1)
+    monkeypatch.setattr(read_shares, "MEMORY_BYTES", 1)
     world = World()
     connection, transport, exchange = await world.ask("long", 1.0)
     arrive(connection, LONG)

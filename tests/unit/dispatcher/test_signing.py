@@ -7,7 +7,7 @@ from base64 import b64encode
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from spillway.client.dispatcher.signing import SIGNATURE_HEADERS, Signer
+from spillway.dispatcher.http.signing import SIGNATURE_HEADERS, Signer
 from standardwebhooks import Webhook, WebhookVerificationError
 
 NEW, OLD, OTHER = ("whsec_" + b64encode(bytes([i]) * 32).decode() for i in range(3))

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
-from spillway.client.dispatcher.slots import Demand, Slots
 from spillway.contract.limits import DEMAND_LEASES_MAX
+from spillway.dispatcher.engine.slots import Demand, Slots
 
 WINDOW = 10
 MANY = 10_000  # slots that the window could grow to

@@ -13,11 +13,11 @@ from textwrap import indent
 import pytest
 import trustme
 from spillway.client import Certificates, Endpoint
-from spillway.client.dispatcher.answer import Failure
-from spillway.client.dispatcher.connecting import tls_context_with
-from spillway.client.dispatcher.outcome import Action, decide
-from spillway.client.dispatcher.secrets import values_of
-from spillway.client.dispatcher.tls import Tls
+from spillway.dispatcher.http.result import Failure
+from spillway.dispatcher.http.secrets import values_of
+from spillway.dispatcher.http.statuses import Action, decide
+from spillway.dispatcher.http1.dial import tls_context_with
+from spillway.dispatcher.http1.tls import Tls
 
 from tests.unit.dispatcher.sending import local, post
 

@@ -2,8 +2,8 @@
 from __future__ import annotations
 
 import pytest
-from spillway.client.dispatcher import turns
-from spillway.client.dispatcher.turns import Turns
+from spillway.dispatcher.engine import loop_load
+from spillway.dispatcher.engine.loop_load import Turns
 
 
 class Clock:
@@ -30,7 +30,7 @@ class Clock:
 def test_only_work_makes_a_turn_long(monkeypatch: pytest.MonkeyPatch) -> None:
     """A turn that waits for a processor is not taken for one with much work, and short turns need no system call."""
     clock, measured = Clock(), Turns()
-    monkeypatch.setattr(turns, "time", clock)
+    monkeypatch.setattr(loop_load, "time", clock)
     assert clock.turn(measured, 0.002, 0.001) == pytest.approx(0.002) and not clock.asked
     assert clock.turn(measured, 0.05, 0.001) is None, "nobody knows whether it worked or waited"
     assert clock.turn(measured, 0.05, 0.001) == pytest.approx(0.001)

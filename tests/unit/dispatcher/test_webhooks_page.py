@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from spillway.client.dispatcher.answer import Answer
-from spillway.client.dispatcher.outcome import Action, decide
-from spillway.client.dispatcher.signing import Signer
+from spillway.dispatcher.http.result import Answer
+from spillway.dispatcher.http.signing import Signer
+from spillway.dispatcher.http.statuses import Action, decide
 
 PAGE = (Path(__file__).resolve().parents[3] / "docs" / "webhooks.md").read_text()
 NEW, OLD, OTHER = ("whsec_" + b64encode(bytes([i]) * 32).decode() for i in range(3))
@@ -88,7 +88,7 @@ def test_answers() -> None:
 
 def test_headers_of_waiting_are_on_the_page() -> None:
     """The page names all headers by which a receiver can say when to come again, and no others."""
-    source = (Path(__file__).resolve().parents[3] / "client/spillway/client/dispatcher/waiting.py").read_text()
+    source = (Path(__file__).resolve().parents[3] / "dispatcher/spillway/dispatcher/http/retry_after.py").read_text()
     names = {name for name in re.findall(r'"([A-Za-z-]*(?:RateLimit|Rate-Limit)[A-Za-z-]*)"', source) if "Remaining" not in name}
     named = {name for name in re.findall(r"`([A-Za-z-]+)`", PAGE) if "Limit" in name}
     assert names == named and len(names) == 6
@@ -96,7 +96,7 @@ def test_headers_of_waiting_are_on_the_page() -> None:
 
 def test_headers_are_on_the_page() -> None:
     """The page names all headers that the dispatcher may add to a request."""
-    source = (Path(__file__).resolve().parents[3] / "client/spillway/client/dispatcher/headers.py").read_text()
+    source = (Path(__file__).resolve().parents[3] / "dispatcher/spillway/dispatcher/http/headers.py").read_text()
     names = set(re.findall(r'"Spillway-([A-Za-z-]+)"', source))
     assert len(names) >= 9
     assert [name for name in names if f"-{name}`" not in PAGE] == []

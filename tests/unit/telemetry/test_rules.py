@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 from spillway.broker.telemetry import registry
-from spillway.client.dispatcher import metrics as dispatcher
-from spillway.client.web import metrics as web
 from spillway.contract.telemetry.metrics import Metric
+from spillway.dispatcher.monitor import metrics as dispatcher
+from spillway.web.monitor import metrics as web
 
 ROOT = Path(__file__).resolve().parents[3]
 RULES = ROOT / "helm/spillway/rules/spillway.yaml"

@@ -1,1 +1,1 @@
-"""What a node remembers and looks up to tell people how deliveries go. Nothing here is replicated."""
+"""What a node remembers to tell people how deliveries go. Nothing here is replicated."""

@@ -30,7 +30,7 @@ from spillway.broker.core.shard.kept import Kept
 from spillway.broker.core.shard.leases import Leases
 from spillway.broker.core.shard.overlay import Overlay
 from spillway.broker.core.shard.queues import Queues
-from spillway.broker.core.shard.settings import StoredSettings
+from spillway.broker.core.shard.tenant_settings import StoredSettings
 from spillway.broker.core.shard.usage import Usage
 from spillway.broker.core.view import Checkpoint, View
 

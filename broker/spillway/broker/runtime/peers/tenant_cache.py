@@ -19,9 +19,9 @@ from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.tenant_settings import Settings, SettingsSource, Tenancy
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.base.context import Context
-from spillway.broker.runtime.leasing.backoff_reset import end_backoffs
 from spillway.broker.runtime.peers.leaders import Leaders
 from spillway.broker.runtime.peers.links import Links
+from spillway.broker.runtime.replica.backoff_reset import end_backoffs
 from spillway.broker.runtime.replica.gates import Gates
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.contract.hashing import shard_of_tenant

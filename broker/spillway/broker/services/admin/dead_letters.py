@@ -15,7 +15,6 @@ from spillway.broker.runtime.limits.budgets import Budgets
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.admin.redrive import Redrive
 from spillway.broker.services.auth.audit import note
-from spillway.broker.services.auth.visible_tenants import Seen, seen_in
 from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import PAGE_BYTES_MAX, page_size, shard_position, shard_token
@@ -30,6 +29,7 @@ from spillway.broker.services.rpc.shard_leaders import (
     metadata_of,
 )
 from spillway.broker.services.rpc.subjects import scope_of_request
+from spillway.broker.services.rpc.visible_tenants import Seen, seen_in
 from spillway.contract.hashing import PART, queue_key
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.message_pb2 import Message

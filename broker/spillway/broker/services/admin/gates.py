@@ -13,13 +13,13 @@ from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core.directory import HOLDS_MAX
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.replica.gates import Gates
-from spillway.broker.services.auth.visible_tenants import seen_in
 from spillway.broker.services.rpc.failures import failure_proto
 from spillway.broker.services.rpc.fields import check_reason, duration_ms
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import no_token, page_size, take_page, token, token_bytes
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, SHARDS_METADATA, ShardLeaders, metadata_of
 from spillway.broker.services.rpc.subjects import gate_of
+from spillway.broker.services.rpc.visible_tenants import seen_in
 from spillway.v1 import admin_service_pb2 as pb
 
 PARK_MS_MAX = 7 * 86_400_000

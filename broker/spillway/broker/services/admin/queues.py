@@ -10,11 +10,11 @@ from typing import Any
 from spillway.broker.runtime.base.spare_time import SCAN_PAGE
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.admin.messages import PEEK_PARTS_MAX
-from spillway.broker.services.auth.visible_tenants import Seen, seen_in
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import no_token, page_size, token, token_bytes
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.broker.services.rpc.subjects import parts_of
+from spillway.broker.services.rpc.visible_tenants import Seen, seen_in
 from spillway.contract.hashing import PART, queue_key
 from spillway.v1 import admin_service_pb2 as pb
 

@@ -20,13 +20,13 @@ from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.runtime.replica.stuck_queues import Place
 from spillway.broker.services.admin.messages import PAGE
 from spillway.broker.services.auth.audit import note
-from spillway.broker.services.auth.visible_tenants import Seen, seen_in
 from spillway.broker.services.rpc.failures import failure_proto, told
 from spillway.broker.services.rpc.fields import check_reason, duration_ms
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import no_token, page_size, token, token_bytes
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
 from spillway.broker.services.rpc.subjects import gate_of, prefixes_of, scope_of_request
+from spillway.broker.services.rpc.visible_tenants import Seen, seen_in
 from spillway.contract.hashing import PART, queue_key
 from spillway.contract.limits import REASON_BYTES_MAX
 from spillway.contract.text import cut

@@ -6,9 +6,9 @@ from typing import Any
 import grpc
 from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.replica.shard import ShardRuntime
-from spillway.broker.services.auth.visible_tenants import Seen, seen_in
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
+from spillway.broker.services.rpc.visible_tenants import Seen, seen_in
 from spillway.v1 import admin_service_pb2 as pb
 
 TOP_DEFAULT, TOP_MAX = 10, 1000

@@ -19,11 +19,11 @@ from spillway.broker.errors import PermissionDenied, TooMuch, Unauthenticated
 from spillway.broker.services.auth.audit import Audit, asked, gather, target_of
 from spillway.broker.services.auth.quotas import Quotas, enter_quota
 from spillway.broker.services.auth.scan_limit import Lookups
-from spillway.broker.services.auth.visible_tenants import for_own_tenants, names_tenant
 from spillway.broker.services.rpc.intercept import around
 from spillway.broker.services.rpc.principal import Authenticator, Principal, current, enter
 from spillway.broker.services.rpc.redaction import ClientContext
 from spillway.broker.services.rpc.status import abort
+from spillway.broker.services.rpc.visible_tenants import for_own_tenants, names_tenant
 
 HEALTH = "/grpc.health.v1.Health/"  # needs no token
 _ADMIN, _CLUSTER, _QUEUE, _SIMPLE = (f"/spillway.v1.{name}Service/" for name in ("Admin", "Cluster", "Queue", "Simple"))

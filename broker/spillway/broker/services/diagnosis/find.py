@@ -11,13 +11,13 @@ from contextlib import closing
 from typing import Any
 
 from spillway.broker.core.access import ANY
-from spillway.broker.core.diagnosis.search import Search, count_ahead, message_in, ways_out
 from spillway.broker.core.directory import Directory
 from spillway.broker.core.message import Message as QueuedMessage
 from spillway.broker.core.outbox import OUTBOX, Promise, decode_promise
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.redaction import SOME
 from spillway.broker.core.rows import DeadRow
+from spillway.broker.core.search import Search, count_ahead, message_in, ways_out
 from spillway.broker.core.shard import SEQUENCE_SHIFT
 from spillway.broker.errors import NotFound, RequestError, Unavailable
 from spillway.broker.runtime.base.spare_time import SpareTime

@@ -15,7 +15,7 @@ from spillway.broker.runtime.peers.leaders import Leaders
 from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.runtime.replica.shards import Shards
-from spillway.broker.services.auth.visible_tenants import Seen
+from spillway.broker.services.rpc.visible_tenants import Seen
 
 CALL_SECONDS = 5.0
 LONG_CALL_SECONDS = 3600.0  # a purge of a million queues takes its time

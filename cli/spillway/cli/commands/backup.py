@@ -1,0 +1,50 @@
+"""Writes and verifies backups: backup. `spillway restore` comes with the broker, because it makes a node's data directory."""
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from spillway.cli.frame.running import connect, run_async
+from spillway.cli.options.shared import HERE, Connection, Format, Output, command
+from spillway.cli.output.formatting import plural, size, when
+from spillway.cli.output.json_values import plain
+from spillway.cli.output.printing import print_done
+from spillway.cli.output.progress import Bar
+
+if TYPE_CHECKING:
+    from spillway.client import BackupProgress, Manifest
+
+Directory = Annotated[Path, typer.Argument(metavar="DIRECTORY", help=(
+    "Directory for the backup. It must be empty, or not exist yet."))]
+Verify = Annotated[bool, typer.Option("--verify", help="Check every byte of an existing backup instead. Needs no cluster.")]
+
+app = typer.Typer()
+
+
+@command(app, examples=("spillway backup ./backup-1", "spillway backup --verify ./backup-1"))
+def backup(directory: Directory, verify: Verify = False, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+    """Writes a backup of the whole cluster while it serves. It has everything that was acknowledged before it began. `spillway restore`
+    makes a new cluster from it."""
+    from spillway.client import verify_backup
+
+    async def work() -> int:
+        with Bar("checking" if verify else "writing") as bar:
+            def show(progress: BackupProgress) -> None:
+                bar.show(progress.groups_done, progress.groups or None, f"groups, {size(progress.bytes)}")
+
+            if verify:
+                found = verify_backup(directory, show)
+            else:
+                async with connect(connection) as client:
+                    found = await client.cluster.back_up(directory, on_progress=show)
+        _print(directory, found, verify, output)
+        return 0
+
+    run_async(work)
+
+
+def _print(directory: Path, found: Manifest, verified: bool, output: Output) -> None:
+    print_done(f"{'verified' if verified else 'written'}: {directory}, cluster {found.cluster!r} as of {when(found.begun)} or later, "
+               f"{plural(found.shards, 'shard')}, {found.bytes:,} bytes",
+               output, directory=str(directory), **plain(found), bytes=found.bytes, rows=found.rows)

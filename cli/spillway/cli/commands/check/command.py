@@ -1,0 +1,108 @@
+"""Checks the cluster once, and reports to a monitor in its own format: check."""
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from spillway.cli.frame.running import connect, run_async
+from spillway.cli.options.shared import HERE, Connection, command, seconds
+
+if TYPE_CHECKING:
+    from spillway.cli.commands.check.health import Bounds
+    from spillway.client import Admin, DestinationReport, Explanation
+
+app = typer.Typer()
+LOOKED_AT = 100  # how many destinations to look at for each kind of trouble, the worst first
+EXPLAINED = 10  # how many of the largest backlogs are explained; each costs a call to every node
+
+
+class Form(enum.StrEnum):
+    """Who reads the report."""
+
+    TABLE = "table"
+    TEXT = "text"  # the same as table
+    JSON = "json"
+    NAGIOS = "nagios"
+    PROMETHEUS = "prometheus"
+
+
+@command(app, examples=("spillway check", "spillway check --age-warning 2m --age-critical 10m --format nagios",
+                        "spillway check --filter 'bill*' --format prometheus > check.prom"))
+def check(
+    filter_: Annotated[str, typer.Option("--filter", metavar="PATTERN", help=(
+        "Check only destinations whose names match; * stands for any text."))] = "*",
+    age_warning: Annotated[float | None, typer.Option(parser=seconds, metavar="DURATION", help=(
+        "Warn if a destination's oldest message is this old: 5m, 1h, or seconds."))] = None,
+    age_critical: Annotated[float | None, typer.Option(parser=seconds, metavar="DURATION", help="Critical at this age.")] = None,
+    backlog_warning: Annotated[int | None, typer.Option(min=1, metavar="N", help="Warn if a destination has this many messages.")] = None,
+    backlog_critical: Annotated[int | None, typer.Option(min=1, metavar="N", help="Critical at this many messages.")] = None,
+    dead_warning: Annotated[int | None, typer.Option(min=1, metavar="N", help="Warn if a destination has this many dead letters.")] = None,
+    dead_critical: Annotated[int | None, typer.Option(min=1, metavar="N", help="Critical at this many dead letters.")] = None,
+    output: Annotated[Form, typer.Option("--output", "--format", "-o", help="Format of the report.")] = Form.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Checks the cluster and its destinations for a monitor. Exit code 0: all is well, 1: warning, 2: critical, 3: unknown.
+
+    Critical: a shard has no leader, or a node refuses messages or clients because its disk is full or it has too many streams.
+
+    Warning: anything else is wrong with the cluster, or a destination is parked, has failed for a minute, or has no dispatcher. Or its
+    messages have waited for a minute behind full slots: see concurrency_max.
+
+    Of many destinations, it checks the worst of each kind; for JSON and Prometheus, it reports all."""
+    from spillway.cli.commands.check.formats import print_report
+    from spillway.cli.commands.check.health import Bounds, Finding, Level, judge, worst
+
+    bounds = {"age": Bounds(age_warning, age_critical), "backlog": Bounds(backlog_warning, backlog_critical),
+              "dead": Bounds(dead_warning, dead_critical)}
+
+    async def look() -> int:
+        from spillway.client import SpillwayError
+
+        reports: dict[str, DestinationReport] = {}
+        total = 0
+        try:
+            async with connect(connection) as client:
+                status = await client.cluster.status()
+                if output in (Form.JSON, Form.PROMETHEUS):
+                    reports = {one.name: one async for one in client.admin.list_destination_stats(filter_)}
+                    total = len(reports)
+                else:
+                    total, reports = await _worst_of_each(client.admin, filter_, bounds, output is Form.NAGIOS)
+                backlogs = await _backlogs(client.admin, reports)
+        except SpillwayError as error:
+            findings = [Finding(Level.UNKNOWN, "", str(error))]
+        else:
+            findings = judge(status, reports, bounds, datetime.now(UTC), backlogs)
+
+        print_report(output, findings, total, reports, bounds)
+        return worst(findings)
+
+    run_async(look)
+
+
+async def _worst_of_each(admin: Admin, pattern: str, bounds: Mapping[str, Bounds],
+                         everything: bool) -> tuple[int, dict[str, DestinationReport]]:
+    """Returns how many destinations there are, and the worst by trouble, by backlog, and by each value with bounds, or by all values."""
+    from spillway.client import DestinationOrder
+
+    orders = {"age": DestinationOrder.AGE, "backlog": DestinationOrder.MESSAGES, "dead": DestinationOrder.DEAD_LETTERS}
+    wanted = [order for kind, order in orders.items()
+              if everything or kind == "backlog" or (bounds[kind].warning, bounds[kind].critical) != (None, None)]
+    found = [await admin.report_destinations(order, LOOKED_AT, pattern) for order in (DestinationOrder.TROUBLE, *wanted)]
+    return found[0].total, {one.name: one for part in found for one in part.destinations}
+
+
+async def _backlogs(admin: Admin, reports: Mapping[str, DestinationReport]) -> dict[str, Explanation]:
+    """Explains the destinations with the most queues that wait for a consumer which is there."""
+    from spillway.client import DestinationNotFound
+
+    waiting = [one for one in reports.values() if one.stats.queues_ready and one.stats.consumers and not one.stats.paused]
+    found = {}
+    for one in sorted(waiting, key=lambda one: -one.stats.queues_ready)[:EXPLAINED]:
+        with suppress(DestinationNotFound):  # it was deleted a moment ago
+            found[one.name] = await admin.explain(one.name)
+    return found

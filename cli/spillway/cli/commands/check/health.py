@@ -1,0 +1,111 @@
+"""Judges how well a cluster and its destinations are, for `spillway check`. Nothing here does I/O."""
+from __future__ import annotations
+
+import enum
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import TYPE_CHECKING
+
+from spillway.cli.output.formatting import plural, silent_shards, span, told_failure
+from spillway.contract.program import as_called, program
+
+if TYPE_CHECKING:
+    from spillway.client import ClusterStatus, DestinationReport, DestinationStats, Explanation
+
+STUCK_SECONDS = 60.0  # most messages that fail succeed at the next attempt: shorter troubles are not worth a warning
+BEHIND_SECONDS = 60.0  # a backlog behind full slots is a warning once its oldest message is this old; a short burst is only mentioned
+
+
+class Level(enum.IntEnum):
+    """How bad something is. These are the exit codes that monitors expect."""
+
+    OK = 0
+    WARNING = 1
+    CRITICAL = 2
+    UNKNOWN = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """Something that is wrong or, at the level OK, worth knowing."""
+
+    level: Level
+    about: str  # a destination, or "" for the cluster
+    what: str
+
+
+@dataclass(frozen=True, slots=True)
+class Bounds:
+    """The values from which on something is a warning, or critical. None means never."""
+
+    warning: float | None
+    critical: float | None
+
+    def level(self, value: float) -> Level:
+        """Compares a value with the bounds."""
+        if self.critical is not None and value >= self.critical:
+            return Level.CRITICAL
+        return Level.WARNING if self.warning is not None and value >= self.warning else Level.OK
+
+
+def judge(status: ClusterStatus, reports: Mapping[str, DestinationReport], bounds: Mapping[str, Bounds], today: datetime,
+          backlogs: Mapping[str, Explanation] | None = None) -> list[Finding]:
+    """Returns what is wrong, the worst first. `backlogs` explains some of the destinations."""
+    found = [Finding(Level.CRITICAL, "", f"{f'shard {group.group}' if group.group else 'the meta group'} has no leader")
+             for group in status.groups if not group.leader]
+    found += [Finding(Level.CRITICAL if one.urgent else Level.WARNING, "", f"{one.what}; {as_called(one.remedy)}")
+              for one in status.problems]
+    if missing := silent_shards(sorted({shard for one in reports.values() for shard in one.stats.shards_missing})):
+        found.append(Finding(Level.UNKNOWN, "", missing))
+
+    for name, one in reports.items():
+        found += [Finding(Level.WARNING, name, trouble) for trouble in troubles(one, today)]
+        for kind, value in values(one.stats, today).items():
+            level = bounds[kind].level(value)
+            if level is not Level.OK:
+                what = {"age": f"its oldest message is {span(value)} old", "backlog": f"{value:,.0f} messages wait",
+                        "dead": f"{value:,.0f} dead letters"}[kind]
+                found.append(Finding(level, name, what))
+
+    for name, told in (backlogs or {}).items():
+        if told.slots_full:
+            level = Level.WARNING if values(reports[name].stats, today)["age"] >= BEHIND_SECONDS else Level.OK
+            found.append(Finding(level, name, f"{told.sentence.removesuffix('.')}; {as_called(told.remedy)}"))
+
+    order = (Level.CRITICAL, Level.UNKNOWN, Level.WARNING, Level.OK)
+    return sorted(found, key=lambda one: order.index(one.level))
+
+
+def worst(findings: Sequence[Finding]) -> Level:
+    """Returns the level of the first finding, which `judge` sorts to the front."""
+    return findings[0].level if findings else Level.OK
+
+
+def troubles(report: DestinationReport, today: datetime) -> list[str]:
+    """Says why messages of a destination are not delivered, and which command tells more. Skips what an operator paused."""
+    stats, name = report.stats, shlex.quote(report.name)
+    found: list[str] = []
+    if not stats.messages or stats.paused:
+        return found
+
+    failure = f"; last failure: {told_failure(stats.last_failure)}" if stats.last_failure is not None else ""
+    if stats.parked_until_time is not None and stats.parked_until_time > today:
+        left = span((stats.parked_until_time - today).total_seconds())
+        found.append(f"it is parked for another {left}, and {plural(stats.messages, 'message')} wait{failure}; "
+                     f"see {program()} explain {name}")
+    elif report.http and not stats.consumers:
+        found.append(f"{plural(stats.messages, 'message')} wait, and no dispatcher delivers to its URL; start one: {program()} dispatch")
+
+    if stats.stuck_since_time is not None and (age := (today - stats.stuck_since_time).total_seconds()) >= STUCK_SECONDS:
+        found.append(f"{plural(stats.queues_stuck, 'queue')} cannot go on, one of them for {span(age)}: the first message keeps "
+                     f"failing{failure}; see {program()} stuck {name}")
+    return found
+
+
+def values(stats: DestinationStats, today: datetime) -> dict[str, float]:
+    """Returns what bounds apply to: seconds and counts."""
+    oldest = stats.oldest_enqueue_time
+    age = 0.0 if oldest is None else max((today - oldest).total_seconds(), 0.0)
+    return {"age": age, "backlog": stats.messages, "dead": stats.dead_letters}

@@ -1,0 +1,160 @@
+"""Handles messages that could not be delivered: dead-letter list, add, purge, redrive."""
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+from spillway.cli.frame.running import confirmed, run_admin
+from spillway.cli.options.shared import (
+    HERE,
+    Connection,
+    DestinationName,
+    DryRun,
+    Format,
+    KeyName,
+    Output,
+    TenantName,
+    Yes,
+    command,
+    seconds,
+)
+from spillway.cli.output.formatting import plural, preview, scope, when
+from spillway.cli.output.json_values import plain, with_payload
+from spillway.cli.output.long_lists import listed
+from spillway.cli.output.printing import print_done, print_json, remark, say
+from spillway.cli.output.progress import Bar
+from spillway.cli.output.tables import print_table
+
+if TYPE_CHECKING:
+    from spillway.client import Admin, DeadLetter, GivenUp
+
+app = typer.Typer(no_args_is_help=True, help="Lists, redrives and removes undeliverable messages.")
+
+
+@command(app, "list", aliases=("ls",), examples=(
+    "spillway dead-letter list billing",
+    "spillway dead-letter list billing acme -n 0 -o json"))
+def list_some(
+    destination: DestinationName,
+    tenant: TenantName = None,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=0, help="List at most this many; 0 lists all.")] = 100,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Lists dead letters. The oldest of each shard come first.
+
+    Exit code 4 if some shards did not answer."""
+
+    async def show(admin: Admin) -> int:
+        found, left_out = await listed(admin.list_dead_letters(destination, tenant=tenant), limit)
+        if output is Output.JSON:
+            print_json([_plain(one) for one in found])
+        elif not found:
+            say(f"{scope(destination, tenant)} has no dead letters")
+        else:
+            print_table(("shard", "sequence", "tenant", "key", "attempts", "dead since", "reason", "payload"), [
+                (str(one.shard), str(one.sequence), one.tenant, one.key, str(one.attempts), when(one.dead_time), one.reason,
+                 preview(one.payload)) for one in found])
+        return left_out.told()
+
+    run_admin(connection, show)
+
+
+@command(app, "add", examples=(
+    "spillway dead-letter add billing acme user-1 --reason 'order deleted'",
+    "spillway dead-letter add billing --stuck-for 1h --attempts 20 --dry-run",
+    "spillway dead-letter add billing --stuck-for 1h --yes"))
+def add(
+    destination: DestinationName,
+    tenant: TenantName = None,
+    key: KeyName = None,
+    stuck_for: Annotated[float | None, typer.Option(parser=seconds, metavar="DURATION", help=(
+        "Only messages that first failed at least this long ago: 10m, 1h, or seconds."))] = None,
+    attempts: Annotated[int | None, typer.Option(min=1, help="Only messages that failed at least this many times.")] = None,
+    reason: Annotated[str, typer.Option(help="Reason, shown to other people; up to 1024 bytes.")] = "",
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Makes the first message of stuck queues a dead letter. The queues then go on with their next message. `spillway stuck` lists such
+    queues, and `dead-letter redrive` puts the messages back."""
+
+    async def work(admin: Admin) -> int:
+        async def skip(dry_run: bool) -> GivenUp:
+            return await admin.dead_letter_stuck_queues(destination, tenant, key, stuck_seconds=stuck_for, attempts=attempts, reason=reason,
+                                                        dry_run=dry_run)
+
+        found = await skip(dry_run=True)
+        if not dry_run and found.dead_letters:
+            if key is None:
+                queues = plural(found.dead_letters, "stuck queue")
+                confirmed(f"dead-letter the first message of {queues} of {scope(destination, tenant)}?", yes)
+            found = await skip(dry_run=False)
+        print_done(f"{'would be dead-lettered' if dry_run else 'dead-lettered'}: {plural(found.dead_letters, 'message')} of "
+                   f"{scope(destination, tenant, key)}", output, dead_letters=found.dead_letters, leased=found.leased, dry_run=dry_run)
+        if found.leased:
+            remark(f"{plural(found.leased, 'message')} stayed because consumers have leased them; try again later")
+        return 0
+
+    run_admin(connection, work)
+
+
+@command(app, "purge", examples=(
+    "spillway dead-letter purge billing acme --dry-run",
+    "spillway dead-letter purge billing --yes"))
+def purge(destination: DestinationName, tenant: TenantName = None, yes: Yes = False, dry_run: DryRun = False,
+          output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+    """Removes the dead letters of a destination or tenant. This cannot be undone."""
+
+    async def work(admin: Admin) -> int:
+        count = await admin.purge_dead_letters(destination, tenant, dry_run=True)
+        if not dry_run and count:
+            confirmed(f"remove {plural(count, 'dead letter')} of {scope(destination, tenant)} for good?", yes)
+            count = await admin.purge_dead_letters(destination, tenant)
+        print_done(f"{'would be removed' if dry_run else 'removed'}: {plural(count, 'dead letter')} of "
+                   f"{scope(destination, tenant)}", output, dead_letters=count, dry_run=dry_run)
+        return 0
+
+    run_admin(connection, work)
+
+
+@command(app, "redrive", examples=(
+    "spillway dead-letter redrive billing --dry-run",
+    "spillway dlq redrive billing acme --rate 100"))
+def redrive(
+    destination: DestinationName,
+    tenant: TenantName = None,
+    key: KeyName = None,
+    rate: Annotated[float, typer.Option(help="Put back at most this many per second; 0.1 to 100,000.")] = 100.0,
+    dry_run: DryRun = False,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Puts dead letters back at the head of their queues. Their order is kept. If it is interrupted, run it again for the rest."""
+
+    async def work(admin: Admin) -> int:
+        total = count = 0
+        async for step in admin.redrive_dead_letters(destination, tenant, key, messages_per_second=rate, dry_run=True):
+            total = count = step.redriven
+        if not dry_run:
+            count = 0
+            try:
+                with Bar("putting back", total) as bar:
+                    async for step in admin.redrive_dead_letters(destination, tenant, key, messages_per_second=rate):
+                        count = step.redriven
+                        bar.show(count)
+            finally:
+                if count < total:
+                    remark(f"{count} of {plural(total, 'dead letter')} put back")
+        print_done(f"{'would be put back' if dry_run else 'put back'}: {plural(count, 'dead letter')} of "
+                   f"{scope(destination, tenant, key)}", output, redriven=count, dry_run=dry_run)
+        return 0
+
+    run_admin(connection, work)
+
+
+def _plain(letter: DeadLetter) -> dict[str, Any]:
+    out = plain(letter)
+    del out["payload"]
+    return with_payload(out, letter.payload)

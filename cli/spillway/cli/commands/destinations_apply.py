@@ -1,0 +1,179 @@
+"""`destination apply -f`: applies a file of destinations, and reports what changed."""
+from __future__ import annotations
+
+import dataclasses
+from collections import deque
+from collections.abc import AsyncIterator, Mapping
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from spillway.cli.commands.dry_run import Trial
+from spillway.cli.frame.running import run_admin
+from spillway.cli.options.shared import Connection, Output
+from spillway.cli.output.json_values import flat, masked, plain
+from spillway.cli.output.printing import print_json, remark, say
+from spillway.cli.output.progress import Bar
+from spillway.contract.program import program
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from spillway.client import Admin, Destination, SpillwayError
+
+AT_ONCE = 100  # destinations in one batch
+AHEAD = 3  # batches under way while earlier ones are reported
+Changes = dict[str, tuple[str, str]]  # field -> old and new value, as people read them
+
+
+def apply_file(path: Path, dry_run: bool, output: Output, connection: Connection) -> None:
+    """Applies a file, and reports each batch of destinations as soon as it is done. Stops after the first batch that has an error."""
+    from spillway.client.files.policy_file import load_destinations, only_other_tables, other_tables
+    from spillway.client.files.policy_text import read_tables
+
+    async def apply_all(admin: Admin) -> int:
+        with Bar(f"reading {path}"):
+            tables = read_tables(path)
+            wanted = {} if only_other_tables("destination", tables) else load_destinations(path, tables)
+
+        done: list[dict[str, Any]] = []
+        refusal: SpillwayError | None = None
+        try:
+            with Bar("destinations", len(wanted)) as bar:
+                async for batch in _in_batches(admin, path, wanted, dry_run):
+                    for one in batch:
+                        if one.refusal is not None:
+                            refusal = refusal or one.refusal
+                            continue
+                        for warning in one.warnings:
+                            remark(f"spillway: warning: {warning}")
+                        if output is Output.TABLE:
+                            say("\n".join(told(one.name, one.result, one.changes, dry_run)))
+                        done.append({"destination": one.name, "result": one.result, "dry_run": dry_run,
+                                     "changes": [{"field": field, "old": old, "new": new} for field, (old, new) in one.changes.items()]})
+                    bar.show(len(done))
+            if refusal is not None:
+                raise refusal
+        finally:
+            if output is Output.JSON:
+                print_json(done)
+
+        if not wanted or other_tables(path, "destination", tables):
+            remark(f"{path} {'also' if wanted else 'only'} has routes; apply them: {program()} route apply -f {path}")
+        return 0
+
+    run_admin(connection, apply_all)
+
+
+class _Applied(NamedTuple):
+    """Says what became of one destination."""
+
+    name: str
+    result: str = ""
+    changes: Changes = {}  # noqa: RUF012  # nobody changes it
+    warnings: tuple[str, ...] = ()
+    refusal: SpillwayError | None = None
+
+
+async def _in_batches(admin: Admin, path: Path, wanted: Mapping[str, Destination], dry_run: bool) -> AsyncIterator[list[_Applied]]:
+    """Applies destinations in batches, several at a time, and yields the results in order. Starts none after a refusal."""
+    import asyncio
+
+    places, trial = iter(wanted.items()), Trial(admin) if dry_run else None
+    under_way: deque[asyncio.Task[list[_Applied]]] = deque()
+    refused = False
+    try:
+        while True:
+            while not refused and len(under_way) < AHEAD and (some := list(islice(places, AT_ONCE))):
+                under_way.append(asyncio.create_task(_apply(admin, path, some, trial)))
+            if not under_way:
+                return
+            batch = await under_way.popleft()
+            refused = refused or any(one.refusal is not None for one in batch)
+            yield batch
+    finally:
+        for task in under_way:
+            task.cancel()
+
+
+async def _apply(admin: Admin, path: Path, some: list[tuple[str, Destination]], trial: Trial | None) -> list[_Applied]:
+    """Applies one batch: reads what exists, and writes what differs, or only tries that."""
+    from spillway.client import Destination, InvalidArgument, SpillwayError
+    from spillway.client.files.policy_file import in_file
+
+    known = await _read(admin, path, some)
+    changed = [dataclasses.replace(one, etag=known[one.name].etag if one.name in known else "") for _, one in some
+               if one.name not in known or compared(known[one.name], one, False)[1]]
+    results = await admin.update_destinations(changed, create=True) if trial is None else await _tried(trial, changed)
+    stored = dict(zip([one.name for one in changed], results, strict=True))
+
+    found = []
+    for where, one in some:
+        now = stored.get(one.name, one)
+        if isinstance(now, SpillwayError):
+            found.append(_Applied(one.name, refusal=in_file(path, where, now) if isinstance(now, InvalidArgument) else now))
+        else:
+            changes = compared(known.get(one.name, Destination(one.name)), now, one.name not in known)
+            found.append(_Applied(one.name, *changes, now.warnings))
+    return found
+
+
+async def _tried(trial: Trial, destinations: list[Destination]) -> list[Destination | SpillwayError]:
+    """Returns what `update_destinations` would, without the defaults. A trial ends at a refusal, and that call does not."""
+    results: list[Destination | SpillwayError] = []
+    while rest := destinations[len(results):]:
+        results += [dataclasses.replace(one, warnings=verdict) if isinstance(verdict, tuple) else verdict
+                    for one, verdict in zip(rest, await trial.of(rest), strict=False)]
+    return results
+
+
+async def _read(admin: Admin, path: Path, some: list[tuple[str, Destination]]) -> dict[str, Destination]:
+    """Returns the destinations that exist. Raises InvalidArgument, which names the table with a bad name."""
+    from spillway.client import DestinationNotFound, InvalidArgument
+    from spillway.client.files.policy_file import in_file
+
+    try:
+        return await admin.get_destinations([one.name for _, one in some])
+    except InvalidArgument:
+        for where, one in some:
+            try:
+                await admin.get_destination(one.name)
+            except DestinationNotFound:
+                continue
+            except InvalidArgument as error:
+                raise in_file(path, where, error) from None
+        raise
+
+
+def compared(old: Destination, new: Destination, created: bool) -> tuple[str, Changes]:
+    """Returns "created", "changed" or "unchanged", and what differs. Hides the values of secrets."""
+    from spillway.client.files.policy_defaults import filled
+
+    pair = filled(old), filled(new)
+    if pair[0].policy == pair[1].policy and pair[0].http == pair[1].http:
+        return "created" if created else "unchanged", {}
+
+    differ = {field.name for field in dataclasses.fields(pair[0].policy)
+              if getattr(pair[0].policy, field.name) != getattr(pair[1].policy, field.name)}
+    clear, shown = ([flat(_parts(one, differ, secrets)) for one in pair] for secrets in (True, False))
+    changes = {name: (shown[0].get(name, ""), shown[1].get(name, "")) for name in clear[0] | clear[1]
+               if clear[0].get(name, "") != clear[1].get(name, "")}
+    return "created" if created else "changed" if changes else "unchanged", changes
+
+
+def _parts(destination: Destination, fields: set[str], secrets: bool) -> dict[str, Any]:
+    """Returns some fields of the policy, and the HTTP target."""
+    bare = masked(dataclasses.replace(destination, policy=None), secrets) if destination.http is not None else {"http": None}  # type: ignore[arg-type]
+    return {**{name: plain(getattr(destination.policy, name)) for name in sorted(fields)}, "http": bare["http"]}
+
+
+def told(name: str, result: str, changes: Changes, dry_run: bool) -> list[str]:
+    """Says what became of a destination, one line for each change."""
+    would = "would be " if dry_run and result != "unchanged" else ""
+    return [f"{name}: {would}{result}", *(f"  {field}: {old or 'none'} -> {new or 'none'}" for field, (old, new) in changes.items())]
+
+
+def warn(stored: Destination) -> None:
+    """Prints why a stored destination may not work."""
+    for warning in stored.warnings:
+        remark(f"spillway: warning: {warning}")

@@ -1,0 +1,97 @@
+"""Prints destinations and routes as a file: export. `destination apply -f` and `route apply -f` read it."""
+from __future__ import annotations
+
+import enum
+import fnmatch
+from collections.abc import AsyncIterator, Callable
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+from spillway.cli.frame.running import run_admin
+from spillway.cli.options.shared import HERE, Connection, command
+from spillway.cli.output.formatting import plural
+from spillway.cli.output.printing import emit, print_json, remark
+
+if TYPE_CHECKING:
+    from spillway.client import Admin, Destination
+
+AT_ONCE = 100  # destinations in one request
+
+app = typer.Typer()
+
+
+class FileForm(enum.StrEnum):
+    """Formats of the file."""
+
+    TOML = "toml"
+    JSON = "json"
+
+
+@command(app, examples=("spillway export > all.toml", "spillway export 'crm*' -o json"))
+def export(
+    pattern: Annotated[list[str] | None, typer.Argument(help="Destinations, or patterns with *. Without it, all.", metavar="DESTINATION",
+                                                        show_default=False)] = None,
+    output: Annotated[FileForm, typer.Option("--output", "-o", help="Format of the file.")] = FileForm.TOML,
+    connection: Connection = HERE,
+) -> None:
+    """Prints destinations and routes as a policy file. `destination apply -f` and `route apply -f` restore them from it, in either order.
+    The file includes secrets. `tenant export` prints the settings of tenants."""
+    patterns = pattern or ["*"]
+
+    def wanted(name: str) -> bool:
+        return any(fnmatch.fnmatchcase(name, one) for one in patterns)
+
+    async def work(admin: Admin) -> int:
+        from spillway.client.files.policy_export import as_tables
+
+        secrets = count = 0
+        tables: dict[str, list[dict[str, Any]]] = {}
+
+        def take(found: dict[str, list[dict[str, Any]]]) -> None:
+            """Prints TOML at once, and collects JSON, which is one object."""
+            nonlocal count
+            count += sum(map(len, found.values()))
+            if output is FileForm.JSON:
+                for kind, some in found.items():
+                    tables.setdefault(kind, []).extend(some)
+            else:
+                emit("".join(_toml(kind, one) for kind, some in found.items() for one in some).encode())
+
+        async for some in _definitions(admin, wanted):
+            secrets += sum(one.http is not None and bool(one.http.signing_secrets or one.http.headers or one.http.oauth2 or one.http.tls)
+                           for one in some)
+            take(as_tables(some, []))
+        take(as_tables([], [one async for one in admin.list_routes() if wanted(one.source)]))
+        if output is FileForm.JSON:
+            print_json(tables)
+        if not count:
+            remark("no destination or route matches")
+        if secrets:
+            remark(f"{plural(secrets, 'destination')} with signing secrets or headers: keep the file as a secret")
+        return 0
+
+    run_admin(connection, work)
+
+
+def _toml(kind: str, table: dict[str, Any]) -> str:
+    """Writes one [[table]]. Given a list of short ones, the library would write `kind = [...]`, which cannot follow other tables."""
+    import tomli_w
+
+    return tomli_w.dumps({kind: table}).replace(f"[{kind}]\n", f"[[{kind}]]\n", 1) + "\n"
+
+
+async def _definitions(admin: Admin, wanted: Callable[[str], bool]) -> AsyncIterator[list[Destination]]:
+    """Yields destinations with their signing secrets, some at a time. Lists do not have the secrets."""
+    async def whole() -> list[Destination]:
+        known = await admin.get_destinations([one.name for one in some if one.http is not None])
+        return [known[one.name] if one.http is not None else one for one in some if one.http is None or one.name in known]
+
+    some: list[Destination] = []
+    async for one in admin.list_destinations():
+        if wanted(one.name):
+            some.append(one)
+        if len(some) == AT_ONCE:
+            yield await whole()
+            some = []
+    if some:
+        yield await whole()

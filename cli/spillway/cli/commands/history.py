@@ -1,0 +1,99 @@
+"""Shows past deliveries, and repeats them: attempts, replay."""
+from __future__ import annotations
+
+from datetime import datetime
+from functools import partial
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from spillway.cli.frame.running import confirmed, run_admin
+from spillway.cli.options.shared import (
+    HERE,
+    Connection,
+    DestinationName,
+    DryRun,
+    Format,
+    KeyName,
+    Output,
+    TenantName,
+    Yes,
+    command,
+    moment_or_ago,
+)
+from spillway.cli.output.formatting import plural, scope, when
+from spillway.cli.output.json_values import plain
+from spillway.cli.output.printing import print_done, print_json, remark, say
+from spillway.cli.output.tables import print_table
+
+if TYPE_CHECKING:
+    from spillway.client import Admin, Attempt
+
+app = typer.Typer()
+
+
+@command(app, examples=("spillway attempts billing acme", "spillway attempts billing acme --failed -o json"))
+def attempts(
+    destination: DestinationName,
+    tenant: Annotated[str, typer.Argument(help="The tenant; by default the one without a name.", metavar="TENANT")] = "",
+    failed: Annotated[bool, typer.Option("--failed", help="Show only those that failed.")] = False,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Shows a tenant's last HTTP requests and their answers. These are up to 20 that succeeded and 20 that failed, the newest first."""
+
+    async def show(admin: Admin) -> int:
+        found = [one for one in await admin.attempts(destination, tenant) if one.failed or not failed]
+        if output is Output.JSON:
+            print_json(plain(found))
+        elif not found:
+            say(f"{scope(destination, tenant)} has no such attempts")
+        else:
+            print_table(("time", "status", "ms", "outcome", "message", "answer"), [
+                (when(one.start_time), str(one.status or ""), f"{one.seconds * 1000:.0f}", _outcome(one), one.message_id, one.answer)
+                for one in found])
+        return 0
+
+    run_admin(connection, show)
+
+
+def _outcome(one: Attempt) -> str:
+    word = one.outcome if one.failed else "delivered"
+    return word if one.messages == 1 else f"{word} ({one.failed or one.messages} of {one.messages})"
+
+
+@command(app, examples=("spillway replay billing acme --id evt-17 --yes", "spillway replay billing acme --since 2h --until 30m --dry-run"))
+def replay(
+    destination: DestinationName,
+    tenant: TenantName = None,
+    key: KeyName = None,
+    message_id: Annotated[str | None, typer.Option("--id", help="Only the message with this id, as `spillway attempts` shows it.")] = None,
+    since: Annotated[datetime | None, typer.Option(parser=moment_or_ago, metavar="TIME", help=(
+        "Only those produced from this time on: 2030-01-31T08:00:00Z, @1896076800 (Unix time), or 2h for two hours ago."))] = None,
+    until: Annotated[datetime | None, typer.Option(parser=moment_or_ago, metavar="TIME", help=(
+        "Only those produced before this time."))] = None,
+    request_id: Annotated[str, typer.Option(metavar="ID", help="Continue a replay that stopped within the last hour.")] = "",
+    dry_run: DryRun = False,
+    yes: Yes = False,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Sends delivered messages again, in their original order. The destination must keep them (--keep-delivered)."""
+    if message_id == "":
+        raise typer.BadParameter("it is empty; give an id, or leave the option out to send all messages again", param_hint="--id")
+
+    async def work(admin: Admin) -> int:
+        call = partial(admin.replay, destination, tenant, key, since=since, until=until, message_id=message_id or "", request_id=request_id)
+        what = scope(destination, tenant, key)
+        count = await call(dry_run=dry_run or not yes)
+        if count.evicted_time is not None:
+            remark(f"warning: some messages delivered up to {when(count.evicted_time)} are no longer kept; to keep more from now on, raise "
+                   "keep_delivered_bytes_max")
+        if count and not dry_run and not yes:
+            confirmed(f"send {plural(count, 'message')} of {what} again?", False)
+            count = await call()
+        reach = f"kept messages reach back to {when(count.oldest_time)}" if count.oldest_time else "none are kept" if not count else ""
+        print_done(f"{what}: {plural(count, 'message')} {'would be ' if dry_run else ''}queued again{reach and '; '}{reach}", output,
+                   messages=int(count), dry_run=dry_run, oldest_time=plain(count.oldest_time), evicted_time=plain(count.evicted_time))
+        return 0
+
+    run_admin(connection, work)

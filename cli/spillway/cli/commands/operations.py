@@ -1,0 +1,154 @@
+"""Commands with which operators stop, start and explain deliveries: gates, pause, resume, park, unpark, explain, purge."""
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from spillway.cli.frame.running import confirmed, run_admin
+from spillway.cli.options.shared import (
+    HERE,
+    Connection,
+    DestinationName,
+    DryRun,
+    Format,
+    KeyName,
+    Output,
+    TenantName,
+    Yes,
+    command,
+    seconds,
+)
+from spillway.cli.output.formatting import plural, scope, told_failure, when
+from spillway.cli.output.json_values import plain
+from spillway.cli.output.printing import print_done, print_json, say
+from spillway.cli.output.tables import print_table
+from spillway.contract.program import as_called
+
+if TYPE_CHECKING:
+    from spillway.client import Admin, Purged
+
+ParkFor = Annotated[float, typer.Option("--for", parser=seconds, metavar="DURATION", help=(
+    "Stop for this long: 30s, 10m, 1h30m, or seconds; up to 7d."))]
+Reason = Annotated[str, typer.Option(help="Reason, shown to other people; up to 1024 bytes.")]
+
+app = typer.Typer()
+
+
+@command(app, examples=("spillway gates billing",))
+def gates(destination: DestinationName, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+    """Lists what is paused or parked in a destination. The destination itself comes first, then its tenants."""
+
+    async def show(admin: Admin) -> int:
+        found = [one async for one in admin.list_gates(destination)]
+        if output is Output.JSON:
+            print_json(plain(found))
+        elif not found:
+            say(f"nothing of {scope(destination)} is paused or parked")
+        else:
+            print_table(("tenant", "cause", "until", "failures", "reason"), [
+                ("(all)" if one.tenant is None else one.tenant or "''", one.cause.name.lower(), when(one.until_time, "resumed"),
+                 str(one.step or ""), one.reason or told_failure(one.last_failure)) for one in found])
+        return 0
+
+    run_admin(connection, show)
+
+
+@command(app, examples=("spillway pause billing --reason maintenance", "spillway pause billing acme"))
+def pause(destination: DestinationName, tenant: TenantName = None, reason: Reason = "", output: Format = Output.TABLE,
+          connection: Connection = HERE) -> None:
+    """Stops deliveries of a destination or tenant until resumed. Consumers keep what they have leased, and producers can still send."""
+
+    async def work(admin: Admin) -> int:
+        await admin.pause(destination, tenant, reason=reason)
+        print_done(f"paused {scope(destination, tenant)}", output, destination=destination, tenant=tenant, state="paused")
+        return 0
+
+    run_admin(connection, work)
+
+
+@command(app, examples=("spillway resume billing", "spillway resume billing acme"))
+def resume(destination: DestinationName, tenant: TenantName = None, output: Format = Output.TABLE,
+           connection: Connection = HERE) -> None:
+    """Resumes deliveries after pause. Succeeds if nothing was paused."""
+
+    async def work(admin: Admin) -> int:
+        await admin.resume(destination, tenant)
+        print_done(f"resumed {scope(destination, tenant)}", output, destination=destination, tenant=tenant, state="resumed")
+        return 0
+
+    run_admin(connection, work)
+
+
+@command(app, examples=("spillway park billing acme --for 10m --reason 'too loud'",))
+def park(
+    destination: DestinationName,
+    tenant: TenantName = None,
+    duration: ParkFor = 600.0,
+    reason: Reason = "",
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Stops deliveries for some time. Otherwise the same as pause."""
+
+    async def work(admin: Admin) -> int:
+        await admin.park(destination, tenant, seconds=duration, reason=reason)
+        print_done(f"parked {scope(destination, tenant)} for {duration:g} s", output, destination=destination, tenant=tenant,
+                   state="parked", seconds=duration)
+        return 0
+
+    run_admin(connection, work)
+
+
+@command(app, examples=("spillway unpark billing acme",))
+def unpark(destination: DestinationName, tenant: TenantName = None, output: Format = Output.TABLE,
+           connection: Connection = HERE) -> None:
+    """Resumes parked deliveries, also those parked after failures. What is paused stays paused."""
+
+    async def work(admin: Admin) -> int:
+        await admin.unpark(destination, tenant)
+        print_done(f"unparked {scope(destination, tenant)}", output, destination=destination, tenant=tenant, state="unparked")
+        return 0
+
+    run_admin(connection, work)
+
+
+@command(app, examples=("spillway explain billing", "spillway explain billing acme user-1", "spillway explain billing acme -o json"))
+def explain(destination: DestinationName, tenant: TenantName = None, key: KeyName = None, output: Format = Output.TABLE,
+            connection: Connection = HERE) -> None:
+    """Explains why messages are not delivered, and what to do. Also says when a destination, a tenant or a queue will be empty."""
+
+    async def show(admin: Admin) -> int:
+        found = await admin.explain(destination, tenant, key)
+        if output is Output.JSON:
+            print_json(plain(found))
+        else:
+            say(found.sentence)
+            if found.remedy:
+                say(f"  do:  {as_called(found.remedy)}")
+            if found.last_failure is not None:
+                say(f"last failure: {told_failure(found.last_failure)}")
+            for problem in found.problems:
+                say(f"also: {problem.what}\n  do:  {as_called(problem.remedy)}")
+        return 0
+
+    run_admin(connection, show)
+
+
+@command(app, examples=("spillway purge billing acme user-1 --dry-run", "spillway purge billing acme --yes"))
+def purge(destination: DestinationName, tenant: TenantName = None, key: KeyName = None, yes: Yes = False, dry_run: DryRun = False,
+          output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+    """Removes all messages of a destination, tenant or queue. This cannot be undone. Dead letters stay."""
+
+    def told(found: Purged) -> str:
+        return f"{plural(found.messages, 'message')} of {plural(found.queues, 'queue')} of {scope(destination, tenant, key)}"
+
+    async def work(admin: Admin) -> int:
+        found = await admin.purge(destination, tenant, key, dry_run=True)
+        if not dry_run and found.messages:
+            confirmed(f"remove {told(found)} for good?", yes)
+            found = await admin.purge(destination, tenant, key)
+        print_done(f"{'would be removed' if dry_run else 'removed'}: {told(found)}", output, messages=found.messages,
+                   queues=found.queues, dry_run=dry_run)
+        return 0
+
+    run_admin(connection, work)

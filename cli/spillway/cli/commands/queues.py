@@ -1,0 +1,103 @@
+"""Shows queues and their messages: queues, peek."""
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+from spillway.cli.frame.running import run_admin
+from spillway.cli.options.shared import HERE, Connection, DestinationName, Format, KeyName, Output, TenantName, command
+from spillway.cli.output.formatting import plural, preview, scope, size, told_failure, when
+from spillway.cli.output.json_values import plain, with_payload
+from spillway.cli.output.long_lists import listed
+from spillway.cli.output.printing import print_json, remark, say
+from spillway.cli.output.tables import print_table
+
+if TYPE_CHECKING:
+    from spillway.client import Admin, Peek, PeekedMessage
+
+app = typer.Typer()
+
+
+@command(app, examples=("spillway queues billing", "spillway queues billing acme -n 0 -o json"))
+def queues(
+    destination: DestinationName,
+    tenant: TenantName = None,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=0, help="List at most this many; 0 lists all, by name.")] = 100,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Lists queues that have messages. Those that have waited longest come first.
+
+    Exit code 4 if some shards did not answer."""
+
+    async def show(admin: Admin) -> int:
+        found, left_out = await listed(admin.list_queues(destination, tenant, longest_waiting_first=limit > 0), limit)
+        if output is Output.JSON:
+            print_json(plain(found))
+        elif not found:
+            say(f"no queue of {scope(destination, tenant)} has messages")
+        else:
+            print_table(("tenant", "key", "messages", "size", "waiting since"), [
+                (one.tenant or "''", one.key or "''", str(one.messages), size(one.message_bytes), when(one.enqueue_time)) for one in found])
+        return left_out.told()
+
+    run_admin(connection, show)
+
+
+@command(app, examples=("spillway peek billing", "spillway peek billing acme user-1", "spillway peek billing acme user-1 -n 2 -o json"))
+def peek(
+    destination: DestinationName,
+    tenant: TenantName = None,
+    key: KeyName = None,
+    limit: Annotated[int, typer.Option("--limit", "-n", help="Show at most this many messages; 1 to 100.")] = 10,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Shows the first messages of a queue, without taking them. Without KEY, shows the first message of each queue; those that have waited
+    longest come first.
+
+    Exit code 4 if some shards did not answer."""
+    if not 1 <= limit <= 100:
+        raise typer.BadParameter(f"{limit} is not 1 to 100", param_hint="--limit")
+
+    async def show(admin: Admin) -> int:
+        if tenant is None or key is None:
+            return await _show_heads(admin, destination, tenant, limit, output)
+        found = await admin.peek(destination, tenant, key, limit)
+        if output is Output.JSON:
+            print_json({"messages": [_message(one) for one in found.messages], "total": found.total})
+        else:
+            print_table(("sequence", "enqueued", "not before", "failed", "leased", "id", "payload"), [
+                (str(one.sequence), when(one.enqueue_time), when(one.deliver_time), str(one.attempts or ""),
+                 "yes" if one.leased else "", one.id, preview(one.payload)) for one in found.messages])
+            if found.messages and found.messages[0].last_failure is not None:
+                remark(f"last failure of the first message: {told_failure(found.messages[0].last_failure)}")
+            remark(f"{len(found.messages)} of {plural(found.total, 'message')}")
+        return 0
+
+    run_admin(connection, show)
+
+
+async def _show_heads(admin: Admin, destination: str, tenant: str | None, limit: int, output: Output) -> int:
+    """Prints the first message of each queue."""
+    import asyncio  # help is faster without it
+
+    found, left_out = await listed(admin.list_queues(destination, tenant, longest_waiting_first=True), limit)
+    peeks: list[Peek] = await asyncio.gather(*(admin.peek(destination, one.tenant, one.key, 1) for one in found))
+    heads = [(queue, peek.messages[0], peek.total) for queue, peek in zip(found, peeks, strict=True) if peek.messages]
+
+    if output is Output.JSON:
+        print_json({"queues": [{"tenant": queue.tenant, "key": queue.key, "messages": total, "first": _message(first)}
+                               for queue, first, total in heads]})
+    elif not heads:
+        say(f"nothing waits in {scope(destination, tenant)}")
+    else:
+        print_table(("tenant", "key", "messages", "enqueued", "failed", "leased", "id", "first payload"), [
+            (queue.tenant or "''", queue.key or "''", str(total), when(first.enqueue_time), str(first.attempts or ""),
+             "yes" if first.leased else "", first.id, preview(first.payload)) for queue, first, total in heads])
+    return left_out.told()
+
+
+def _message(one: PeekedMessage) -> dict[str, Any]:
+    message = plain(one)
+    return with_payload({name: message[name] for name in message if name != "payload"}, one.payload)

@@ -1,0 +1,220 @@
+"""Manages routes, which copy messages to several destinations: route list, show, create, apply, delete."""
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+from spillway.cli.commands.dry_run import Trial
+from spillway.cli.commands.route_order import targets_first
+from spillway.cli.frame.running import run_admin
+from spillway.cli.options.shared import HERE, Connection, DryRun, Format, Output, command, seconds
+from spillway.cli.output.json_values import plain
+from spillway.cli.output.printing import print_done, print_json, remark, say
+from spillway.cli.output.tables import print_table
+from spillway.contract.policy import duration_text
+from spillway.contract.program import program
+
+if TYPE_CHECKING:
+    from spillway.client import Admin, Destination, Route, RouteTarget
+
+app = typer.Typer(no_args_is_help=True, help="Manages routes, which copy messages to destinations.")
+Source = Annotated[str, typer.Argument(help="The name that producers send to.", metavar="SOURCE")]
+
+
+@command(app, "list", aliases=("ls",), examples=("spillway route list",))
+def list_all(output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+    """Lists all routes by source."""
+
+    async def show(admin: Admin) -> int:
+        found = [one async for one in admin.list_routes()]
+        if output is Output.JSON:
+            print_json(plain(found))
+        elif not found:
+            say("there are no routes")
+        else:
+            _print(found)
+        return 0
+
+    run_admin(connection, show)
+
+
+@command(app, "show", examples=("spillway route show events",))
+def show_one(source: Source, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+    """Shows one route."""
+
+    async def show(admin: Admin) -> int:
+        _print_one(await admin.get_route(source), output)
+        return 0
+
+    run_admin(connection, show)
+
+
+@command(app, "create", examples=(
+    "spillway route create orders billing",
+    'spillway route create pages billing crm --filter \'headers["kind"] == "page"\''))
+def create(
+    source: Source,
+    target: Annotated[list[str], typer.Argument(help="Destinations that get a copy, or sources of other routes.", metavar="TARGET")],
+    filter_: Annotated[str, typer.Option("--filter", metavar="CEL", help=(
+        "Copy only messages that match, such as headers[\"kind\"] == \"order\". To filter each target differently, use apply."))] = "",
+    skip_over_budget: Annotated[bool, typer.Option("--skip-over-budget", help=(
+        "Skip targets that are over their budget, instead of refusing the message."))] = False,
+    dedup_window: Annotated[float | None, typer.Option(parser=seconds, metavar="DURATION", help=(
+        "Recognise a record's dedup id for this long. Default: the longest window of the targets."))] = None,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Creates a route. Fails if the source already has one."""
+    from spillway.client import Route, RouteTarget
+
+    async def work(admin: Admin) -> int:
+        route = Route(source, tuple(RouteTarget(name, filter_, skip_over_budget) for name in target), dedup_window=dedup_window)
+        _print_one(await admin.create_route(route), output)
+        return 0
+
+    run_admin(connection, work)
+
+
+@command(app, "apply", examples=(
+    "spillway route apply -f policy.toml --dry-run",
+    "spillway route apply -f policy.toml"))
+def apply(
+    file: Annotated[Path, typer.Option("--file", "-f", metavar="FILE.toml", help="File with routes; see docs/policies.md.")],
+    dry_run: DryRun = False,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Applies the routes of a file, and says what changed. Routes that are not in the file stay.
+
+    They may be in any order. Destinations that they need are created if the file has them. If a route is refused, nothing is changed."""
+    from spillway.client.files.policy_file import load_routes, only_other_tables
+    from spillway.client.files.policy_text import read_tables
+
+    async def work(admin: Admin) -> int:
+        done = []
+        try:
+            tables = read_tables(file)
+            if only_other_tables("route", tables):
+                remark(f"{file} has no routes; apply its destinations: {program()} destination apply -f {file}")
+                return 0
+            async for old, wanted in _apply(admin, file, tables, load_routes(file, tables), dry_run):
+                result = "created" if old is None else "unchanged" if _same(old, wanted) else "changed"
+                done.append({"source": wanted.source, "result": result, "dry_run": dry_run})
+                if output is Output.TABLE:
+                    say(f"{wanted.source}: {'would be ' if dry_run and result != 'unchanged' else ''}{result}")
+                    _print_changes(old.targets if old is not None else (), wanted.targets)
+                    if (was := old.dedup_window if old is not None else None) != wanted.dedup_window:
+                        say(f"  dedup_window: {_window(was)} -> {_window(wanted.dedup_window)}")
+        finally:
+            if output is Output.JSON:
+                print_json(done)
+        return 0
+
+    run_admin(connection, work)
+
+
+async def _apply(admin: Admin, file: Path, tables: Any, routes: dict[str, Route],
+                 dry_run: bool) -> AsyncIterator[tuple[Route | None, Route]]:
+    """Has the cluster check all routes of a file, then stores them. Yields each with the one that it replaces."""
+    from spillway.client import InvalidArgument, RouteNotFound, SpillwayError
+    from spillway.client.files.policy_file import in_file
+
+    def placed(where: str, error: SpillwayError) -> SpillwayError:
+        return in_file(file, where, error) if isinstance(error, InvalidArgument) else error
+
+    wanted, places = {one.source: one for one in routes.values()}, {one.source: where for where, one in routes.items()}
+    stored = {one.source: one async for one in admin.list_routes()}
+    for source in wanted.keys() - stored.keys():  # lists leave out what the token may not change, or what the node has not heard of yet
+        with suppress(RouteNotFound, InvalidArgument):
+            stored[source] = await admin.get_route(source)
+    try:
+        order = targets_first(wanted, stored)
+    except InvalidArgument as error:
+        raise placed("", error) from None
+    changed = {source: wanted[source] for source in order if source not in stored or not _same(stored[source], wanted[source])}
+    needed = await _missing_destinations(admin, file, tables, changed.values())
+
+    verdicts = await Trial(admin, dry_run).of([*needed.values()], [*changed.values()])
+    for where, verdict in zip([*needed, *map(places.__getitem__, changed)], verdicts, strict=False):
+        if isinstance(verdict, SpillwayError):
+            raise placed(where, verdict)
+        for warning in verdict:
+            remark(f"spillway: warning: {warning}")
+
+    created = [*needed.values()] if dry_run else await admin.update_destinations([*needed.values()], create=True)
+    for where, result in zip(needed, created, strict=True):
+        if isinstance(result, SpillwayError):
+            raise placed(where, result)
+        remark(f"destination {result.name}: {'would be ' if dry_run else ''}created, as a route needs it")
+    for source in order:
+        old = stored.get(source)
+        if source in changed and not dry_run:
+            try:
+                await admin.update_route(dataclasses.replace(wanted[source], etag=old.etag if old else ""), create=True)
+            except InvalidArgument as error:
+                raise placed(places[source], error) from None
+        yield old, wanted[source]
+
+
+def _same(stored: Route, wanted: Route) -> bool:
+    return dataclasses.replace(stored, etag="") == wanted
+
+
+async def _missing_destinations(admin: Admin, file: Path, tables: Any, routes: Iterable[Route]) -> dict[str, Destination]:
+    """Returns the destinations of a file that routes lead to and that do not exist, by their places."""
+    from spillway.client.files.policy_file import load_destinations
+
+    if not tables.get("destination"):
+        return {}
+    targets = {target.destination for route in routes for target in route.targets}
+    named = {where: one for where, one in load_destinations(file, tables).items() if one.name in targets}
+    known = await admin.get_destinations([one.name for one in named.values()])
+    return {where: one for where, one in named.items() if one.name not in known}
+
+
+def _print_changes(old: Sequence[RouteTarget], new: Sequence[RouteTarget]) -> None:
+    for sign, targets, others in (("-", old, new), ("+", new, old)):
+        for target in targets:
+            if target not in others:
+                say(f"  {sign} {_told(target)}")
+
+
+@command(app, "delete", examples=("spillway route delete orders",))
+def delete(source: Source, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+    """Deletes a route. Messages that it has accepted are still copied."""
+
+    async def work(admin: Admin) -> int:
+        await admin.delete_route(source)
+        print_done(f"deleted the route of {source!r}", output, source=source, state="deleted")
+        return 0
+
+    run_admin(connection, work)
+
+
+def _print_one(route: Route, output: Output) -> None:
+    if output is Output.JSON:
+        print_json(plain(route))
+    else:
+        _print([route])
+
+
+def _told(target: RouteTarget) -> str:
+    skipped = ", skipped while over its budget" if target.skip_over_budget else ""
+    return target.destination + (f" where {target.filter}" if target.filter else "") + skipped
+
+
+def _window(window: float | None) -> str:
+    return "as its targets" if window is None else duration_text(window)
+
+
+def _print(routes: list[Route]) -> None:
+    print_table(("source", "target", "filter", "over budget"), [
+        (route.source, target.destination, target.filter, "skip" if target.skip_over_budget else "refuse")
+        for route in routes for target in route.targets])
+    for route in routes:
+        if route.dedup_window is not None:
+            say(f"{route.source} has a dedup window of {_window(route.dedup_window)}")

@@ -1,0 +1,61 @@
+"""Lists and retries queues that are stuck because their first message fails: stuck, retry. `dead-letter add` skips such messages."""
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from spillway.cli.frame.running import run_admin
+from spillway.cli.options.shared import HERE, Connection, DestinationName, Format, KeyName, Output, TenantName, command
+from spillway.cli.output.formatting import plural, scope, told_failure, when
+from spillway.cli.output.json_values import plain
+from spillway.cli.output.long_lists import listed
+from spillway.cli.output.printing import print_done, print_json, say
+from spillway.cli.output.tables import print_table
+
+if TYPE_CHECKING:
+    from spillway.client import Admin
+
+app = typer.Typer()
+
+
+@command(app, examples=("spillway stuck billing", "spillway stuck billing acme -n 0 -o json"))
+def stuck(
+    destination: DestinationName,
+    tenant: TenantName = None,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=0, help="List at most this many; 0 lists all.")] = 100,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Lists queues whose first message keeps failing. Those that have been stuck longest come first.
+
+    Exit code 4 if some shards did not answer."""
+
+    async def show(admin: Admin) -> int:
+        found, left_out = await listed(admin.list_stuck_queues(destination, tenant), limit)
+        if output is Output.JSON:
+            print_json(plain(found))
+        elif not found:
+            say(f"no queue of {scope(destination, tenant)} is stuck")
+        else:
+            print_table(("tenant", "key", "messages", "failed", "since", "next attempt", "last failure"), [
+                (one.tenant or "''", one.key or "''", str(one.messages), plural(one.attempts, "time"), when(one.since_time),
+                 "now" if one.leased else when(one.retry_time, "waits for a consumer"), told_failure(one.last_failure)) for one in found])
+        return left_out.told()
+
+    run_admin(connection, show)
+
+
+@command(app, examples=("spillway retry billing", "spillway retry billing acme user-1"))
+def retry(destination: DestinationName, tenant: TenantName = None, key: KeyName = None, output: Format = Output.TABLE,
+          connection: Connection = HERE) -> None:
+    """Retries stuck queues now, without waiting for their backoff. Also resumes deliveries that are parked after failures, but not what an
+    operator paused or parked."""
+
+    async def work(admin: Admin) -> int:
+        done = await admin.retry_stuck_queues(destination, tenant, key)
+        gates = f"; opened {plural(done.gates, 'gate')}" if done.gates else ""
+        print_done(f"retrying now: {plural(done.queues, 'queue')} of {scope(destination, tenant, key)}{gates}", output,
+                   queues=done.queues, gates=done.gates)
+        return 0
+
+    run_admin(connection, work)

@@ -1,0 +1,289 @@
+"""Shows, limits and stops the tenants of a destination: tenant list, show, limits, pause, resume, park, unpark."""
+from __future__ import annotations
+
+import dataclasses
+from contextlib import suppress
+from datetime import datetime
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+from spillway.cli.commands import operations, tenant_settings
+from spillway.cli.commands.dry_run import Trial
+from spillway.cli.frame.running import run_admin
+from spillway.cli.options.policy_fields import NOTHING, Given, policy_options
+from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRun, Format, Output, command
+from spillway.cli.output.formatting import scope, silent_shards, size, when
+from spillway.cli.output.json_values import flat, masked, plain
+from spillway.cli.output.long_lists import LeftOut, listed
+from spillway.cli.output.printing import print_json, print_one, remark, say
+from spillway.cli.output.tables import print_table
+
+if TYPE_CHECKING:
+    from spillway.client import Admin, Destination, Explanation, Gate, TenantPolicy, TenantStats
+    from spillway.client import Tenant as Settings
+
+app = typer.Typer(no_args_is_help=True, help="Configures, shows and pauses the tenants of a destination.")
+app.registered_commands += tenant_settings.app.registered_commands
+Tenant = Annotated[str, typer.Argument(help="The tenant; '' is the tenant without a name.", metavar="TENANT")]
+SETTINGS_SECONDS = 5.0  # a list is of use without settings, so it does not wait long for them
+CONFLICTS_MAX = 5  # how often to retry a change because somebody else changed the destination meanwhile
+
+
+@command(app, "list", aliases=("ls",), examples=("spillway tenant list billing", "spillway tenant list billing -n 3 -o json"))
+def list_some(
+    destination: DestinationName,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=1, max=1000, help=(
+        "List at most this many of those with messages, and as many with settings; 1 to 1000."))] = 100,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Lists the tenants of a destination. Those with the most messages come first, then others that are paused, parked, or have a policy
+    or settings of their own.
+
+    Exit code 4 if some shards did not answer."""
+
+    async def show(admin: Admin) -> int:
+        known = await _destination(admin, destination)
+        policies = known.policy.tenants
+        gates = {gate.tenant: gate async for gate in admin.list_gates(destination) if gate.tenant is not None}
+        found = await admin.top_tenants(destination, limit)
+        counts = {one.tenant: one for one in found.tenants}
+        names = [*counts, *sorted({*policies, *gates} - counts.keys())]
+        own, cut = await _settings_of_many(admin, destination, names, limit) if not found.shards_missing else ({}, 0)
+        names += sorted(own.keys() - set(names))
+        rows = [_row(name, counts.get(name), gates.get(name), policies.get(name), own.get(name)) for name in names]
+        if output is Output.JSON:
+            print_json({"tenants": rows, "shards_missing": list(found.shards_missing)})
+        elif not rows:
+            say(f"no tenant of {scope(destination)} has messages, a gate, a policy or settings")
+        else:
+            print_table(("tenant", "messages", "bytes", "gate", "weight", "messages/s", "leases", "budget"), [
+                (row["tenant"] or "''", str(row["messages"]), size(row["message_bytes"]),
+                 _gate(gates.get(name)) or (_stopped(known, own[name]) if name in own else ""),
+                 *_policy(_in_effect(policies.get(name), own.get(name)))) for name, row in zip(names, rows, strict=True)])
+        return LeftOut(cut, silent_shards(found.shards_missing)).told()
+
+    run_admin(connection, show)
+
+
+async def _destination(admin: Admin, destination: str) -> Destination:
+    """Returns a destination with the policies of the tenants that the token covers. Tokens for some tenants see it in lists only."""
+    from spillway.client import PermissionDenied
+
+    try:
+        return await admin.get_destination(destination)
+    except PermissionDenied:
+        async for one in admin.list_destinations():
+            if one.name == destination:
+                return one
+        raise
+
+
+async def _settings_of_many(admin: Admin, destination: str, names: list[str], limit: int) -> tuple[dict[str, Settings | None], int]:
+    """Returns the settings of up to `limit` named tenants and as many others, and `limit` if there are more or else 0. A tenant without
+    settings has None. One whose settings cannot be read is left out."""
+    import asyncio
+
+    from spillway.client.errors import InternalError, PermissionDenied, Unavailable
+
+    found: dict[str, Settings | None] = {}
+    cut = 0
+    try:
+        with suppress(PermissionDenied):  # a token for some tenants can only ask for each
+            some, (cut, missing) = await listed(admin.list_tenants(destination, timeout=SETTINGS_SECONDS), limit)
+            found = {one.name: one for one in some}
+            if missing:
+                raise Unavailable(missing)
+            if not cut:
+                return dict.fromkeys(names) | found, 0
+
+        others = [name for name in names[:limit] if name not in found]
+        answers = await asyncio.gather(*(admin.get_tenant(destination, name, timeout=SETTINGS_SECONDS) for name in others))
+        found.update(zip(others, answers, strict=True))
+    except InternalError:  # the cluster is too old for settings
+        pass
+    except Unavailable as error:
+        remark(f"spillway: warning: the tenants' own settings cannot be read: {error}")
+    return found, cut
+
+
+async def _settings(admin: Admin, destination: str, tenant: str) -> Settings | None:
+    """Returns a tenant's settings. Returns None also if the cluster is too old for them, or their shard does not answer."""
+    from spillway.client.errors import InternalError, Unavailable
+
+    try:
+        return await admin.get_tenant(destination, tenant)
+    except (InternalError, Unavailable) as error:
+        remark(f"spillway: warning: the tenant's own settings cannot be read: {error}")
+        return None
+
+
+@command(app, "show", examples=("spillway tenant show billing acme",))
+def show_one(destination: DestinationName, tenant: Tenant, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+    """Shows the backlog, gate, policy and settings of one tenant. Also says why its messages are not delivered."""
+
+    async def show(admin: Admin) -> int:
+        policy = (await _destination(admin, destination)).policy.tenants.get(tenant)
+        gate = None
+        async for one in admin.list_gates(destination):
+            gate = one if one.tenant == tenant else gate
+        settings = await _settings(admin, destination, tenant)
+        told: Explanation = await admin.explain(destination, tenant)
+        print_one({"destination": destination, "tenant": tenant, "messages": told.messages, "cause": plain(told.cause),
+                   "explanation": told.sentence, "drain_time": plain(told.drain_time), "gate": plain(gate),
+                   "policy": plain(policy), "settings": settings and masked(settings)}, output)
+        return 0
+
+    run_admin(connection, show)
+
+
+@command(app, "limits", examples=("spillway tenant limits billing acme --rate 50 --leases-max 4",
+                                  "spillway tenant limits billing acme --weight 2 --bytes-max 100MiB",
+                                  "spillway tenant limits billing acme",
+                                  "spillway tenant limits billing acme --clear"))
+@policy_options(limit="Limit", retention="Retention", own="TenantPolicy")
+def limits(
+    destination: DestinationName,
+    tenant: Tenant,
+    limit: Given = NOTHING,
+    retention: Given = NOTHING,
+    own: Given = NOTHING,
+    unlimited: Annotated[bool, typer.Option("--unlimited", help=(
+        "Remove all limits, also those that the destination has for every tenant."))] = False,
+    clear: Annotated[bool, typer.Option("--clear", help="Treat it like every other tenant again.")] = False,
+    dry_run: DryRun = False,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Shows or changes the limits of one tenant. Options that are not given keep their value."""
+    from spillway.client import Conflict, Limit, Retention
+    from spillway.client import TenantPolicy as Policy
+
+    ways = (bool(limit or retention or own), unlimited, clear)
+    if sum(ways) > 1:
+        raise typer.BadParameter("give either limits, or --unlimited, or --clear", param_hint="--unlimited" if unlimited else "--clear")
+
+    def changed(old: TenantPolicy | None) -> TenantPolicy | None:
+        if clear:
+            return None
+        if unlimited:
+            return dataclasses.replace(old or Policy(), limit=Limit(), retention=Retention())
+        new = dataclasses.replace(old or Policy(), **own)
+        if limit:
+            new = dataclasses.replace(new, limit=dataclasses.replace(new.limit or Limit(), **limit))
+        if retention:
+            new = dataclasses.replace(new, retention=dataclasses.replace(new.retention or Retention(), **retention))
+        return new
+
+    async def change(admin: Admin) -> int:
+        for attempt in range(CONFLICTS_MAX):
+            found: Destination = await admin.get_destination(destination)
+            old = found.policy.tenants.get(tenant)
+            new = changed(old) if any(ways) else old
+            if any(ways):
+                tenants = {name: policy for name, policy in found.policy.tenants.items() if name != tenant}
+                if new is not None:
+                    tenants[tenant] = new
+                wanted = dataclasses.replace(found, policy=dataclasses.replace(found.policy, tenants=tenants))
+                try:
+                    if dry_run:
+                        await Trial(admin).check(wanted)
+                    else:
+                        new = (await admin.update_destination(wanted)).policy.tenants.get(tenant)
+                except Conflict:
+                    if attempt + 1 == CONFLICTS_MAX:
+                        raise
+                    continue
+
+            _print_limits(destination, tenant, new, output)
+            if (settings := await _settings(admin, destination, tenant)) is not None and settings.policy is not None:
+                remark("spillway: warning: what `tenant apply` has set for this tenant wins over these limits; `tenant show` has both")
+            return 0
+        raise AssertionError("the last attempt returns or raises")
+
+    run_admin(connection, change)
+
+
+def _print_limits(destination: str, tenant: str, policy: TenantPolicy | None, output: Output) -> None:
+    if output is Output.JSON:
+        print_json({"destination": destination, "tenant": tenant, "policy": plain(policy)})
+    elif policy is None:
+        say(f"{scope(destination, tenant)}: like every other tenant")
+    else:
+        shown = plain(policy)
+        for part in ("limit", "retention"):
+            if shown[part] is not None:  # a missing part is like other tenants' part; a missing value in it is unlimited
+                shown[part] = {name: "unlimited" if value is None else value for name, value in shown[part].items()
+                               if name != "burst" or value is not None}
+        print_table(("field", "value"), [(name, value or "like other tenants") for name, value in flat(shown).items()])
+
+
+@command(app, "pause", examples=("spillway tenant pause billing acme --reason 'asked for it'",))
+def pause(destination: DestinationName, tenant: Tenant, reason: operations.Reason = "", output: Format = Output.TABLE,
+          connection: Connection = HERE) -> None:
+    """Stops deliveries of a tenant until resumed. Consumers keep what they have leased, and producers can still send."""
+    operations.pause(destination, tenant, reason, output, connection)
+
+
+@command(app, "resume", examples=("spillway tenant resume billing acme",))
+def resume(destination: DestinationName, tenant: Tenant, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+    """Resumes deliveries after pause. Succeeds if nothing was paused."""
+    operations.resume(destination, tenant, output, connection)
+
+
+@command(app, "park", examples=("spillway tenant park billing acme --for 10m",))
+def park(destination: DestinationName, tenant: Tenant, duration: operations.ParkFor = 600.0, reason: operations.Reason = "",
+         output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+    """Stops deliveries for some time. Otherwise the same as pause."""
+    operations.park(destination, tenant, duration, reason, output, connection)
+
+
+@command(app, "unpark", examples=("spillway tenant unpark billing acme",))
+def unpark(destination: DestinationName, tenant: Tenant, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+    """Resumes parked deliveries, also those parked after failures. What is paused stays paused."""
+    operations.unpark(destination, tenant, output, connection)
+
+
+def _row(name: str, counts: TenantStats | None, gate: Gate | None, policy: TenantPolicy | None, own: Settings | None) -> dict[str, Any]:
+    """Returns a tenant for JSON."""
+    return {"tenant": name, "messages": counts.messages if counts else 0, "message_bytes": counts.message_bytes if counts else 0,
+            "gate": None if gate is None else {key: value for key, value in plain(gate).items() if key != "tenant"},
+            "policy": plain(policy), "settings": own and masked(own)}
+
+
+def _stopped(destination: Destination, own: Settings | None) -> str:
+    """Returns what in its settings stops a tenant, or ""."""
+    if own is not None and own.disabled:
+        return "disabled"
+    has_url = own is not None and own.http is not None and own.http.url
+    return "no URL" if destination.http is not None and destination.http.url_per_tenant and not has_url else ""
+
+
+def _in_effect(policy: TenantPolicy | None, own: Settings | None) -> TenantPolicy | None:
+    """Returns a tenant's policy. What its settings have wins over what the destination says of it."""
+    if own is None or own.policy is None or policy is None:
+        return policy or (own.policy if own else None)
+    return dataclasses.replace(policy, weight=own.policy.weight or policy.weight, limit=own.policy.limit or policy.limit,
+                               retention=own.policy.retention or policy.retention)
+
+
+def _gate(gate: Gate | None) -> str:
+    """Describes a gate in a table."""
+    if gate is None:
+        return ""
+    until: datetime | None = gate.until_time
+    return gate.cause.name.lower() + (f" until {when(until)}" if until else "")
+
+
+def _policy(policy: TenantPolicy | None) -> tuple[str, str, str, str]:
+    """Returns weight, rate, leases and budget for a table. Blank means the same as other tenants."""
+    if policy is None:
+        return ("", "", "", "")
+
+    limit, kept = plain(policy.limit), plain(policy.retention)
+
+    def of(part: dict[str, Any] | None, name: str) -> str:
+        return "" if part is None else "unlimited" if part[name] is None else f"{part[name]:g}"
+
+    kept_text = size(kept["bytes_max"]) if kept and kept["bytes_max"] is not None else of(kept, "bytes_max")
+    return (f"{policy.weight:g}" if policy.weight is not None else "", of(limit, "messages_per_second"), of(limit, "leases_max"), kept_text)

@@ -1,0 +1,109 @@
+"""Manages tokens, which say what clients may do: token create, list, revoke."""
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from spillway.cli.frame.running import confirmed, run_admin
+from spillway.cli.options.shared import HERE, Connection, Format, Output, Yes, command, seconds
+from spillway.cli.output.formatting import when
+from spillway.cli.output.json_values import plain
+from spillway.cli.output.printing import print_done, print_json, remark, say
+from spillway.cli.output.tables import print_table
+
+if TYPE_CHECKING:
+    from spillway.client import Admin, Token
+
+app = typer.Typer(no_args_is_help=True, help="Manages tokens, which say what clients may do. See docs/security.md.")
+PATTERN = "PATTERN"
+
+
+@command(app, "create", examples=("spillway token create ci --produce 'billing-*' --expires 90d",
+                                  "spillway token create crm-worker --lease crm > crm.token",
+                                  "spillway token create acme --produce '*' --tenant acme",
+                                  "spillway token create busy --produce '*' --messages-per-second 500"))
+def create(
+    name: Annotated[str, typer.Argument(help="What the token is for.", metavar="NAME")] = "",
+    produce: Annotated[list[str] | None, typer.Option("--produce", metavar=PATTERN, help=(
+        "Allow producing to this destination; * stands for any text. --produce, --lease and --admin may be given several times."))] = None,
+    lease: Annotated[list[str] | None, typer.Option("--lease", metavar=PATTERN, help="Allow leasing from this destination.")] = None,
+    admin: Annotated[list[str] | None, typer.Option("--admin", metavar=PATTERN, help=(
+        "Allow administering this destination; '*' alone also allows nodes, backups and tokens."))] = None,
+    tenant: Annotated[list[str] | None, typer.Option("--tenant", metavar=PATTERN, help=(
+        "Limit --produce and --admin to this tenant; may be given several times."))] = None,
+    expires: Annotated[float | None, typer.Option("--expires", parser=seconds, metavar="DURATION", help=(
+        "Let the token expire after this long: 12h, 90d. Without it, it is valid until revoked."))] = None,
+    streams_max: Annotated[int, typer.Option(min=0, help="Streams that it may open at one node; 0 for no limit.")] = 0,
+    messages_per_second: Annotated[int, typer.Option(min=0, help=(
+        "Messages per second that it may produce at one node; 0 for no limit."))] = 0,
+    bytes_in_flight_max: Annotated[int, typer.Option(min=0, help=(
+        "Bytes of unanswered requests that it may have at one node; 0 for no limit."))] = 0,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Creates a token and prints it. It is not shown again. Standard output has only the token, so that it can go to a file."""
+    from spillway.client import TokenScope
+
+    for option, patterns in (("--produce", produce), ("--lease", lease), ("--admin", admin)):
+        if "" in (patterns or ()):  # a shell's unset variable must not create a token for everything
+            raise typer.BadParameter(f"{option} has an empty pattern: is a variable not set? '*' stands for all destinations")
+    scopes = [TokenScope("lease", pattern) for pattern in lease or ()]
+    for action, patterns in (("produce", produce), ("admin", admin)):
+        for pattern in patterns or ():
+            scopes += [TokenScope(action, pattern, one) for one in tenant or ("*",)]
+    if not scopes:
+        raise typer.BadParameter("say what it may do: give --produce, --lease or --admin with a destination, or '*'")
+    if tenant and not (produce or admin):
+        raise typer.BadParameter("--tenant needs --produce or --admin; a token that may lease gets messages of all tenants")
+
+    async def work(client: Admin) -> int:
+        token, secret = await client.create_token(name, scopes, ttl=expires, streams_max=streams_max,
+                                                  messages_per_second=messages_per_second, bytes_in_flight_max=bytes_in_flight_max)
+        if output is Output.JSON:
+            print_json({**plain(token), "secret": secret})
+        else:
+            remark(f"token {token.token_id}: {_scopes(token)}; it is not shown again:")
+            say(secret)
+        return 0
+
+    run_admin(connection, work)
+
+
+@command(app, "list", aliases=("ls",), examples=("spillway token list", "spillway token list -o json"))
+def list_all(output: Format = Output.TABLE, connection: Connection = HERE) -> None:
+    """Lists all tokens, without their secrets."""
+
+    async def show(admin: Admin) -> int:
+        found = [one async for one in admin.list_tokens()]
+        if output is Output.JSON:
+            print_json(plain(found))
+        elif not found:
+            say("there are no tokens")
+        else:
+            print_table(("id", "name", "created", "expires", "may"), [
+                (t.token_id, t.name, when(t.create_time), when(t.expire_time, "never"), _scopes(t)) for t in found])
+        return 0
+
+    run_admin(connection, show)
+
+
+@command(app, "revoke", examples=("spillway token revoke 8f3b2c1d9a7e --yes",))
+def revoke(
+    token_id: Annotated[str, typer.Argument(help="The token's id, as `token list` shows it.", metavar="ID")],
+    yes: Yes = False,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Revokes a token. It stops working on every node, and streams that were opened with it end. This cannot be undone."""
+    confirmed(f"Revoke the token {token_id} for good?", yes)
+
+    async def work(admin: Admin) -> int:
+        await admin.revoke_token(token_id)
+        print_done(f"token {token_id} is revoked", output, token_id=token_id, state="revoked")
+        return 0
+
+    run_admin(connection, work)
+
+
+def _scopes(token: Token) -> str:
+    return ", ".join(f"{s.action} {s.destinations}" + ("" if s.tenants == "*" else f" of {s.tenants!r}") for s in token.scopes)

@@ -1,0 +1,55 @@
+"""Shows what destinations and tenants are doing, worst first: top."""
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from spillway.cli.commands.top.sorting import Sort
+from spillway.cli.frame.running import run_admin
+from spillway.cli.options.shared import HERE, Connection, Stream, StreamFormat, command, seconds
+
+if TYPE_CHECKING:
+    from spillway.client import Admin
+
+app = typer.Typer()
+INTERVAL_MIN = 0.2  # seconds; shorter ones would load the cluster
+
+
+@command(app, examples=("spillway top", "spillway top --once --sort backlog", "spillway top --filter 'crm*' --once -o json",
+                        "spillway top billing --once"))
+def top(
+    destination: Annotated[str | None, typer.Argument(help="Show the tenants of this destination.", metavar="DESTINATION",
+                                                      show_default=False)] = None,
+    interval: Annotated[float, typer.Option(parser=seconds, metavar="DURATION", help="Time between two looks; at least 200ms.")] = 2.0,
+    once: Annotated[bool, typer.Option("--once", help=(
+        "Print once instead of refreshing, as without a terminal. Rates are measured over one interval."))] = False,
+    sort: Annotated[Sort, typer.Option("--sort", "-s", help="Which destinations come first.")] = Sort.AGE,
+    filter_: Annotated[str, typer.Option("--filter", metavar="PATTERN", help=(
+        "Show only destinations whose names match; * stands for any text."))] = "*",
+    limit: Annotated[int, typer.Option("--limit", "-n", min=1, max=1000, help="Show at most this many; 1 to 1000.")] = 20,
+    output: StreamFormat = Stream.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Shows what destinations are doing, worst first. Those with the oldest messages come first; of one destination, the tenants with the
+    most messages.
+
+    On a terminal it refreshes: arrows and Enter open a destination, s changes the order, q quits.
+
+    Exit code 4 if some shards did not answer."""
+    from spillway.cli.commands.top import plain
+    from spillway.cli.commands.top.rates import Watch
+    from spillway.cli.output.terminal import is_terminal
+
+    interval = max(interval, INTERVAL_MIN)
+
+    async def show(admin: Admin) -> int:
+        watch = Watch(admin, filter_)
+        if output is Stream.JSONL and not once:
+            return await plain.lines(watch, destination, interval, sort, limit)
+        if output is Stream.TABLE and not once and is_terminal():
+            from spillway.cli.commands.top.screen import refresh
+
+            return await refresh(watch, destination, interval, sort, limit)
+        return await plain.once(watch, destination, interval, sort, limit, output)
+
+    run_admin(connection, show)

@@ -1,0 +1,1 @@
+"""What happens around every command: help, connecting, signals and exit codes."""

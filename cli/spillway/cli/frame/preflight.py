@@ -1,0 +1,52 @@
+"""Checks that a node answers before a command starts, so that a wrong address is reported at once."""
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from collections.abc import Sequence
+
+from spillway.client.errors import Unavailable
+from spillway.client.net.addresses import is_near
+from spillway.contract.program import program
+
+ANSWER_SECONDS = 0.9  # a longer silence comes from a firewall or a slow network, and is left to the client
+
+
+async def somebody(addresses: Sequence[str]) -> None:
+    """Raises Unavailable within a second if every address refuses connections."""
+    if any(os.environ.get(name) for name in ("https_proxy", "http_proxy", "grpc_proxy")) and not all(map(is_near, addresses)):
+        return  # only the proxy can tell whether they answer
+    if (reasons := await _refusals(addresses)) is not None:
+        where = ", ".join(f"{address} ({reason})" for address, reason in zip(addresses, reasons, strict=True))
+        raise Unavailable(f"no node answers at {where}. Start one with `{program()} serve`, or name another one with "
+                          "--address HOST:PORT")
+
+
+async def _refusals(addresses: Sequence[str]) -> list[str] | None:
+    """Returns why each address refuses; None if one accepts, or has not answered yet."""
+    tries = [asyncio.create_task(_refusal(address)) for address in addresses]
+    try:
+        for ended in asyncio.as_completed(tries):
+            if not await ended:
+                return None
+        return [one.result() for one in tries]
+    finally:
+        for one in tries:
+            one.cancel()
+
+
+async def _refusal(address: str) -> str:
+    """Returns why the address refuses, or "" if it accepts or does not answer in time."""
+    host, _, port = address.rpartition(":")
+    try:
+        async with asyncio.timeout(ANSWER_SECONDS):
+            _, writer = await asyncio.open_connection(host.strip("[]"), int(port))
+        writer.close()
+    except socket.gaierror:
+        return "there is no such host"
+    except ConnectionRefusedError:
+        return "connection refused"
+    except (OSError, ValueError) as error:
+        return "" if isinstance(error, TimeoutError) else str(error.args[-1] if error.args else error).lower()
+    return ""

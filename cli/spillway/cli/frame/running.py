@@ -1,0 +1,88 @@
+"""Runs the coroutine of a command: connects to the cluster, asks for confirmation, and turns errors into exit codes."""
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import typer
+from spillway.cli.frame.signals import at_once, end_if_terminated, on_sigterm
+from spillway.cli.output.printing import remark
+from spillway.client.programs.connecting import Connection
+from spillway.client.programs.connecting import connect as client_of
+from spillway.client.programs.exit_codes import EXIT_DENIED, EXIT_FAILED, EXIT_NOT_FOUND, EXIT_UNAVAILABLE, EXIT_USAGE
+
+if TYPE_CHECKING:
+    from spillway.client import Admin, Client
+
+CONNECT_SECONDS = 10.0
+
+
+def run_async(work: Callable[[], Coroutine[Any, Any, int]]) -> NoReturn:
+    """Runs a coroutine, which returns the exit code, and ends the command. Prints an error as one line."""
+    import asyncio
+
+    from spillway.client.errors import InvalidArgument, NotFound, PermissionDenied, SpillwayError, Unavailable
+
+    async def stoppable() -> int:
+        task = asyncio.current_task()
+        assert task is not None
+        with on_sigterm(task.cancel):
+            return await work()
+
+    try:
+        try:
+            import uvloop  # faster, but not available everywhere
+        except ImportError:
+            code = asyncio.run(stoppable())
+        else:
+            code = uvloop.run(stoppable())
+    except UnicodeEncodeError as error:  # an argument
+        remark(f"spillway: {error.object!r} is not text that UTF-8 can encode")
+        code = EXIT_USAGE
+    except SpillwayError as error:
+        remark(f"spillway: {error}")
+        code = EXIT_FAILED
+        if isinstance(error, InvalidArgument):
+            code = EXIT_USAGE
+        elif isinstance(error, NotFound):
+            code = EXIT_NOT_FOUND
+        elif isinstance(error, Unavailable):
+            code = EXIT_UNAVAILABLE
+        elif isinstance(error, PermissionDenied):
+            code = EXIT_DENIED
+    finally:
+        end_if_terminated()
+    raise typer.Exit(code)
+
+
+def run_admin(connection: Connection, work: Callable[[Admin], Coroutine[Any, Any, int]]) -> NoReturn:
+    """Connects, and runs a coroutine that needs only admin calls. See `run_async`."""
+    async def connected() -> int:
+        async with connect(connection) as client:
+            return await work(client.admin)
+
+    run_async(connected)
+
+
+@asynccontextmanager
+async def connect(connection: Connection) -> AsyncIterator[Client]:
+    """Opens a client. Raises Unavailable at once if no node answers."""
+    from spillway.cli.frame.preflight import somebody
+
+    await somebody(connection.address)
+    async with client_of(connection) as client:
+        yield client
+
+
+def confirmed(question: str, yes: bool) -> None:
+    """Asks on standard error, unless `yes`. Ends the command if the answer is not yes."""
+    if yes:
+        return
+    with at_once():
+        remark(f"{question} [y/N] ", end="")
+        answer = sys.stdin.readline()
+    if answer.strip().lower() not in ("y", "yes"):
+        remark("spillway: not confirmed; nothing was done")
+        raise typer.Exit(EXIT_FAILED)

@@ -1,0 +1,1 @@
+"""Reads messages and tenants from files and pipes."""

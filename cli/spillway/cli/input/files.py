@@ -1,0 +1,216 @@
+"""Reads files as people save them: compressed, in UTF-16 or with a byte-order mark; JSON as one object per line, an array, or indented.
+
+Everything becomes UTF-8 here, so that the rest of the program sees one form.
+"""
+from __future__ import annotations
+
+import codecs
+import json
+import re
+import zlib
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+from spillway.cli.input.json_numbers import DECODER
+from spillway.client.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from spillway.cli.input.resume import Source
+
+DOCUMENT_BYTES_MAX = 256 << 20  # of JSON that is not one value per line, and must be read as a whole
+CHUNK_BYTES = 1 << 18  # gzip data may be a thousand times as large when decompressed
+_GZIP, _UTF8, _UTF16 = b"\x1f\x8b", codecs.BOM_UTF8, (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+_MARKS = (_GZIP, _UTF8, *_UTF16)
+_SPACE = re.compile(r"\s*")
+
+
+class _Decoder(Protocol):
+    def __call__(self, data: bytes, final: bool) -> bytes: ...
+
+
+class Text:
+    """Wraps a source so that it returns UTF-8 without a byte-order mark. Returns what has arrived, without waiting for more."""
+
+    def __init__(self, source: Source) -> None:
+        self._source = source
+        self._decode: _Decoder | None = None
+        self.taken = 0  # bytes read from the source
+
+    def read(self, size: int, /) -> bytes:
+        """See Source. Raises InvalidArgument if the data is damaged."""
+        head = b""
+        while True:
+            data = self._source.read(size) or b""
+            self.taken += len(data)
+            ended = not data
+            if self._decode is None:
+                head += data
+                if data and _undecided(head):
+                    continue
+                self._decode, data = _decoder(head)
+            decoded = self._decode(data, ended)
+            if decoded or ended:
+                return decoded
+
+    def lines(self) -> Iterator[list[tuple[int, bytes]]]:
+        """Yields lines with their numbers, as many at a time as have arrived."""
+        rest = b""
+        number = 0
+        while data := self.read(CHUNK_BYTES):
+            *whole, rest = (rest + data).split(b"\n")
+            if whole:
+                yield [(number + i, line.removesuffix(b"\r")) for i, line in enumerate(whole, 1)]
+                number += len(whole)
+        if rest:
+            yield [(number + 1, rest.removesuffix(b"\r"))]
+
+
+def _undecided(head: bytes) -> bool:
+    """Returns whether more bytes could complete one of the marks."""
+    return any(mark.startswith(head) and mark != head for mark in _MARKS)
+
+
+def _decoder(head: bytes) -> tuple[_Decoder, bytes]:
+    """Returns the decoder for the first bytes, and those that it has to decode."""
+    if head.startswith(_GZIP):
+        return _Gzip(), head
+    if head.startswith(_UTF8):
+        return _as_it_is, head[len(_UTF8):]
+    if head.startswith(_UTF16):
+        decoder = codecs.getincrementaldecoder("utf-16")()
+
+        def decode(data: bytes, final: bool) -> bytes:
+            try:
+                return decoder.decode(data, final).encode()
+            except UnicodeError as error:
+                raise InvalidArgument("input", f"it begins like UTF-16, but cannot be decoded: {error}") from None
+        return decode, head
+    return _as_it_is, head
+
+
+def _as_it_is(data: bytes, final: bool) -> bytes:
+    return data
+
+
+class _Gzip:
+    """Decompresses one or more gzip members. The text inside may have a byte-order mark, too."""
+
+    def __init__(self) -> None:
+        self._member = zlib.decompressobj(31)
+        self._decode: _Decoder | None = None
+        self._head = b""  # kept until it shows how to decode
+
+    def __call__(self, data: bytes, final: bool) -> bytes:
+        out = b""
+        try:
+            while data:
+                out += self._member.decompress(data)
+                data = self._member.unused_data
+                if self._member.eof and data:
+                    self._member = zlib.decompressobj(31)
+        except zlib.error as error:
+            raise InvalidArgument("input", f"the gzip data is damaged: {error}") from None
+        if final and not self._member.eof:
+            raise InvalidArgument("input", "the gzip data ends too early; part of the file is missing")
+        if self._decode is None:
+            self._head += out
+            if not final and _undecided(self._head):
+                return b""
+            self._decode, out = _decoder(self._head)
+        return self._decode(out, final)
+
+
+def decoded(number: int, line: bytes) -> str:
+    """Decodes a line. Raises InvalidArgument if it is not UTF-8, because any other encoding would be a guess."""
+    try:
+        return line.decode()
+    except UnicodeDecodeError as error:
+        raise InvalidArgument(f"line {number}", f"{line[error.start:error.start + 1]!r} is not UTF-8: save the file as UTF-8") from None
+
+
+class Value(NamedTuple):
+    """A JSON value."""
+
+    parsed: Any  # see json_numbers
+    raw: bytes  # as it was written
+
+
+def values(text: Text) -> Iterator[list[tuple[int, Value]]]:
+    """Yields JSON values with their line numbers, as they arrive.
+
+    Usually each line is one value. If the first line is an array, or not complete by itself, the whole input is read as one document, and
+    its values have line number 0. Raises InvalidArgument, which names the bad line.
+    """
+    lines = text.lines()
+    first = 0  # number of the first line that is not empty
+    for some in lines:
+        found = []
+        for number, line in some:
+            if not line.strip():
+                continue
+            first = first or number
+            written = decoded(number, line)
+            try:
+                value = DECODER.decode(written)
+            except (ValueError, RecursionError) as error:
+                if number == first and line.lstrip()[:1] in (b"{", b"["):
+                    yield _document(some, lines)
+                    return
+                raise InvalidArgument(f"line {number}", f"it is not JSON ({error})") from None
+            if isinstance(value, list) and number == first:
+                yield _document(some, lines)
+                return
+            found.append((number, Value(value, line)))
+        if found:
+            yield found
+
+
+def _document(begun: list[tuple[int, bytes]], lines: Iterator[list[tuple[int, bytes]]]) -> list[tuple[int, Value]]:
+    """Reads the whole input as one document: an array, or values that go over several lines."""
+    data = [""] * (begun[0][0] - 1) + [decoded(number, line) for number, line in begun]  # so that errors name the right line
+    size = sum(map(len, data))
+    for some in lines:
+        data += [decoded(number, line) for number, line in some]
+        size += sum(len(line) for _, line in some)
+        if size > DOCUMENT_BYTES_MAX:
+            raise InvalidArgument("line 1", "it is not a whole JSON value, and the file is too large to be read at once: write one "
+                                  "object per line")
+
+    text = "\n".join(data)
+    found: list[tuple[int, Value]] = []
+    place = _space(text, 0)
+    try:
+        while place < len(text):
+            if text[place] == "[":
+                place = _space(text, _items(text, _space(text, place + 1), found))
+            else:
+                place = _space(text, _value(text, place, found))
+    except json.JSONDecodeError as error:
+        raise InvalidArgument(f"line {error.lineno}", f"it is not JSON ({error})") from None
+    except RecursionError as error:
+        raise InvalidArgument("input", f"it is not JSON ({error})") from None
+    return found
+
+
+def _items(text: str, place: int, found: list[tuple[int, Value]]) -> int:
+    """Reads the items of an array from the first one on. Returns the place after the array."""
+    if text[place:place + 1] == "]":
+        return place + 1
+    while True:
+        place = _space(text, _value(text, place, found))
+        if text[place:place + 1] == "]":
+            return place + 1
+        if text[place:place + 1] != ",":
+            raise json.JSONDecodeError("Expecting ',' delimiter", text, place)
+        place = _space(text, place + 1)
+
+
+def _value(text: str, place: int, found: list[tuple[int, Value]]) -> int:
+    value, end = DECODER.raw_decode(text, place)
+    found.append((0, Value(value, text[place:end].encode())))
+    return end
+
+
+def _space(text: str, place: int) -> int:
+    """Returns the next place that is not white space."""
+    return _SPACE.match(text, place).end()  # type: ignore[union-attr] # it also matches nothing

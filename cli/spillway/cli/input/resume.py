@@ -1,0 +1,198 @@
+"""Sends what `produce` reads, as it arrives, and says how to resume if it stops early.
+
+A thread reads the input, because standard input cannot be awaited on every system. Lines that arrive together are sent together, without
+waiting for more.
+"""
+from __future__ import annotations
+
+import asyncio
+import re
+import signal
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from itertools import groupby, islice
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
+
+from spillway.cli.frame.signals import on_sigterm
+from spillway.cli.output.formatting import plural
+from spillway.client.errors import InvalidArgument, PartialFailure, SpillwayError
+from spillway.contract.limits import PAYLOAD_BYTES_MAX
+
+if TYPE_CHECKING:
+    from spillway.client import Producer, Receipt, Record
+
+T = TypeVar("T")
+
+BATCH_RECORDS = 1000
+BATCHES_AHEAD = 2  # read while another one is sent
+PATIENCE_SECONDS = 2.0  # how long to wait for the current batch after Ctrl-C
+
+
+class Numbered(NamedTuple):
+    """A record, and where in the input it comes from."""
+
+    line: int  # 0 if it has no line of its own
+    record: Record
+    place: int = 0  # how many bytes of the input end with it
+
+
+class Source(Protocol):
+    """An unbuffered file. Python cannot exit cleanly while a thread reads a buffered one."""
+
+    def read(self, size: int, /) -> bytes | None:
+        """Returns the bytes that have arrived, at least one, or nothing at the end."""
+
+
+class Ended(Exception):
+    """Sending stopped early. The text says how many messages are stored and how to resume."""
+
+
+class Interrupted(Ended):
+    """Somebody pressed Ctrl-C, or sent SIGTERM."""
+
+
+def batches(parts: Iterable[list[tuple[int, T]]], make: Callable[[int, T], Record | None],
+            place: Callable[[], int]) -> Iterator[list[Numbered]]:
+    """Turns numbered lines into batches of records, as they arrive.
+
+    `make` returns None for a line to skip. If it raises, the lines that arrived together with the bad one are not sent. `place` returns how
+    many bytes have been read.
+    """
+    for part in parts:
+        records = [(number, record) for number, one in part if (record := make(number, one)) is not None]
+        # Only the node knows whether it takes more than the default. Such a record goes alone, so that none overtakes it if it is refused.
+        for large, group in groupby(records, lambda one: len(one[1].payload) > PAYLOAD_BYTES_MAX):
+            while some := list(islice(group, 1 if large else BATCH_RECORDS)):
+                yield [Numbered(number, record, place()) for number, record in some]
+
+
+async def send(producer: Producer, batches: Iterator[list[Numbered]], stored: Callable[[int, list[Receipt]], None]) -> int:
+    """Sends all batches and returns the number of messages. Calls `stored` after each batch. Raises Ended if an error stops it, and
+    Interrupted after Ctrl-C or SIGTERM."""
+    sent = upto = 0
+    with _interrupts() as interrupted, on_sigterm(interrupted.set):
+        ahead = _ReadAhead(batches)
+        while True:
+            batch = None if interrupted.is_set() else await _first(ahead.next(), interrupted)
+            if interrupted.is_set() and batch is None:
+                batch = ahead.read_already()
+            if batch is None:
+                if interrupted.is_set():
+                    raise Interrupted(f"interrupted; {plural(sent, 'message')} stored")
+                return sent
+            if isinstance(batch, Exception):
+                if isinstance(batch, SpillwayError) and sent:
+                    raise Ended(_how_to_resume(batch, sent, upto)) from batch
+                raise batch
+
+            sending = asyncio.ensure_future(_send(producer, batch))
+            if await _first(asyncio.shield(sending), interrupted) is None:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(PATIENCE_SECONDS):
+                        await asyncio.wait([sending])
+                if not sending.done():
+                    sending.cancel()
+                    raise Interrupted(f"interrupted; {plural(sent, 'message')} stored, and perhaps some of {len(batch)} more")
+
+            receipts, error = sending.result()
+            sent += len(receipts)
+            stored(batch[-1].place, receipts)
+            if error is not None:
+                if not sent:
+                    raise error
+                raise Ended(_how_to_resume(error, sent, upto)) from error
+            upto = batch[-1].line
+
+
+async def _send(producer: Producer, batch: list[Numbered]) -> tuple[list[Receipt], SpillwayError | None]:
+    """Sends a batch. Returns the receipts, and the first error with its line."""
+    try:
+        return await producer.send_many([one.record for one in batch]), None
+    except PartialFailure as failure:
+        if len(batch) == 1 and isinstance(refusal := failure.errors[0], InvalidArgument):
+            field = refusal.field.rpartition(".")[2]
+            return [], InvalidArgument(f"line {batch[0].line}: {field}" if batch[0].line else field, refusal.description)
+        return [one for one in failure.receipts if one is not None], failure
+    except InvalidArgument as error:  # one record is invalid, and none was sent
+        found = re.fullmatch(r"records\[(\d+)\]\.(.*)", error.field)
+        if found is None:
+            return [], error
+        line = batch[int(found[1])].line
+        return [], InvalidArgument(f"line {line}: {found[2]}" if line else found[2], error.description)
+    except SpillwayError as error:
+        return [], error
+
+
+def _how_to_resume(why: SpillwayError, sent: int, upto: int) -> str:
+    """Says how to send the rest. All lines up to `upto` are stored."""
+    text = f"{why}. {plural(sent, 'message')} {'is' if sent == 1 else 'are'} stored"
+    return text + (f": lines 1 to {upto}. Fix this, then send the rest: tail -n +{upto + 1} FILE" if upto else "")
+
+
+class _ReadAhead:
+    """Reads batches from a blocking iterator, in a thread that ends with the process."""
+
+    def __init__(self, batches: Iterator[list[Numbered]]) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._queue: asyncio.Queue[list[Numbered] | Exception | None] = asyncio.Queue()
+        self._room = threading.Semaphore(BATCHES_AHEAD)
+        threading.Thread(target=self._read, args=(batches,), name="spillway input", daemon=True).start()
+
+    async def next(self) -> list[Numbered] | Exception | None:
+        """Returns the next batch, an error, or None at the end."""
+        one = await self._queue.get()
+        self._room.release()
+        return one
+
+    def read_already(self) -> list[Numbered] | Exception | None:
+        """Returns a batch that was read but not sent, or None."""
+        return None if self._queue.empty() else self._queue.get_nowait()
+
+    def _read(self, batches: Iterator[list[Numbered]]) -> None:
+        last: Exception | None = None
+        try:
+            for batch in batches:
+                self._room.acquire()
+                self._put(batch)
+        except OSError as error:
+            last = InvalidArgument("input", f"it cannot be read: {error.strerror}")
+        except Exception as error:
+            last = error
+        self._put(last)
+
+    def _put(self, one: list[Numbered] | Exception | None) -> None:
+        with suppress(RuntimeError):  # the command has ended
+            self._loop.call_soon_threadsafe(self._queue.put_nowait, one)
+
+
+async def _first(what: Any, interrupted: asyncio.Event) -> Any:
+    """Returns the result of `what`, or None if Ctrl-C comes first."""
+    waiting = asyncio.ensure_future(what)
+    interrupt = asyncio.ensure_future(interrupted.wait())
+    try:
+        await asyncio.wait([waiting, interrupt], return_when=asyncio.FIRST_COMPLETED)
+        return waiting.result() if waiting.done() else None
+    finally:
+        interrupt.cancel()
+        waiting.cancel()
+
+
+@contextmanager
+def _interrupts() -> Iterator[asyncio.Event]:
+    """Yields an event that the first Ctrl-C sets. The second one ends the process as usual."""
+    loop, interrupted = asyncio.get_running_loop(), asyncio.Event()
+
+    def first() -> None:
+        loop.remove_signal_handler(signal.SIGINT)
+        interrupted.set()
+
+    try:
+        loop.add_signal_handler(signal.SIGINT, first)
+    except (ValueError, RuntimeError, NotImplementedError):  # not in the main thread, or on Windows
+        yield interrupted
+        return
+    try:
+        yield interrupted
+    finally:
+        loop.remove_signal_handler(signal.SIGINT)

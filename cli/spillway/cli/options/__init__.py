@@ -1,0 +1,1 @@
+"""How commands, their arguments and their options are declared."""

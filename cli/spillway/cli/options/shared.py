@@ -1,0 +1,191 @@
+"""Defines commands, and the arguments and options that several of them have."""
+from __future__ import annotations
+
+import enum
+import functools
+import inspect
+import os
+import re
+from collections.abc import Callable, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Annotated, Any, TypeVar
+
+import typer
+from spillway.cli.options.arguments import CONNECTION, Command
+from spillway.client.programs.connecting import ADDRESS, OPTIONS, Option, resolve
+from spillway.client.programs.connecting import Connection as Connection  # commands import it from here
+from spillway.client.programs.contexts import ContextError, Contexts, default_path
+
+PROGRAM = "spillway"
+COMPLETE = "_SPILLWAY_COMPLETE"  # a shell that sets this variable asks for completions instead of running a command
+
+
+class Output(enum.StrEnum):
+    """How a command prints its result."""
+
+    TABLE = "table"
+    JSON = "json"
+
+
+class Stream(enum.StrEnum):
+    """How a command prints results that arrive one after another."""
+
+    TABLE = "table"
+    JSON = "json"  # the same as jsonl, except for commands that end after one result
+    JSONL = "jsonl"
+
+
+StreamFormat = Annotated[Stream, typer.Option("--output", "-o", help="Text for people; for programs, a JSON object on each line.")]
+Format = Annotated[Output, typer.Option("--output", "-o", help="A table for people, JSON for programs.")]
+DestinationName = Annotated[str, typer.Argument(help="The destination.", metavar="DESTINATION")]
+TenantName = Annotated[str | None, typer.Argument(help="Only this tenant; '' is the tenant without a name.", metavar="TENANT")]
+KeyName = Annotated[str | None, typer.Argument(help="Only this key of the tenant.", metavar="KEY")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what would change, and change nothing.")]
+HERE = Connection()  # marks the parameter that `command` fills with what the user gave
+
+Function = TypeVar("Function", bound=Callable[..., None])
+
+
+def command(app: typer.Typer, name: str | None = None, *, examples: Sequence[str] = (), aliases: Sequence[str] = (),
+            **options: Any) -> Callable[[Function], Function]:
+    """Makes a function a command of `app`.
+
+    If the function has a parameter `connection`, the command gets all options of a connection. `examples` are shown below the help; in
+    their order, each must work as it stands on an empty cluster of one node. `aliases` are further names, which the help does not list.
+    """
+    epilog = examples_text(examples)
+
+    def made(function: Function) -> Function:
+        callback = _connected(function) if "connection" in inspect.signature(function).parameters else function
+        app.command(name, epilog=epilog, cls=Command, **options)(callback)
+        for alias in aliases:
+            app.command(alias, epilog=epilog, cls=Command, hidden=True, **options)(callback)
+        return function
+
+    return made
+
+
+def examples_text(examples: Sequence[str]) -> str | None:
+    """Formats the examples for the end of a command's help."""
+    return "\b\nExamples:\n" + "\n".join(f"  {line}" for line in examples) if examples else None
+
+
+def _connected(function: Callable[..., None]) -> Callable[..., None]:
+    """Wraps a function so that it has the options of a connection instead of its parameter `connection`."""
+    signature = inspect.signature(function, eval_str=True)
+    own = [parameter for parameter in signature.parameters.values() if parameter.name != "connection"]
+
+    @functools.wraps(function)
+    def callback(ctx: typer.Context, **arguments: Any) -> None:
+        given = {name: arguments.pop(name) for name in CONNECTION}
+        # `resolve` reads the variables itself, because flags and variables have different precedence.
+        flags = {name: value for name, value in given.items() if _is_flag(ctx, name)}
+        function(**arguments, connection=connection_of(flags))
+
+    parameters = [inspect.Parameter("ctx", inspect.Parameter.POSITIONAL_OR_KEYWORD, annotation=typer.Context), *own, *_parameters()]
+    parameters = [parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY) for parameter in parameters]
+    callback.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    callback.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
+    return callback
+
+
+@functools.cache
+def _parameters() -> tuple[inspect.Parameter, ...]:
+    """Returns the options of a connection as parameters of a function."""
+    address = OPTIONS["address"]
+    kinds: dict[str, Any] = {
+        "address": Annotated[list[str] | None, typer.Option("--address", "-a", envvar=Option.variable("address"), metavar=address.metavar,
+                                                            help=f"{address.help[:-1]} (default: {ADDRESS}).")],
+        "context": Annotated[str | None, typer.Option("--context", envvar="SPILLWAY_CONTEXT", metavar="NAME",
+                                                      autocompletion=context_names,
+                                                      help="Context that says how to reach the cluster; - is the previous one.")]}
+    for name, option in OPTIONS.items():
+        if name != "address":
+            kinds[name] = Annotated[str | None, typer.Option(Option.flag(name), envvar=Option.variable(name), metavar=option.metavar,
+                                                             help=option.help)]
+    return tuple(inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=kind) for name, kind in kinds.items())
+
+
+def _is_flag(ctx: typer.Context, name: str) -> bool:
+    """Returns whether an option was given on the command line, and not by a variable."""
+    source = ctx.get_parameter_source(name)
+    return source is not None and source.name == "COMMANDLINE"
+
+
+def connection_of(flags: Mapping[str, Any]) -> Connection:
+    """Combines flags, variables and contexts into a connection. Raises BadParameter for a wrong context."""
+    found = contexts()
+    try:
+        return resolve(flags, os.environ, found, flags.get("context"))
+    except ContextError as error:
+        raise typer.BadParameter(str(error), param_hint="--context") from None
+
+
+def contexts() -> Contexts:
+    """Returns this user's contexts."""
+    return Contexts(default_path(os.environ))
+
+
+def context_names(incomplete: str) -> list[str]:
+    """Completes the name of a context for the shell."""
+    try:
+        return [name for name in sorted(contexts().all) if name.startswith(incomplete)]
+    except ContextError:
+        return []
+
+
+# Parsing values
+
+_BARE_NUMBER = re.compile(r"\d+(?:\.\d+)?")
+_UNIX_TIME = re.compile(r"@\d{1,10}(?:\.\d+)?")  # more digits are milliseconds
+_LIKE_A_TIME = re.compile(r"20[2-9]\d(?:0[1-9]|1[0-2])(?:0[1-9]|[12]\d|3[01])|[12]\d{9}(?:\d{3})?(?:\.\d+)?")  # 20300131, or Unix time
+_TIMES = "a time such as 2030-01-31T08:00:00Z, or @1896076800 for seconds since 1970"
+
+
+def seconds(text: str | float) -> float:
+    """Parses a duration: "30s", "1h30m", or seconds. Raises BadParameter, also for a number that looks like a time."""
+    from spillway.client.files.policy_file import parse_duration
+
+    if _LIKE_A_TIME.fullmatch(str(text).strip()):
+        raise typer.BadParameter(f"{text} looks like a date or a Unix time, but this is a duration; write it with a unit, such as 30d")
+    try:
+        return parse_duration(text)
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from None
+
+
+def moment(text: str | datetime) -> datetime:
+    """Parses a time: in RFC 3339, or @ and seconds since 1970. Raises BadParameter, also if it has no offset from UTC."""
+    if isinstance(text, datetime):
+        found = text
+    elif _BARE_NUMBER.fullmatch(str(text).strip()):
+        raise typer.BadParameter(f"{text} could be a date, a duration or a Unix time; write {_TIMES}")
+    else:
+        try:
+            found = datetime.fromtimestamp(float(text[1:]), UTC) if _UNIX_TIME.fullmatch(text) else datetime.fromisoformat(text)
+        except (ValueError, TypeError):
+            raise typer.BadParameter(f"{text!r} is not {_TIMES}") from None
+    if found.tzinfo is None:
+        raise typer.BadParameter(f"{text!r} has no offset from UTC: add Z or +01:00")
+    return found
+
+
+def moment_or_ago(text: str | datetime) -> datetime:
+    """Parses a time, or a duration with a unit that says how long ago. Raises BadParameter."""
+    if isinstance(text, datetime) or not text.rstrip().endswith(("s", "m", "h", "d")):
+        if isinstance(text, str) and _BARE_NUMBER.fullmatch(text.strip()):
+            raise typer.BadParameter(f"{text} could be a date, a duration or a Unix time; write 2h for two hours ago, or {_TIMES}")
+        return moment(text)
+    now = datetime.now(UTC)
+    return now - timedelta(seconds=min(seconds(text), now.timestamp()))
+
+
+def size_of(text: str | int) -> int:
+    """Parses a size: "10MiB", "1GB", or bytes. Raises BadParameter."""
+    from spillway.client.files.policy_file import parse_size
+
+    try:
+        return parse_size(text)
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from None

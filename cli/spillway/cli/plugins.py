@@ -1,0 +1,79 @@
+"""Runs the commands that other packages add to `spillway`.
+
+They are entry points of the group `spillway.commands`, and parse their own arguments: `spillway serve --help` reaches them.
+"""
+from __future__ import annotations
+
+import sys
+from typing import NamedTuple
+
+from spillway.client.programs.exit_codes import EXIT_USAGE
+
+GROUP = "spillway.commands"
+
+
+class Plugin(NamedTuple):
+    """Describes a command of this project, so that help and completion know it even where it is not installed."""
+
+    extra: str  # what to install when it is missing
+    help: str
+    examples: tuple[str, ...]
+
+
+PLUGINS = {
+    "serve": Plugin("broker", "Runs a node.", ("spillway serve --data-dir ./data", "spillway serve --config node.toml")),
+    "dev": Plugin("all", "Runs a node, a dispatcher and the console, to try them.",
+                  ("spillway dev", "spillway dev --url http://127.0.0.1:8080/events", "spillway dev --data-dir ./try --shards 8")),
+    "config": Plugin("broker", "Checks and prints the settings that serve would use.", ("spillway config --shards 32",)),
+    "restore": Plugin("broker", "Restores a backup as the first node of a new cluster.",
+                      ("spillway restore ./backup-1 --data-dir ./restored --node-id n1",)),
+    "dispatch": Plugin("dispatch", "Delivers messages to the URLs of their destinations.",
+                       ("spillway dispatch", "spillway dispatch --destination 'crm*' --status-port 7080")),
+    "web": Plugin("web", "Serves the console, and all calls over HTTP and JSON.", ("spillway web", "spillway web --hooks hooks.toml")),
+}
+
+
+def run_plugin(name: str, argv: list[str]) -> int | None:
+    """Runs a command of another package and returns its exit code, or None if there is no such command."""
+    import importlib.metadata  # as slow as the rest of a start
+
+    point = next((one for one in importlib.metadata.entry_points(group=GROUP) if one.name == name), None)
+    if point is None:
+        return _lacking(name, argv) if name in PLUGINS else None
+    try:
+        code = point.load()(argv)  # a command may import its libraries only when it runs
+    except ModuleNotFoundError as error:
+        if (error.name or "").startswith("spillway") or name not in PLUGINS:
+            raise
+        return _lacking(name, argv, error)
+    except SystemExit as exit_:
+        if exit_.code or name not in PLUGINS or not asks_for_help(argv):
+            raise
+        print(f"\n{_examples(name)}")  # below the command's own help
+        code = 0
+    return code if isinstance(code, int) else 0
+
+
+def asks_for_help(argv: list[str]) -> bool:
+    """Returns whether arguments ask for help."""
+    return not {"-h", "--help"}.isdisjoint(argv)
+
+
+def _examples(name: str) -> str:
+    return "\n  ".join(("examples:", *PLUGINS[name].examples))
+
+
+def _lacking(name: str, argv: list[str], error: ModuleNotFoundError | None = None) -> int:
+    text = f"usage: spillway {name} [OPTIONS]\n\n{PLUGINS[name].help}\n\n{_examples(name)}" if asks_for_help(argv) else ""
+    return missing(f"spillway {name}", PLUGINS[name].extra, error, text)
+
+
+def missing(what: str, extra: str, error: ModuleNotFoundError | None = None, help_text: str = "") -> int:
+    """Says which extra to install, and returns the exit code. With `help_text`, help was asked for: that is printed first, and succeeds."""
+    from spillway.contract.program import how_to_install
+
+    if help_text:
+        print(help_text, end="\n\n", flush=True)
+    reason = f" ({error.name} is not installed)" if error is not None else ""
+    print(f"{what} needs the {extra!r} extra{reason}: {how_to_install(extra)}", file=sys.stderr)
+    return 0 if help_text else EXIT_USAGE

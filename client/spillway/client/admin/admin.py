@@ -1,0 +1,526 @@
+"""Manages destinations, routes and tokens, and shows what became of messages. Any node serves any call; `calls` says which one is asked."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import Any, TypeVar
+
+import grpc
+from spillway.client.admin import before_0_4, chunked
+from spillway.client.admin.calls import ATTEMPT_SECONDS_MAX, TIMEOUT_SECONDS, in_python, translated
+from spillway.client.admin.convert import (
+    count,
+    dead_letter_from_pb,
+    destination_from_pb,
+    destination_to_pb,
+    duration,
+    explanation_from_pb,
+    found_from_pb,
+    gate_from_pb,
+    ignored,
+    peeked_from_pb,
+    reports_from_pb,
+    route_from_pb,
+    route_to_pb,
+    scope_to_pb,
+    stats_from_pb,
+    stuck_from_pb,
+    token_from_pb,
+    waiting_from_pb,
+)
+from spillway.client.admin.tenants import TenantCalls
+from spillway.client.errors import (
+    DestinationNotFound,
+    InternalError,
+    InvalidArgument,
+    NotFound,
+    RouteNotFound,
+    SpillwayError,
+    Unavailable,
+    from_status,
+    is_unknown_call,
+)
+from spillway.client.model import (
+    DeadLetter,
+    Destination,
+    DestinationOrder,
+    DestinationReport,
+    DestinationsReport,
+    DestinationStats,
+    Explanation,
+    FoundMessage,
+    Gate,
+    GivenUp,
+    Peek,
+    Purged,
+    Receipt,
+    RedriveProgress,
+    Retried,
+    Route,
+    StuckQueue,
+    TenantStats,
+    Token,
+    TokenScope,
+    TopTenants,
+    WaitingQueue,
+)
+from spillway.client.net.connection import Channels, answers
+from spillway.client.net.retry import Backoff
+from spillway.client.net.streams import QUESTION_SECONDS_MAX, SILENCE_SECONDS_MAX
+from spillway.client.net.topology import Router
+from spillway.contract.limits import DEFINITIONS_PER_REQUEST_MAX, FRAME_BYTES_MAX
+from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1 import admin_service_pb2_grpc as rpc
+from spillway.v1 import token_pb2
+
+PURGE_TIMEOUT_SECONDS = 120.0
+PURGE_ATTEMPT_SECONDS_MAX = 60.0  # a million queues take their time
+REDRIVE_TIMEOUT_SECONDS = 60.0
+FIND_TIMEOUT_SECONDS = 30.0
+FIND_ATTEMPT_SECONDS_MAX = 20.0  # the broker may look through very many queues
+PAGE_SIZE, STATS_PAGE_SIZE = 100, 1000
+
+T = TypeVar("T")
+
+
+class Admin(TenantCalls):
+    """Makes the calls of AdminService.
+
+    All calls go to one node as long as it answers, so they see what this client has changed. That node may learn a moment later what was
+    changed through others.
+
+    Every method takes a `timeout` in seconds, for all attempts together, and raises Unavailable when it runs out. Methods that yield take
+    it for each page. InvalidArgument names a field that was refused. Each method says what else it raises.
+
+    A `tenant` or `key` of None means all of them. A `key` needs a `tenant`.
+    """
+
+    def __init__(self, router: Router, channels: Channels) -> None:
+        super().__init__(router, channels, rpc.AdminServiceStub)
+
+    # Destinations
+
+    async def create_destination(self, destination: Destination | str, *, timeout: float = TIMEOUT_SECONDS) -> Destination:
+        """Creates a destination. Returns it as stored, with the defaults filled in. Raises AlreadyExists; also if an earlier
+        attempt of this call created it but the answer was lost."""
+        request = pb.CreateDestinationRequest(destination=destination_to_pb(destination))
+        response = await self._call(lambda stub, seconds: stub.CreateDestination(request, timeout=seconds), timeout)
+        return destination_from_pb(response.destination, [*response.warnings, *ignored(request.destination, response.destination)])
+
+    async def update_destination(self, destination: Destination | str, *, create: bool = False,
+                                 timeout: float = TIMEOUT_SECONDS) -> Destination:
+        """Replaces the policy and the HTTP target of a destination; a name alone sets the defaults. Creates the destination if there is
+        none and `create` is set. Returns it as stored. Raises DestinationNotFound, and Conflict if its etag is set and outdated."""
+        request = pb.UpdateDestinationRequest(destination=destination_to_pb(destination), allow_missing=create)
+        response = await self._call(lambda stub, seconds: stub.UpdateDestination(request, timeout=seconds), timeout)
+        return destination_from_pb(response.destination, [*response.warnings, *ignored(request.destination, response.destination)])
+
+    async def delete_destination(self, name: str, *, etag: str = "", timeout: float = TIMEOUT_SECONDS) -> None:
+        """Removes a destination that has neither messages nor dead letters. Raises InvalidArgument if it has some or a route leads to it,
+        and Conflict if `etag` is given and outdated. Raises DestinationNotFound; also if an earlier attempt of this call removed it but
+        the answer was lost."""
+        request = pb.DeleteDestinationRequest(name=name, etag=etag)
+        await self._call(lambda stub, seconds: stub.DeleteDestination(request, timeout=seconds), timeout)
+
+    async def get_destination(self, name: str, *, timeout: float = TIMEOUT_SECONDS) -> Destination:
+        """Returns a destination. Raises DestinationNotFound."""
+        return destination_from_pb((await self.read(pb.GetDestinationRequest(name=name), timeout)).destination)
+
+    async def get_destinations(self, names: Sequence[str], *, timeout: float = TIMEOUT_SECONDS) -> dict[str, Destination]:
+        """Returns destinations by name, without those that do not exist. Reads a hundred in each call; `timeout` is for one call."""
+        return await chunked.read(self, names, timeout)
+
+    async def update_destinations(self, destinations: Sequence[Destination], *, create: bool = False,
+                                  timeout: float = TIMEOUT_SECONDS) -> list[Destination | SpillwayError]:
+        """Works as `update_destination`, for many destinations with different names. Returns for each what is stored, or the error that
+        refused it. Changes a hundred in each call; `timeout` is for one call."""
+        return await chunked.update(self, destinations, create, timeout)
+
+    async def update(self, request: pb.UpdateDestinationsRequest, timeout: float) -> pb.UpdateDestinationsResponse:
+        """Makes one call that changes up to a hundred destinations. For `many`."""
+        return await self._call(lambda stub, seconds: stub.UpdateDestinations(request, timeout=seconds), timeout)
+
+    async def read(self, request: pb.GetDestinationRequest, timeout: float) -> pb.GetDestinationResponse:
+        """Makes one call that reads up to a hundred destinations. For `many`."""
+        return await self._call(lambda stub, seconds: stub.GetDestination(request, timeout=seconds), timeout)
+
+    async def list_destinations(self, *, timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[Destination]:
+        """Yields all destinations by name, without their signing secrets, in pages of 100."""
+        request = pb.ListDestinationsRequest(page_size=PAGE_SIZE)
+        async for page in self._pages(lambda stub: stub.ListDestinations, request, timeout):
+            for one in page.destinations:
+                yield destination_from_pb(one)
+
+    async def destination_stats(self, name: str, *, timeout: float = TIMEOUT_SECONDS) -> DestinationStats:
+        """Returns the counts of a destination in all shards. Raises DestinationNotFound."""
+        request = pb.GetDestinationStatsRequest(name=name)
+        response = await self._call(lambda stub, seconds: stub.GetDestinationStats(request, timeout=seconds), timeout)
+        return stats_from_pb(response.stats, tuple(response.shards_missing))
+
+    async def report_destinations(self, order: DestinationOrder = DestinationOrder.TROUBLE, limit: int = 20, pattern: str = "*", *,
+                                  timeout: float = TIMEOUT_SECONDS) -> DestinationsReport:
+        """Returns the counts of up to `limit` destinations (1 to 1000), the first ones by `order`, and sums over all whose names fit
+        `pattern`. In a pattern, '*' stands for any run of characters. Costs much the same however many destinations there are."""
+        request = pb.ListDestinationStatsRequest(order=pb.DestinationOrder.ValueType(order.value), page_size=_least_one("limit", limit),
+                                                 pattern=pattern)
+        try:
+            response = await self._call(lambda stub, seconds: stub.ListDestinationStats(request, timeout=seconds), timeout)
+        except InternalError as error:
+            if not is_unknown_call(error):
+                raise
+            return await before_0_4.report_destinations(self, order, limit, pattern)
+        return reports_from_pb(response)
+
+    async def list_destination_stats(self, pattern: str = "*", *, timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[DestinationReport]:
+        """Yields the counts of all destinations whose names fit `pattern`, by name, in pages of 1000."""
+        request = pb.ListDestinationStatsRequest(pattern=pattern, page_size=STATS_PAGE_SIZE)
+        try:
+            async for page in self._pages(lambda stub: stub.ListDestinationStats, request, timeout):
+                for one in reports_from_pb(page).destinations:
+                    yield one
+        except InternalError as error:
+            if not is_unknown_call(error):
+                raise
+            for one in (await before_0_4.report_destinations(self, DestinationOrder.NAME, 0, pattern)).destinations:
+                yield one
+
+    async def top_tenants(self, destination: str, limit: int = 10, *, timeout: float = TIMEOUT_SECONDS) -> TopTenants:
+        """Returns up to `limit` tenants (1 to 1000) with the most messages that wait or are leased. Raises DestinationNotFound."""
+        request = pb.ListTopTenantsRequest(destination=destination, limit=_least_one("limit", limit))
+        response = await self._call(lambda stub, seconds: stub.ListTopTenants(request, timeout=seconds), timeout)
+        return TopTenants(tuple(TenantStats(one.tenant, one.messages, one.message_bytes) for one in response.tenants),
+                          tuple(response.shards_missing))
+
+    # Messages
+
+    async def explain(self, destination: str, tenant: str | None = None, key: str | None = None, *,
+                      timeout: float = TIMEOUT_SECONDS) -> Explanation:
+        """Explains why a queue, a tenant or a destination is not moving, and when it will be empty. Raises DestinationNotFound."""
+        request = pb.ExplainRequest(destination=destination, tenant=tenant, key=_key(tenant, key))
+        response = await self._call(lambda stub, seconds: stub.Explain(request, timeout=seconds), timeout)
+        return explanation_from_pb(response)
+
+    async def peek(self, destination: str, tenant: str, key: str, limit: int = 10, *,
+                   timeout: float = TIMEOUT_SECONDS) -> Peek:
+        """Returns the first messages of a queue without leasing them: up to `limit` (1 to 100), and about 1 MiB. Raises
+        DestinationNotFound."""
+        request = pb.PeekMessagesRequest(destination=destination, tenant=tenant, key=key, limit=_least_one("limit", limit))
+        response = await self._call(lambda stub, seconds: stub.PeekMessages(request, timeout=seconds), timeout)
+        return Peek(tuple(peeked_from_pb(one) for one in response.messages), response.count)
+
+    async def find_message(self, destination: str, receipt: Receipt, tenant: str | None = None, key: str | None = None, *,
+                           timeout: float = FIND_TIMEOUT_SECONDS) -> FoundMessage:
+        """Tells what became of a message. `receipt` is what its producer got. `destination` is where it was sent to, even if that is the
+        source of a route. With `tenant` and `key`, the message is found at once; without them, the shard looks through all queues of the
+        destination. Raises DestinationNotFound."""
+        request = pb.FindMessageRequest(destination=destination, tenant=tenant, key=_key(tenant, key), shard=count("shard", receipt.shard),
+                                        sequence=count("sequence", receipt.sequence, 64), duplicate=receipt.duplicate)
+        try:
+            response = await self._call(lambda stub, seconds: stub.FindMessage(request, timeout=seconds), timeout, FIND_ATTEMPT_SECONDS_MAX)
+        except InternalError as error:
+            if not is_unknown_call(error):
+                raise
+            raise Unavailable(before_0_4.TOO_OLD) from None
+        return found_from_pb(response)
+
+    async def purge(self, destination: str, tenant: str | None = None, key: str | None = None, *, dry_run: bool = False,
+                    timeout: float = PURGE_TIMEOUT_SECONDS) -> Purged:
+        """Removes all messages for good, and ends their leases. Dead letters stay. Returns how many messages there were, in how many
+        queues; `dry_run` only counts them. If the answer to an attempt is lost, what it removed is not counted. Raises
+        DestinationNotFound."""
+        request = pb.PurgeMessagesRequest(destination=destination, tenant=tenant, key=_key(tenant, key),
+                                          validate_only=dry_run)
+        response = await self._call(lambda stub, seconds: stub.PurgeMessages(request, timeout=seconds), timeout,
+                                    PURGE_ATTEMPT_SECONDS_MAX)
+        return Purged(response.messages, response.queues)
+
+    # Queues
+
+    async def list_queues(self, destination: str, tenant: str | None = None, *, longest_waiting_first: bool = False,
+                          timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[WaitingQueue]:
+        """Yields the queues that have messages, in pages: by name, or in the order in which their first messages came. Raises
+        DestinationNotFound. If shards do not answer, raises Unavailable after the queues of the others."""
+        request = pb.ListQueuesRequest(destination=destination, tenant=tenant, longest_waiting_first=longest_waiting_first,
+                                       page_size=PAGE_SIZE if longest_waiting_first else STATS_PAGE_SIZE)
+        attempt_seconds_max = timeout if longest_waiting_first else ATTEMPT_SECONDS_MAX  # another node would only begin the scan again
+        async for one in self._queues(lambda stub: stub.ListQueues, request, timeout, attempt_seconds_max):
+            yield waiting_from_pb(one)
+
+    async def _queues(self, method: Callable[[Any], Any], request: Any, timeout: float,
+                      attempt_seconds_max: float = ATTEMPT_SECONDS_MAX) -> AsyncIterator[Any]:
+        missing: set[int] = set()
+        async for page in self._pages(method, request, timeout, attempt_seconds_max):
+            missing.update(page.shards_missing)
+            for one in page.queues:
+                yield one
+        if missing:
+            raise Unavailable(f"shards {', '.join(map(str, sorted(missing)))} did not answer; their queues are missing")
+
+    # Stuck queues
+
+    async def list_stuck_queues(self, destination: str, tenant: str | None = None, *,
+                                timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[StuckQueue]:
+        """Yields the queues that are stuck because their first message fails, in pages of 100. Those that are stuck longest come first.
+        Raises DestinationNotFound. If shards do not answer, raises Unavailable after the queues of the others."""
+        request = pb.ListStuckQueuesRequest(destination=destination, tenant=tenant, page_size=PAGE_SIZE)
+        async for one in self._queues(lambda stub: stub.ListStuckQueues, request, timeout):
+            yield stuck_from_pb(one)
+
+    async def retry_stuck_queues(self, destination: str, tenant: str | None = None, key: str | None = None, *,
+                                 timeout: float = PURGE_TIMEOUT_SECONDS) -> Retried:
+        """Tries again now what has failed: ends the backoff of stuck queues, and opens gates that failures have closed. What operators have
+        paused or parked stays so. Raises DestinationNotFound."""
+        request = pb.RetryStuckQueuesRequest(destination=destination, tenant=tenant, key=_key(tenant, key))
+        response = await self._call(lambda stub, seconds: stub.RetryStuckQueues(request, timeout=seconds), timeout,
+                                    PURGE_ATTEMPT_SECONDS_MAX)
+        return Retried(response.queues, response.gates)
+
+    async def dead_letter_stuck_queues(self, destination: str, tenant: str | None = None, key: str | None = None, *,
+                                       stuck_seconds: float | None = None, attempts: int | None = None, reason: str = "",
+                                       dry_run: bool = False, timeout: float = PURGE_TIMEOUT_SECONDS) -> GivenUp:
+        """Moves the first message of stuck queues to the dead letters, even if the policy would keep trying, so that the queues go on.
+
+        If they are given, only queues count that have been stuck for `stuck_seconds` at least, or whose message has failed `attempts` times
+        at least. `reason` is for people, and has up to 1024 bytes. `dry_run` only counts. Raises DestinationNotFound.
+        """
+        request = pb.DeadLetterStuckQueuesRequest(destination=destination, tenant=tenant, key=_key(tenant, key), reason=reason,
+                                                  attempts_min=count("attempts", attempts), validate_only=dry_run)
+        if stuck_seconds is not None:
+            request.stuck_min.CopyFrom(duration("stuck_seconds", stuck_seconds))
+        response = await self._call(lambda stub, seconds: stub.DeadLetterStuckQueues(request, timeout=seconds), timeout,
+                                    PURGE_ATTEMPT_SECONDS_MAX)
+        return GivenUp(response.dead_letters, response.leased)
+
+    # Dead letters
+
+    async def list_dead_letters(self, destination: str, *, tenant: str | None = None,
+                                timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[DeadLetter]:
+        """Yields the dead letters of a destination, or of one of its tenants, in pages of 100. Those of a shard come oldest first. Raises
+        DestinationNotFound."""
+        request = pb.ListDeadLettersRequest(destination=destination, tenant=tenant, page_size=PAGE_SIZE)
+        async for page in self._pages(lambda stub: stub.ListDeadLetters, request, timeout):
+            for one in page.dead_letters:
+                yield dead_letter_from_pb(one)
+
+    async def purge_dead_letters(self, destination: str, tenant: str | None = None, *, dry_run: bool = False,
+                                 timeout: float = PURGE_TIMEOUT_SECONDS) -> int:
+        """Removes dead letters for good. Returns how many there were; `dry_run` only counts them. If the answer to an attempt is lost, what
+        it removed is not counted. Raises DestinationNotFound."""
+        request = pb.PurgeDeadLettersRequest(destination=destination, tenant=tenant, validate_only=dry_run)
+        response = await self._call(lambda stub, seconds: stub.PurgeDeadLetters(request, timeout=seconds), timeout,
+                                    PURGE_ATTEMPT_SECONDS_MAX)
+        return int(response.dead_letters)
+
+    async def redrive_dead_letters(self, destination: str, tenant: str | None = None, key: str | None = None, *,
+                                   messages_per_second: float = 100.0, dry_run: bool = False,
+                                   timeout: float = REDRIVE_TIMEOUT_SECONDS) -> AsyncIterator[RedriveProgress]:
+        """Puts dead letters back at the head of their queues, in order, and yields how far it is. `dry_run` only counts them.
+
+        It goes on as long as the caller iterates, and stops when the iterator is closed. A later call puts back the rest. If the node
+        fails, another one goes on. `messages_per_second` is 0.1 to 100,000, and `timeout` is for how long no node may answer. Raises
+        DestinationNotFound, even if only the dead letters are missing.
+        """
+        if not 0.1 <= messages_per_second <= 100_000:
+            raise InvalidArgument("messages_per_second", f"{messages_per_second:g} is not 0.1 to 100,000")
+        request = pb.RedriveDeadLettersRequest(destination=destination, tenant=tenant, key=_key(tenant, key),
+                                               messages_per_second=messages_per_second, validate_only=dry_run)
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        backoff = Backoff(0.05, 1.0)
+        before = so_far = turn = 0  # dead letters that were put back: over streams that broke, and over all
+
+        def heard() -> None:
+            nonlocal deadline
+            deadline = loop.time() + timeout
+
+        while True:
+            address = self._address(turn)
+            turn += 1
+            channel = self._channels.get(address, "control")
+            call = rpc.AdminServiceStub(channel).RedriveDeadLetters(request)
+
+            try:
+                while (response := await _next(call, channel, address, heard)) is not None:
+                    self._answered(address)
+                    backoff.reset()
+                    heard()
+                    so_far = before + response.redriven
+                    yield RedriveProgress(so_far, response.done)
+                    if response.done:
+                        return
+                failure = Unavailable(f"{address} ended the stream before everything was back")
+            except Unavailable as silent:
+                failure = silent
+            except grpc.aio.AioRpcError as error:
+                failed = translated(error)
+                if isinstance(failed, NotFound) and so_far:
+                    yield RedriveProgress(so_far, True)  # the node that failed had put back the last one
+                    return
+                if not isinstance(failed, Unavailable):
+                    raise failed from None
+                failure = failed
+            finally:
+                call.cancel()
+
+            if not dry_run:
+                before = so_far
+            if loop.time() > deadline:
+                raise failure
+            self._failed(address)
+            await asyncio.sleep(backoff.next())
+
+    # Gates
+
+    async def pause(self, destination: str, tenant: str | None = None, *, reason: str = "",
+                    timeout: float = TIMEOUT_SECONDS) -> None:
+        """Stops deliveries of a destination, or of one of its tenants, until `resume`. Present leases stay valid. `reason` is for people,
+        and has up to 1024 bytes. Raises DestinationNotFound."""
+        request = pb.PauseDeliveryRequest(destination=destination, tenant=tenant, reason=reason)
+        await self._call(lambda stub, seconds: stub.PauseDelivery(request, timeout=seconds), timeout)
+
+    async def resume(self, destination: str, tenant: str | None = None, *, timeout: float = TIMEOUT_SECONDS) -> None:
+        """Undoes `pause`. Succeeds if nothing was paused. Raises DestinationNotFound."""
+        request = pb.ResumeDeliveryRequest(destination=destination, tenant=tenant)
+        await self._call(lambda stub, seconds: stub.ResumeDelivery(request, timeout=seconds), timeout)
+
+    async def park(self, destination: str, tenant: str | None = None, *, seconds: float, reason: str = "",
+                   timeout: float = TIMEOUT_SECONDS) -> None:
+        """Works as `pause`, but only for `seconds`: 1 ms to 7 days. Raises DestinationNotFound."""
+        request = pb.ParkDeliveryRequest(destination=destination, tenant=tenant, duration=duration("seconds", seconds),
+                                         reason=reason)
+        await self._call(lambda stub, left: stub.ParkDelivery(request, timeout=left), timeout)
+
+    async def unpark(self, destination: str, tenant: str | None = None, *, timeout: float = TIMEOUT_SECONDS) -> None:
+        """Starts deliveries again that were parked, by an operator or by an outcome THROTTLED or DOWN. Succeeds if nothing was parked.
+        Raises DestinationNotFound."""
+        request = pb.UnparkDeliveryRequest(destination=destination, tenant=tenant)
+        await self._call(lambda stub, seconds: stub.UnparkDelivery(request, timeout=seconds), timeout)
+
+    async def list_gates(self, destination: str, *, timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[Gate]:
+        """Yields what is paused or parked in a destination, in pages of 100: first the whole destination, then its tenants by name. Raises
+        DestinationNotFound."""
+        request = pb.ListGatesRequest(destination=destination, page_size=PAGE_SIZE)
+        async for page in self._pages(lambda stub: stub.ListGates, request, timeout):
+            for one in page.gates:
+                yield gate_from_pb(one)
+
+    # Routes
+
+    async def create_route(self, route: Route, *, timeout: float = TIMEOUT_SECONDS) -> Route:
+        """Creates a route. Returns it as stored. Raises InvalidArgument for a filter that does not parse, an unknown target, or a cycle.
+        Raises AlreadyExists; also if an earlier attempt of this call created it but the answer was lost."""
+        request = pb.CreateRouteRequest(route=route_to_pb(route))
+        response = await self._call(lambda stub, seconds: stub.CreateRoute(request, timeout=seconds), timeout)
+        return route_from_pb(response.route)
+
+    async def update_route(self, route: Route, *, create: bool = False, timeout: float = TIMEOUT_SECONDS) -> Route:
+        """Replaces a route's targets. Creates the route if there is none and `create` is set. Returns it as stored. Raises RouteNotFound,
+        Conflict if its etag is set and outdated, and InvalidArgument as `create_route` does."""
+        request = pb.UpdateRouteRequest(route=route_to_pb(route), allow_missing=create)
+        response = await self._call_of_route(lambda stub, seconds: stub.UpdateRoute(request, timeout=seconds), timeout)
+        return route_from_pb(response.route)
+
+    async def validate(self, destinations: Sequence[Destination] = (), routes: Sequence[Route] = (), *,
+                       timeout: float = FIND_TIMEOUT_SECONDS) -> list[tuple[str, ...] | SpillwayError] | None:
+        """Says what would happen if the destinations and then the routes were created or replaced, and changes nothing. Returns the
+        warnings of each, up to the first that would be refused, and then its error. Returns None if that cannot be told: the nodes are
+        older than 0.5, or there are more than 10,000 of a kind, or 4 MiB."""
+        request = pb.ValidateDefinitionsRequest(destinations=map(destination_to_pb, destinations), routes=map(route_to_pb, routes))
+        if max(len(destinations), len(routes)) > DEFINITIONS_PER_REQUEST_MAX or request.ByteSize() > FRAME_BYTES_MAX:
+            return None
+        try:
+            response = await self._call(lambda stub, seconds: stub.ValidateDefinitions(request, timeout=seconds), timeout,
+                                        FIND_ATTEMPT_SECONDS_MAX)
+        except InternalError as error:
+            if not is_unknown_call(error):
+                raise
+            return None
+        return [in_python(from_status(one.code, one.message)) if one.code else tuple(one.warnings) for one in response.verdicts]
+
+    async def get_route(self, source: str, *, timeout: float = TIMEOUT_SECONDS) -> Route:
+        """Returns a route. Raises RouteNotFound."""
+        request = pb.GetRouteRequest(source=source)
+        response = await self._call_of_route(lambda stub, seconds: stub.GetRoute(request, timeout=seconds), timeout)
+        return route_from_pb(response.route)
+
+    async def list_routes(self, *, timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[Route]:
+        """Yields all routes by their source, in pages of 100."""
+        async for page in self._pages(lambda stub: stub.ListRoutes, pb.ListRoutesRequest(page_size=PAGE_SIZE), timeout):
+            for one in page.routes:
+                yield route_from_pb(one)
+
+    async def delete_route(self, source: str, *, etag: str = "", timeout: float = TIMEOUT_SECONDS) -> None:
+        """Removes a route. Messages that it has accepted are still copied. Raises Conflict if `etag` is given and outdated. Raises
+        RouteNotFound; also if an earlier attempt of this call removed it but the answer was lost."""
+        request = pb.DeleteRouteRequest(source=source, etag=etag)
+        await self._call_of_route(lambda stub, seconds: stub.DeleteRoute(request, timeout=seconds), timeout)
+
+    # Tokens
+
+    async def create_token(self, name: str, scopes: Sequence[TokenScope], *, ttl: float | None = None, streams_max: int = 0,
+                           messages_per_second: int = 0, bytes_in_flight_max: int = 0,
+                           timeout: float = TIMEOUT_SECONDS) -> tuple[Token, str]:
+        """Creates a token. Returns its description, and the text that clients give as `token`; nobody can read that text again later.
+
+        `ttl` is for how many seconds the token is valid; None: until it is revoked. The limits are for everything that uses it at one node;
+        0: no limit.
+        """
+        limits = token_pb2.TokenLimits(streams_max=count("streams_max", streams_max),
+                                       messages_per_second=count("messages_per_second", messages_per_second),
+                                       bytes_in_flight_max=count("bytes_in_flight_max", bytes_in_flight_max, 64))
+        request = token_pb2.CreateTokenRequest(name=name, scopes=map(scope_to_pb, scopes), limits=limits,
+                                               ttl=None if ttl is None else duration("ttl", ttl))
+        response = await self._call(lambda stub, seconds: stub.CreateToken(request, timeout=seconds), timeout)
+        return token_from_pb(response.token), response.secret
+
+    async def list_tokens(self, *, timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[Token]:
+        """Yields all tokens by id, in pages of 100."""
+        request = token_pb2.ListTokensRequest(page_size=PAGE_SIZE)
+        async for page in self._pages(lambda stub: stub.ListTokens, request, timeout):
+            for one in page.tokens:
+                yield token_from_pb(one)
+
+    async def revoke_token(self, token_id: str, *, timeout: float = TIMEOUT_SECONDS) -> None:
+        """Revokes a token for good, and ends the streams that were opened with it. Raises NotFound."""
+        request = token_pb2.RevokeTokenRequest(token_id=token_id)
+        try:
+            await self._call(lambda stub, seconds: stub.RevokeToken(request, timeout=seconds), timeout)
+        except NotFound as error:
+            raise NotFound(str(error)) from None  # it is no destination that is missing
+
+    # Inner
+
+    async def _call_of_route(self, call: Callable[[Any, float], Awaitable[T]], timeout: float) -> T:
+        try:
+            return await self._call(call, timeout)
+        except DestinationNotFound as error:
+            raise RouteNotFound(str(error)) from None
+
+
+async def _next(call: grpc.aio.UnaryStreamCall[Any, T], channel: grpc.aio.Channel, address: str, heard: Callable[[], None]) -> T | None:
+    """Returns the next answer of a stream, or None at its end. A node may have nothing to say for long, so a silent one is asked whether it
+    is alive. Calls `heard` if it is, and raises Unavailable if it is not."""
+    reading = asyncio.ensure_future(call.read())
+    try:
+        while not (await asyncio.wait((reading,), timeout=SILENCE_SECONDS_MAX))[0]:
+            if await answers(channel, QUESTION_SECONDS_MAX):
+                heard()
+            elif not reading.done():
+                raise Unavailable(f"{address} does not answer")
+        response = reading.result()
+        return None if response is grpc.aio.EOF else response  # type: ignore[return-value]
+    finally:
+        reading.cancel()
+
+
+def _least_one(field: str, value: int) -> int:
+    if value == 0:  # in the protocol, 0 stands for the default
+        raise InvalidArgument(field, "0 is less than 1")
+    return count(field, value)
+
+
+def _key(tenant: str | None, key: str | None) -> str | None:
+    if key is not None and tenant is None:
+        raise InvalidArgument("key", "needs a tenant")
+    return key

@@ -1,0 +1,130 @@
+"""Makes calls that any node can serve.
+
+They go to the node that answered the last one (`Admin` says why). If it is UNAVAILABLE, or too old to know the call, the other nodes
+are tried in turn.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Container
+from typing import Any, TypeVar
+
+import grpc
+from spillway.client.admin.convert import python_field
+from spillway.client.errors import InvalidArgument, SpillwayError, Unavailable, from_rpc_error
+from spillway.client.net.connection import Channels
+from spillway.client.net.retry import Backoff
+from spillway.client.net.topology import Router
+
+TIMEOUT_SECONDS = 10.0
+ATTEMPT_SECONDS_MAX = 6.0  # of the timeout, for one node; a broker waits up to 5 s for a leader
+
+T = TypeVar("T")
+
+
+class Calls:
+    """Makes the calls of Admin and Cluster, which are its subclasses."""
+
+    def __init__(self, router: Router, channels: Channels, stub: Callable[[Any], Any]) -> None:
+        """`stub` makes the service's stub from a channel."""
+        self._router = router
+        self._channels = channels
+        self._make_stub = stub
+        self._stubs: dict[str, tuple[Any, Any]] = {}  # by address: the channel and its stub, kept because it is slow to make
+
+    async def _call(self, call: Callable[[Any, float], Awaitable[T]], timeout: float,
+                    attempt_seconds_max: float = ATTEMPT_SECONDS_MAX) -> T:
+        """Makes a call, and tries the next node as long as nodes are UNAVAILABLE. That includes nodes that do not know the call, as
+        may be while a cluster is upgraded."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        backoff = Backoff(0.05, 1.0)
+        last = Unavailable("no node answered in time")
+        turn = 0
+        older: set[str] = set()
+        while (left := deadline - loop.time()) > 0:
+            try:
+                return await self._attempt(turn, older, call, min(left, attempt_seconds_max))
+            except Unavailable as error:
+                if not turn or loop.time() < deadline:  # an attempt that the deadline cut short says less than the one before it
+                    last = error
+                turn += 1
+                await asyncio.sleep(min(backoff.next(), max(deadline - loop.time(), 0)))
+        raise last
+
+    async def _pages(self, method: Callable[[Any], Any], request: Any, timeout: float,
+                     attempt_seconds_max: float = ATTEMPT_SECONDS_MAX) -> AsyncIterator[Any]:
+        """Yields the pages of a list, each with a `timeout` of its own. A caller who asks for the second page probably wants the rest, too.
+        So from then on, the next page is fetched while the caller works on the present one."""
+        def fetch() -> Awaitable[Any]:
+            return self._call(lambda stub, seconds: method(stub)(request, timeout=seconds), timeout, attempt_seconds_max)
+
+        page = await fetch()
+        yield page
+        ahead: asyncio.Future[Any] | None = None
+        try:
+            while request.page_token or page.next_page_token:
+                if ahead is None:
+                    request.page_token = page.next_page_token
+                    page = await fetch()
+                else:
+                    page = await ahead
+                request.page_token = page.next_page_token
+                ahead = asyncio.ensure_future(fetch()) if request.page_token else None
+                yield page
+        finally:
+            if ahead is not None:
+                ahead.cancel()
+
+    async def _attempt(self, turn: int, older: set[str], call: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+        """Makes a call at one node: with each `turn`, at the next one that is up. `call` gets the node's stub as its first argument.
+        Adds the address to `older` if the node does not know the call, and avoids those in it while there are others."""
+        address = self._address(turn, older)
+        try:
+            result = await call(self._stub(address), *arguments)
+        except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.UNIMPLEMENTED:
+                older.add(address)
+                if not older.issuperset(self._router.watch.addresses):
+                    raise Unavailable(f"the node at {address} is of an older version, which does not know this call") from None
+            if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                self._channels.replace(address, "control")
+            found = translated(error)
+            if isinstance(found, Unavailable):
+                self._failed(address)
+            raise found from None
+        self._answered(address)
+        return result
+
+    def _stub(self, address: str) -> Any:
+        channel = self._channels.get(address, "control")
+        made, stub = self._stubs.get(address, (None, None))
+        if made is not channel:  # the channel was replaced
+            stub = self._make_stub(channel)
+            self._stubs[address] = channel, stub
+        return stub
+
+    def _answered(self, address: str) -> None:
+        self._router.health.worked(address)
+        self._router.answered = address
+
+    def _failed(self, address: str) -> None:
+        self._router.health.failed(address)
+        self._router.watch.suspect(address)
+
+    def _address(self, turn: int, older: Container[str] = ()) -> str:
+        known = sorted(self._router.watch.addresses, key=lambda address: address != self._router.answered)
+        addresses = [a for a in known if a not in older] or known
+        order = [addresses[(turn + i) % len(addresses)] for i in range(len(addresses))]
+        return next((a for a in order if self._router.health.is_up(a)), order[0])
+
+
+def translated(error: grpc.RpcError) -> SpillwayError:
+    """Returns the package's error for a gRPC error, with the field named as in Python."""
+    return in_python(from_rpc_error(error))
+
+
+def in_python(found: SpillwayError) -> SpillwayError:
+    """Returns the error with its field named as in Python."""
+    return InvalidArgument(python_field(found.field), found.description) if isinstance(found, InvalidArgument) else found

@@ -1,0 +1,590 @@
+"""Leases messages over one stream to every node, and hands them out.
+
+The consumer's credit is split over the nodes. A node sends only what it has credit for, and credit comes back when a message is
+settled.
+
+A new stream names the leases that the consumer still holds. So messages that were lost on the way are ready again at once, instead of when
+their lease expires.
+
+`lease_streams` keeps the streams going, `holdings` decides what to do with leases, and `settlements` sends what becomes of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import logging
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from types import TracebackType
+from typing import TYPE_CHECKING, Self
+
+from spillway.client.consumer.lease_streams import FORWARD_SECONDS, LeaseStream
+from spillway.client.consumer.settlements import Settler
+from spillway.client.errors import Closed, InvalidArgument, SpillwayError, check_seconds, wrong_type
+from spillway.client.holdings import Credits, Holdings
+from spillway.client.leases import LeasedMessage, LeasedRun, Settlement
+from spillway.client.net import frames
+from spillway.client.net.connection import Channels
+from spillway.client.net.topology import Router, Topology
+from spillway.client.outcomes import ACK, EXTEND
+from spillway.contract.credits import HINTS_FROM, CreditSplitter
+from spillway.contract.ids import unique_id
+from spillway.contract.limits import (
+    CREDIT_BYTES_MAX,
+    CREDIT_MESSAGES_MAX,
+    LEASE_MS_MAX,
+    LEASE_MS_MIN,
+    RUN_MESSAGES_MAX,
+    SUBSCRIBE_DESTINATIONS_MAX,
+)
+from spillway.v1 import queue_service_pb2 as pb
+
+if TYPE_CHECKING:
+    from spillway.client.spans import Tracing
+
+log = logging.getLogger("spillway.client")
+
+CREDIT_MESSAGES = 256
+CREDIT_BYTES = 16 << 20
+LEASE_TOTAL_SECONDS = 3600.0
+RESUBSCRIBE_SECONDS = 0.25  # after a change of leader, until both nodes are told which leases arrived
+
+
+class ConsumerState(enum.Enum):
+    """Tells how a consumer is doing."""
+
+    CONNECTING = "connecting"  # some stream is not open yet
+    CONSUMING = "consuming"  # streams to all nodes are open
+    DEGRADED = "degraded"  # some stream is down and being opened again
+    CLOSED = "closed"
+
+
+class Consumer:
+    """Leases messages of some destinations. Get one from `Client.consumer` and use it as `async with`.
+
+    Iterate over messages (`async for message in consumer`) or over runs (`async for run in consumer.runs()`), in one task or in
+    several. Leaving the block gives back the messages that were not handled, and waits for the settlements.
+    """
+
+    destinations_max = SUBSCRIBE_DESTINATIONS_MAX
+
+    def __init__(self, router: Router, channels: Channels, destinations: Sequence[str], *, name: str = "",
+                 credit_messages: int = CREDIT_MESSAGES, credit_bytes: int = CREDIT_BYTES, run_messages_max: int = 0,
+                 lease_seconds: float | None = None, lease_total_max: float = LEASE_TOTAL_SECONDS,
+                 on_stale: Callable[[LeasedRun, SpillwayError], None] | None = None, close_timeout: float = 10.0,
+                 tracing: Tracing | None = None, endpoints: bool = False) -> None:
+        _check(destinations, name, credit_messages, credit_bytes, run_messages_max, lease_seconds, lease_total_max, self.destinations_max)
+        self.channels = channels
+        self.destinations = tuple(destinations)
+        self.name = name
+        self.session = unique_id()
+        self.credits = self._credits(credit_messages, credit_bytes)
+        self._holdings: Holdings[LeasedRun, LeaseStream] = Holdings(self.credits, lease_seconds, lease_total_max)
+        self.delivering = self._holdings.delivering
+        self.on_stale = on_stale
+        self.tracing = tracing
+        self._router = router
+        self._run_messages_max = run_messages_max
+        self._endpoints = endpoints
+        self._lease_seconds = lease_seconds
+        self._close_timeout = close_timeout
+        self._loop = asyncio.get_running_loop()
+        self.time = self._loop.time
+        self._settler = Settler(router, channels, self._finished)
+        self._streams: dict[str, LeaseStream] = {}
+        self._forwarded: LeaseStream | None = None  # leases, through another node, from leaders that cannot be reached from here
+        self._forward_timer: asyncio.TimerHandle | None = None
+        self._closing_streams: set[asyncio.Task[None]] = set()
+
+        self._waiters: deque[asyncio.Future[None]] = deque()
+        self._partly: deque[LeasedMessage] = deque()  # the rest of a run that `next_message` hands out one by one
+
+        self._replanning = False
+        self._replan_timer: asyncio.TimerHandle | None = None
+        self._extend_timer: asyncio.TimerHandle | None = None
+        self._extend_due = 0.0
+        self._resubscribe_timer: asyncio.TimerHandle | None = None
+        self._moved: dict[str, None] = {}  # nodes that gained or lost a shard, oldest change first; to be subscribed to again
+        self._fatal: SpillwayError | None = None
+        self._closed = False
+        self._warned = False
+        self._warned_lag = False
+
+        router.watch.listen(self._topology_changed)
+        if router.watch.current.shard_count:
+            self._subscribe_everywhere(router.watch.current)
+
+    def __repr__(self) -> str:
+        return (f"<Consumer {self.name!r} of {', '.join(self.destinations)}: {self.state.value}, {len(self._holdings.live)} leases, "
+                f"{self.credits!r}>")
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None,
+                        traceback: TracebackType | None) -> None:
+        await self.close()
+
+    @property
+    def state(self) -> ConsumerState:
+        """How it is doing now."""
+        if self._closed:
+            return ConsumerState.CLOSED
+        streams = self._streams.values()
+        if any(stream.failing_since is not None for stream in streams):
+            return ConsumerState.DEGRADED
+        return ConsumerState.CONSUMING if streams and all(s.open for s in streams) else ConsumerState.CONNECTING
+
+    @property
+    def closed(self) -> bool:
+        """Whether the consumer has stopped delivering."""
+        return self._closed
+
+    # Taking
+
+    async def next_run(self, timeout: float | None = None) -> LeasedRun | None:
+        """Returns the next run, or None after `timeout` seconds without one. Raises Closed once the consumer is closed, and the
+        broker's error if it refused the subscription for good."""
+        if timeout is None:
+            return await self._take()
+        try:
+            async with asyncio.timeout(timeout):
+                return await self._take()
+        except TimeoutError:
+            return None
+
+    async def next_message(self, timeout: float | None = None) -> LeasedMessage | None:
+        """Returns the next message, or None after `timeout` seconds without one. Raises the same errors as `next_run`."""
+        while True:
+            while self._partly:
+                message = self._partly.popleft()
+                if not message.settled:
+                    return message
+            run = await self.next_run(timeout)
+            if run is None:
+                return None
+            self._partly.extend(run.messages)
+
+    def __aiter__(self) -> AsyncIterator[LeasedMessage]:
+        return _Messages(self)
+
+    def runs(self) -> AsyncIterator[LeasedRun]:
+        """Iterates over runs: the fast path. Ends when the consumer is closed."""
+        return _Runs(self)
+
+    async def _take(self) -> LeasedRun:
+        while True:
+            run = self._holdings.start()
+            if run is not None:
+                if self.tracing is not None:
+                    self.tracing.received(run, self.name, time.time_ns())
+                return run
+
+            if self._fatal is not None:
+                raise self._fatal
+            if self._closed:
+                raise Closed("the consumer is closed")
+
+            waiter: asyncio.Future[None] = self._loop.create_future()
+            self._waiters.append(waiter)
+            try:
+                await waiter
+            except asyncio.CancelledError:
+                if waiter in self._waiters:
+                    self._waiters.remove(waiter)
+                elif not waiter.cancelled():
+                    self._wake(1)  # another waiter can take the run
+                raise
+
+    def _wake(self, count: int) -> None:
+        waiters = self._waiters
+        while waiters and count > 0:
+            waiter = waiters.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
+                count -= 1
+
+    # Streams
+
+    def subscription(self, messages: int, bytes: int, local_only: bool) -> pb.LeaseRequest:
+        """Returns the first request of a call, whose deliveries are accepted from now on."""
+        opening = self._holdings.open_call()
+        subscribe = pb.Subscribe(destinations=self.destinations, consumer=self.name,
+                                 credit=pb.Credit(messages=max(messages, 0), bytes=max(bytes, 0)),
+                                 run_messages_max=self._run_messages_max, local_only=local_only, session=self.session,
+                                 stream=opening.number, streams_open=opening.delivering, endpoints=self._endpoints,
+                                 hints=local_only and len(self._router.watch.current.nodes) >= HINTS_FROM,
+                                 held=[pb.HeldLease(shard=r.shard, fencing_token=r.fencing_token) for r in opening.held])
+        if self._lease_seconds is not None:
+            subscribe.lease_duration.FromMilliseconds(round(self._lease_seconds * 1000))
+        return pb.LeaseRequest(subscribe=subscribe)
+
+    def _topology_changed(self, old: Topology, new: Topology) -> None:
+        moves: dict[tuple[str, str], None] = {}
+        if old.shard_count == new.shard_count:
+            moves = dict.fromkeys(move for move in zip(old.leaders, new.leaders, strict=True) if move[0] != move[1])
+        for _, after in moves:
+            if after in self._streams:
+                self._streams[after].hurry()
+        self._subscribe_everywhere(new)
+        # An election usually shows as two changes: from a leader to none, and from none to a leader. Both count.
+        # The old leader's stream is opened again, too: the new leader counts leases that are still on their way over it as lost,
+        # so they must not be accepted.
+        self._moved.update(dict.fromkeys(node for move in moves for node in move if node in self._streams))
+        self._resubscribe_soon()
+
+    def _resubscribe_soon(self) -> None:
+        if self._moved and self._resubscribe_timer is None and not self._closed:
+            self._resubscribe_timer = self._loop.call_later(RESUBSCRIBE_SECONDS, self._resubscribe_moved)
+
+    def _resubscribe_moved(self) -> None:
+        self._resubscribe_timer = None
+        moved, self._moved = self._moved, {}
+        for node in moved:
+            if node in self._streams:
+                self._streams[node].resubscribe()
+
+    def _subscribe_everywhere(self, topology: Topology) -> None:
+        for node, stream in list(self._streams.items()):
+            if topology.nodes.get(node) != stream.address:
+                del self._streams[node]
+                self._close_stream(stream)
+        for node, address in topology.nodes.items():
+            if node not in self._streams:
+                self._streams[node] = LeaseStream(self, node, address, local_only=True)
+        self._check_forwarding()
+        self.replan()
+
+    def _check_forwarding(self) -> None:
+        """Leases through another node what unreachable leaders have. Stops that once they can be reached."""
+        if self._closed:
+            return
+        if self._forward_timer is not None:
+            self._forward_timer.cancel()
+            self._forward_timer = None
+
+        now = self._loop.time()
+        leaders = set(self._router.watch.current.leaders)
+        failing = {s: now - s.failing_since for s in self._streams.values()
+                   if s.node in leaders and s.failing_since is not None}
+        unreachable = {s.address for s, seconds in failing.items() if seconds >= FORWARD_SECONDS}
+
+        if unreachable and self._forwarded is None:
+            health = self._router.health
+            address = next((a for a in self._router.watch.addresses if a not in unreachable and health.is_up(a)), None)
+            if address is not None:
+                log.info("consumer %r leases through %s what %s lead", self.name, address, ", ".join(sorted(unreachable)))
+                self._forwarded = LeaseStream(self, "forwarded", address, local_only=False)
+        elif not unreachable and self._forwarded is not None:
+            stream, self._forwarded = self._forwarded, None
+            self._close_stream(stream).add_done_callback(self._stand_in_closed)
+        if failing and self._forwarded is None:
+            self._forward_timer = self._loop.call_later(FORWARD_SECONDS / 4, self._check_forwarding)
+
+    def _stand_in_closed(self, _: asyncio.Task[None]) -> None:
+        """Opens every node's stream again. Nodes may have granted leases through the stand-in that it did not deliver, and this makes
+        them give those back."""
+        self._moved.update(dict.fromkeys(self._streams))
+        self._resubscribe_soon()
+
+    def _close_stream(self, stream: LeaseStream) -> asyncio.Task[None]:
+        self.credits.remove(stream)
+        task = asyncio.create_task(stream.close())
+        self._closing_streams.add(task)
+        task.add_done_callback(self._closing_streams.discard)
+        return task
+
+    def stream_opened(self, stream: LeaseStream) -> None:
+        """Notes that a stream works (again)."""
+        self._check_forwarding()
+        if self._warned and all(s.open for s in self._streams.values()):
+            self._warned = False
+            log.info("consumer %r is leasing from all nodes again", self.name)
+
+    def stream_failed(self, stream: LeaseStream, error: SpillwayError) -> None:
+        """Notes that a stream failed. It will be opened again."""
+        self._router.health.failed(stream.address)
+        self._router.watch.suspect(stream.address)
+        self._check_forwarding()
+        if not self._warned:
+            self._warned = True
+            log.warning("consumer %r lost its stream to %s (%s); it keeps trying. Further failures are logged at DEBUG.",
+                        self.name, stream.address, error)
+        else:
+            log.debug("consumer %r lost its stream to %s: %s", self.name, stream.address, error)
+
+    def silent(self, address: str) -> None:
+        """Notes that a node sends nothing, not even heartbeats, so other connections to it may be dead, too."""
+        self._router.watch.reconnect(address)
+
+    @property
+    def failed(self) -> SpillwayError | None:
+        """Why the broker refused the subscription for good, or None."""
+        return self._fatal
+
+    def fail(self, error: SpillwayError) -> None:
+        """Makes iterators raise the error with which the broker refused the subscription for good."""
+        self._fatal = error
+        self._wake(len(self._waiters))
+
+    def stream_opening(self, stream: LeaseStream) -> None:
+        """Notes that a stream is being opened."""
+        self.credits.add(stream, self._loop.time())
+
+    def stream_ended(self, stream: LeaseStream) -> None:
+        """Notes that a call ended, so what it asked for will not come."""
+        self.credits.remove(stream)
+        self.replan()
+
+    def told(self, stream: LeaseStream, response: pb.LeaseResponse) -> None:
+        """Handles what a node says besides its deliveries."""
+        if response.HasField("dry"):
+            self.credits.hinted(stream, response.dry, self._loop.time())
+            self.replan()
+        if response.wanted:
+            for run in self._holdings.spare(stream, response.wanted):
+                run.release()
+
+    # Credit
+
+    def _credits(self, messages: int, bytes: int) -> Credits[LeaseStream]:
+        return CreditSplitter(messages, bytes)
+
+    def next_request(self, stream: LeaseStream) -> pb.LeaseRequest | None:
+        """Returns what to ask a node for now, or None."""
+        messages, bytes_ = stream.owed_messages, stream.owed_bytes
+        if not messages and not bytes_:
+            return None
+        stream.owed_messages = stream.owed_bytes = 0
+        return pb.LeaseRequest(credit=pb.Credit(messages=messages, bytes=bytes_))
+
+    def replan(self) -> None:
+        """Splits the credit again soon, at most once in each turn of the loop."""
+        if not self._replanning and not self._closed:
+            self._replanning = True
+            self._loop.call_soon(self.replan_now)
+
+    def replan_now(self) -> None:
+        """Splits the credit again at once, and tells the nodes."""
+        self._replanning = False
+        if self._closed:
+            return
+        now = self._loop.time()
+        topology = self._router.watch.current
+        leaders = set(topology.leaders)
+        streams = self._streams.values()
+        preferred = [s for s in streams if s.node in leaders] or list(streams)
+        if self._forwarded is not None:
+            preferred.append(self._forwarded)
+        self.credits.prefer(preferred)
+        for stream, messages, bytes_ in self.credits.plan(now):
+            stream.owe(messages, bytes_)
+        due = self.credits.wake_time(now)
+        if self._replan_timer is not None:
+            self._replan_timer.cancel()
+        self._replan_timer = None if due is None else self._loop.call_at(due + 0.0005, self.replan_now)
+
+    # Leases
+
+    def delivered(self, stream: LeaseStream, response: pb.LeaseResponse, now: float) -> None:
+        """Handles a frame of new leases."""
+        runs = []
+        for one in response.runs:
+            if count := len(one.messages):  # no broker sends an empty run, and it could not be settled
+                runs.append(LeasedRun(self, one, count, self._size(one, count)))
+
+        self._arrived(runs)
+        surplus, ready, doubtful = self._holdings.deliver(stream, runs, now, time.time(), closing=self._closed)
+        for run in surplus:
+            run.release()
+        self._hand_out(ready)
+        for run in doubtful:
+            self._extend(run)
+
+        if self._extend_timer is None:
+            self._schedule_extend()
+        self.replan()
+
+    @staticmethod
+    def _size(run: pb.LeasedRun, count: int) -> int:
+        """Returns the bytes of credit that a run of `count` messages uses."""
+        return run.messages[0].message.ByteSize() if count == 1 else sum([m.message.ByteSize() for m in run.messages])
+
+    def _arrived(self, runs: list[LeasedRun]) -> None:
+        """Lets a subclass see the runs of a frame, in order, before any is handed out."""
+
+    def _hand_out(self, runs: list[LeasedRun]) -> None:
+        """Offers runs to handlers."""
+        self._holdings.unstarted.extend(runs)
+        if self._waiters:
+            self._wake(len(runs))
+
+    def submit(self, settlement: Settlement) -> None:
+        """Sends a settlement. For runs."""
+        settlement.at = self._loop.time()
+        if self.tracing is not None:
+            settlement.span = self.tracing.settling(settlement)
+        self._settler.submit(settlement)
+
+    def _finished(self, settlement: Settlement, error: SpillwayError | None) -> None:
+        if settlement.span is not None and self.tracing is not None:
+            self.tracing.ended(settlement.span, error)
+
+        holdings, run = self._holdings, settlement.run
+        if error is None:
+            if settlement.outcome == EXTEND:
+                assert settlement.delay is not None
+                holdings.extended(run, settlement.at + settlement.delay, self._loop.time())  # the broker counts from then, or later
+                if holdings.end_doubt(run):
+                    self._hand_out([run])
+            elif holdings.settled(run, settlement.upto if settlement.outcome == ACK else run.count):
+                self.replan()
+            return
+
+        run.lost()
+        stream = holdings.live.get(run)
+        if holdings.settled(run, run.count):
+            self.replan()
+        if holdings.end_doubt(run):
+            if stream is not None:
+                self._came_too_late(run, stream)
+        elif not settlement.awaited and not self._closed:
+            self._report_stale(run, error)
+
+    def _came_too_late(self, run: LeasedRun, stream: LeaseStream) -> None:
+        """Tells a subclass of a run that was never handed out, because its lease had ended."""
+
+    def _report_stale(self, run: LeasedRun, error: SpillwayError) -> None:
+        if self.on_stale is None:
+            log.warning("%r was lost: %s", run, error)
+            return
+        try:
+            self.on_stale(run, error)
+        except Exception:
+            log.exception("on_stale failed")
+
+    def _schedule_extend(self) -> None:
+        self._extend_due = self._loop.time() + self._holdings.check_seconds
+        self._extend_timer = self._loop.call_at(self._extend_due, self._check_leases)
+
+    def _check_leases(self) -> None:
+        """Extends all leases that are half over. One timer serves them all."""
+        now = self._loop.time()
+        lag = now - self._extend_due
+        if not self._warned_lag and self._holdings.is_late(lag):
+            self._warned_lag = True
+            log.warning("the event loop stood still for %.1f s: leases may expire; keep blocking work off it", lag)
+
+        due = self._holdings.due(now)
+        for run in due.given_up:
+            log.warning("%r has been held for lease_total_max; it will expire", run)
+        for run in due.extend:
+            self._extend(run)
+
+        self._extend_timer = None
+        if self._holdings.live and not self._closed:
+            self._schedule_extend()
+
+    def _extend(self, run: LeasedRun) -> None:
+        self.submit(Settlement(run, EXTEND, 0, 0, run.lease_seconds, ""))
+
+    # The end
+
+    async def close(self) -> None:
+        """Stops leasing, gives back messages that are not settled, and waits for settlements (at most `close_timeout` seconds)."""
+        if self._closed:
+            return
+        self._closed = True
+        self._router.watch.forget(self._topology_changed)
+        for timer in (self._replan_timer, self._resubscribe_timer, self._forward_timer):
+            if timer is not None:
+                timer.cancel()
+        self._wake(len(self._waiters))
+
+        streams = [*self._streams.values(), *([self._forwarded] if self._forwarded is not None else [])]
+        try:
+            await asyncio.gather(*(stream.close() for stream in streams), *self._closing_streams, return_exceptions=True)
+            if not self.failed:  # nodes in `_moved` were still to be subscribed to again
+                await asyncio.gather(*(stream.report() for stream in streams if not stream.complete or stream.node in self._moved))
+            if self._extend_timer is not None:
+                self._extend_timer.cancel()
+
+            self._holdings.unstarted.clear()
+            for run in list(self._holdings.live):
+                if not run.ended:
+                    run.release()
+            async with asyncio.timeout(self._close_timeout):
+                await self._settler.drained()
+        except TimeoutError:
+            log.warning("%r closed with %d settlements uncertain", self, self._settler.unfinished)
+        except (Exception, asyncio.CancelledError):  # not `finally`: a coroutine that is destroyed must not wait
+            await self._end_tasks(stream.task for stream in streams)
+            raise
+        await self._end_tasks(stream.task for stream in streams)
+
+    async def _end_tasks(self, tasks: Iterable[asyncio.Task[None] | None]) -> None:
+        """Leaves nothing running. Leases that were not given back expire."""
+        for running in (*tasks, self._extend_timer):
+            if running is not None:
+                running.cancel()
+        await self._settler.close()
+
+
+class _Runs:
+    __slots__ = ("_consumer",)
+
+    def __init__(self, consumer: Consumer) -> None:
+        self._consumer = consumer
+
+    def __aiter__(self) -> _Runs:
+        return self
+
+    async def __anext__(self) -> LeasedRun:
+        try:
+            return await self._consumer._take()
+        except Closed:
+            raise StopAsyncIteration from None
+
+
+class _Messages:
+    __slots__ = ("_consumer",)
+
+    def __init__(self, consumer: Consumer) -> None:
+        self._consumer = consumer
+
+    def __aiter__(self) -> _Messages:
+        return self
+
+    async def __anext__(self) -> LeasedMessage:
+        try:
+            message = await self._consumer.next_message()
+        except Closed:
+            raise StopAsyncIteration from None
+        assert message is not None
+        return message
+
+
+def _check(destinations: Sequence[str], name: str, credit_messages: int, credit_bytes: int, run_messages_max: int,
+           lease_seconds: float | None, lease_total_max: float, destinations_max: int) -> None:
+    if not 1 <= len(destinations) <= destinations_max:
+        raise InvalidArgument("destinations", f"there are {len(destinations)}; it must be 1 to {destinations_max}")
+    for i, destination in enumerate(destinations):
+        if not frames.name_bytes(f"destinations[{i}]", destination):
+            raise InvalidArgument(f"destinations[{i}]", "it is empty")
+    frames.name_bytes("name", name)
+    for field, value in (("credit_messages", credit_messages), ("credit_bytes", credit_bytes), ("run_messages_max", run_messages_max)):
+        if not isinstance(value, int) or isinstance(value, bool):
+            raise wrong_type(field, value, "int")
+    for field, seconds in (("lease_seconds", lease_seconds or 0), ("lease_total_max", lease_total_max)):
+        check_seconds(field, seconds)
+    if not 1 <= credit_messages <= CREDIT_MESSAGES_MAX:
+        raise InvalidArgument("credit_messages", f"{credit_messages}; it must be 1 to {CREDIT_MESSAGES_MAX}")
+    if not 1 <= credit_bytes <= CREDIT_BYTES_MAX:
+        raise InvalidArgument("credit_bytes", f"{credit_bytes}; it must be 1 to {CREDIT_BYTES_MAX}")
+    if not 0 <= run_messages_max <= RUN_MESSAGES_MAX:
+        raise InvalidArgument("run_messages_max", f"{run_messages_max}; it must be 0 to {RUN_MESSAGES_MAX}")
+    if lease_seconds is not None and not LEASE_MS_MIN <= lease_seconds * 1000 <= LEASE_MS_MAX:
+        raise InvalidArgument("lease_seconds",
+                              f"{lease_seconds}; it must be {LEASE_MS_MIN // 1000} to {LEASE_MS_MAX // 1000}")

@@ -1,0 +1,287 @@
+"""Keeps the Lease streams of a consumer going, one to each node.
+
+Streams that break are opened again, for ever, with jittered backoff. `Subscriber` decides what to ask a node for, and takes what it
+delivers.
+"""
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Any, Protocol
+
+import grpc
+from spillway.client.errors import SpillwayError, Unavailable, from_rpc_error
+from spillway.client.net.connection import Channels
+from spillway.client.net.retry import Backoff, is_final
+from spillway.v1 import queue_service_pb2 as pb
+
+METHOD = "/spillway.v1.QueueService/Lease"
+SILENCE_SECONDS_MAX = 25.0  # heartbeats come every 10 s
+WATCH_SECONDS = 1.0
+OPENING_SECONDS = 0.05  # between checks whether a stream has connected
+FORWARD_SECONDS = 2.0  # how long a leader may be unreachable before another node is asked to forward its messages
+CLOSE_READ_SECONDS = 1.0  # how long a closing stream may still deliver
+DRAINING_SECONDS = 1.0  # before a node that is stopping is asked again
+
+_Call = grpc.aio.StreamStreamCall[Any, Any]
+# What closing a call may raise. InternalError comes if the call ends just then.
+_ENDED = (TimeoutError, grpc.aio.AioRpcError, grpc.aio.InternalError, asyncio.InvalidStateError)
+
+
+def _lease(channel: grpc.aio.Channel) -> _Call:
+    return channel.stream_stream(METHOD, pb.LeaseRequest.SerializeToString, pb.LeaseResponse.FromString)()
+
+
+class Subscriber(Protocol):
+    """Owns the streams. `Consumer` is one."""
+
+    channels: Channels
+    delivering: set[int]
+    """Numbers of the calls whose deliveries are accepted."""
+
+    @property
+    def failed(self) -> SpillwayError | None:
+        """Why the broker refused the subscription for good, or None."""
+
+    def subscription(self, messages: int, bytes: int, local_only: bool) -> pb.LeaseRequest:
+        """Returns the first request of a call, whose deliveries are accepted from now on."""
+
+    def next_request(self, stream: LeaseStream) -> pb.LeaseRequest | None:
+        """Returns what to ask a node for now, or None."""
+
+    def replan_now(self) -> None:
+        """Splits the credit again at once, and tells the nodes."""
+
+    def delivered(self, stream: LeaseStream, response: pb.LeaseResponse, now: float) -> None:
+        """Handles a frame of new leases."""
+
+    def told(self, stream: LeaseStream, response: pb.LeaseResponse) -> None:
+        """Handles what a node says besides its deliveries."""
+
+    def stream_opening(self, stream: LeaseStream) -> None:
+        """Notes that a stream is being opened."""
+
+    def stream_opened(self, stream: LeaseStream) -> None:
+        """Notes that a stream works (again)."""
+
+    def stream_failed(self, stream: LeaseStream, error: SpillwayError) -> None:
+        """Notes that a stream failed. It will be opened again."""
+
+    def stream_ended(self, stream: LeaseStream) -> None:
+        """Notes that a call ended, so what it asked for will not come."""
+
+    def silent(self, address: str) -> None:
+        """Notes that a node sends nothing, not even heartbeats, so other connections to it may be dead, too."""
+
+    def fail(self, error: SpillwayError) -> None:
+        """Notes that the broker refused the subscription for good."""
+
+
+class LeaseStream:
+    """Keeps a Lease stream to one node, and opens it again whenever it ends."""
+
+    def __init__(self, consumer: Subscriber, node: str, address: str, local_only: bool) -> None:
+        self.consumer = consumer
+        self.node = node
+        self.address = address
+        self.local_only = local_only
+        self.open = False
+        self.number = 0  # the call's number in the session
+        self.complete = True  # every lease granted over its calls has arrived, or is known to be lost
+        self.failing_since: float | None = None
+        self.closed_at = 0.0  # when it last stopped working
+        self.owed_messages = 0  # credit that is planned but not sent yet
+        self.owed_bytes = 0
+        self._credit = asyncio.Event()
+        self._again = asyncio.Event()  # set to subscribe again
+        self._now = asyncio.Event()  # set to try again without waiting any longer
+        self._closing = False
+        self._call: _Call | None = None
+        self._backoff = Backoff(0.05, 2.0)
+        self._loop = asyncio.get_running_loop()
+        consumer.stream_opening(self)  # at once, so that the first split of credit sees all nodes
+        self.task = asyncio.create_task(self._run(), name=f"spillway lease {address}")
+
+    def __str__(self) -> str:
+        return self.node
+
+    def owe(self, messages: int, bytes: int) -> None:
+        """Adds credit to send to the node; a negative amount takes credit back."""
+        self.owed_messages += messages
+        self.owed_bytes += bytes
+        self.wake()
+
+    def wake(self) -> None:
+        """Makes the stream check what to ask the node for."""
+        self._credit.set()
+
+    def resubscribe(self) -> None:
+        """Opens the stream again, and ignores what the old call still delivers."""
+        self.consumer.delivering.discard(self.number)
+        self._again.set()
+
+    def hurry(self) -> None:
+        """Tries again at once, and forgets earlier failures: the node has just become a leader, so it is up."""
+        if not self.open:
+            if self.failing_since is not None:
+                self.failing_since = self._loop.time()
+            self._backoff.reset()
+            self._now.set()
+
+    async def close(self) -> None:
+        """Accepts deliveries for one more moment, then ends the stream."""
+        self._closing = True
+        call = self._call
+        if call is not None and self.open:
+            try:
+                async with asyncio.timeout(CLOSE_READ_SECONDS):
+                    await call.done_writing()
+                    await asyncio.wait((self.task,))
+            except _ENDED:
+                pass
+        self.task.cancel()
+        await asyncio.gather(self.task, return_exceptions=True)
+
+    async def report(self) -> None:
+        """Tells the node which leases have arrived, by subscribing once more without credit. The node then gives back those that were
+        lost on the way, instead of waiting until they expire. Call it once nothing more is delivered."""
+        consumer = self.consumer
+        subscribe = consumer.subscription(0, 0, self.local_only)
+        call = _lease(consumer.channels.get(self.address, "lease"))
+        try:
+            async with asyncio.timeout(CLOSE_READ_SECONDS):
+                await call.write(subscribe)
+                await call.done_writing()
+                while await call.read() is not grpc.aio.EOF:
+                    pass
+        except _ENDED:
+            pass  # lost leases expire instead
+        finally:
+            consumer.delivering.discard(subscribe.subscribe.stream)
+            call.cancel()
+
+    async def _run(self) -> None:
+        consumer, backoff = self.consumer, self._backoff
+        while True:
+            self._again.clear()
+            started = self._loop.time()
+            pause = 0.0
+
+            try:
+                ended = await self._serve()
+            finally:
+                if self.open:
+                    self.open = False
+                    self.closed_at = self._loop.time()
+                self._call = None
+                self.owed_messages = self.owed_bytes = 0
+                consumer.stream_ended(self)
+
+            if self._closing or consumer.failed:
+                return
+            if ended == "draining":
+                pause = DRAINING_SECONDS
+            elif isinstance(ended, SpillwayError):
+                if self.failing_since is None:
+                    backoff.reset()
+                    self.failing_since = started
+                consumer.stream_failed(self, ended)
+                pause = backoff.next()
+
+            if pause:
+                self._now.clear()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(pause):
+                        await self._now.wait()
+            consumer.stream_opening(self)
+
+    async def _serve(self) -> SpillwayError | str:
+        """Runs one call until it ends. Returns why it ended."""
+        consumer = self.consumer
+        channel = consumer.channels.get(self.address, "lease")
+        token = consumer.channels.token()
+        call = self._call = _lease(channel)
+        self.complete = False
+
+        consumer.replan_now()
+        subscribe = consumer.subscription(self.owed_messages, self.owed_bytes, self.local_only)
+        number = self.number = subscribe.subscribe.stream
+        self.owed_messages = self.owed_bytes = 0
+
+        started = self.heard_at = self._loop.time()
+        tasks: list[asyncio.Task[Any]] = [
+            asyncio.create_task(self._read(call, number)), asyncio.create_task(self._write(call, subscribe)),
+            asyncio.create_task(self._again.wait())]
+        try:
+            while True:
+                done, _ = await asyncio.wait(tasks, timeout=WATCH_SECONDS if self.open else OPENING_SECONDS,
+                                             return_when=asyncio.FIRST_COMPLETED)
+                if done:
+                    break
+
+                now = self._loop.time()
+                if now - self.heard_at > SILENCE_SECONDS_MAX:
+                    consumer.channels.replace(self.address, "lease")
+                    consumer.silent(self.address)
+                    return Unavailable(f"{self.address} is silent")
+
+                if not self.open:
+                    if channel.get_state() is grpc.ChannelConnectivity.READY:
+                        self.opened()
+                    elif self.failing_since is None and now - started > FORWARD_SECONDS:
+                        self.failing_since = started
+                        consumer.stream_failed(self, Unavailable(f"{self.address} cannot be reached"))
+        finally:
+            consumer.delivering.discard(number)
+            call.cancel()
+            for task in tasks:
+                task.cancel()
+            ended = await asyncio.gather(*tasks, return_exceptions=True)
+
+        for result in ended:
+            if isinstance(result, grpc.aio.AioRpcError):
+                error = from_rpc_error(result)
+                if is_final(result.code()) and consumer.channels.token() == token:  # a new one may work
+                    consumer.fail(error)
+                return error
+        for result in ended:
+            if isinstance(result, Exception) and not isinstance(result, asyncio.InvalidStateError):
+                raise result  # a bug
+        if self._again.is_set():
+            return "again"
+        return "draining" if ended[0] is True else Unavailable(f"{self.address} ended the stream")
+
+    def opened(self) -> None:
+        """Notes that the stream works."""
+        if not self.open:
+            self.open = True
+            self.failing_since = None
+            self.consumer.stream_opened(self)
+
+    async def _write(self, call: _Call, subscribe: pb.LeaseRequest) -> None:
+        await call.write(subscribe)
+        while True:
+            await self._credit.wait()
+            self._credit.clear()
+            request = self.consumer.next_request(self)
+            if request is not None:
+                await call.write(request)
+
+    async def _read(self, call: _Call, number: int) -> bool:
+        """Handles responses until the call ends. Returns whether the node is draining."""
+        consumer = self.consumer
+        while True:
+            response: Any = await call.read()
+            if number not in consumer.delivering:
+                return False
+            if response is grpc.aio.EOF:
+                self.complete = True
+                return False
+            self.heard_at = self._loop.time()
+            if not self.open:
+                self.opened()
+            if response.runs:
+                consumer.delivered(self, response, self.heard_at)
+            consumer.told(self, response)
+            if response.draining:
+                return True

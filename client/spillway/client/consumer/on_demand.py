@@ -1,0 +1,254 @@
+"""Leases messages on demand, over one stream to every node, however many destinations there are.
+
+This is for programs that pass messages on, as the HTTP dispatcher does. Such a consumer has no credit. Nodes tell which
+destinations have messages, and the program asks for as many leases as it can work on.
+
+A node gives a program's leases back RELEASE_SECONDS after its stream ended, so that a killed program does not hold up its queues
+for long. A program that lives but is cut off from the node must let go before that; `Listener.lost` tells it to.
+"""
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Protocol
+
+from spillway.client.consumer.consumer import Consumer
+from spillway.client.consumer.lease_streams import LeaseStream
+from spillway.client.errors import SpillwayError
+from spillway.client.holdings import Credits
+from spillway.client.leases import LeasedRun
+from spillway.client.net.connection import Channels
+from spillway.client.net.topology import Router
+from spillway.contract.credits import Change
+from spillway.contract.limits import DEMAND_DESTINATIONS_MAX
+from spillway.v1 import queue_service_pb2 as pb
+
+if TYPE_CHECKING:
+    from spillway.client.spans import Tracing
+
+RELEASE_SECONDS = 3.0
+LET_GO_SECONDS = 2.0  # the rest of RELEASE_SECONDS allows for clocks that differ, and for requests on their way
+ANSWER_SECONDS = 1.5  # for a node to say that it knows such streams
+UNREACHABLE_SECONDS = 10.0  # by then, a node that is down has lost its leaderships
+
+
+class Listener(Protocol):
+    """Tells the program what happens, at once and in the event loop. The program implements it."""
+
+    def ready(self, node: str, destination: str, leases: int, etag: str) -> None:
+        """Tells how many leases of a destination a node has to give; 0 says that the destination has changed."""
+
+    def unused(self, node: str, destination: str, leases: int) -> None:
+        """Reports that leases that were asked for will not come."""
+
+    def came(self, node: str, run: LeasedRun, *followers: LeasedRun) -> None:
+        """Hands over a lease that was asked for. In a bundle others follow, of which some may have ended already."""
+
+    def ended(self, node: str) -> None:
+        """Tells the program to forget what it asked of a node, and what the node said."""
+
+    def lost(self, run: LeasedRun) -> None:
+        """Tells the program to stop work on a lease, because somebody else may get its messages from now on."""
+
+
+class _NoCredits(Credits[LeaseStream]):
+    """Splits nothing, because only leases come that were asked for."""
+
+    surplus = 0
+
+    def add(self, node: LeaseStream, now: float) -> None:
+        pass
+
+    def remove(self, node: LeaseStream) -> None:
+        pass
+
+    def prefer(self, nodes: Iterable[LeaseStream]) -> None:
+        pass
+
+    def hinted(self, node: LeaseStream, dry: bool, now: float) -> None:
+        pass
+
+    def delivered(self, node: LeaseStream, messages: int, bytes: int, now: float) -> None:
+        pass
+
+    def settled(self, messages: int, bytes: int) -> None:
+        pass
+
+    def plan(self, now: float) -> list[Change[LeaseStream]]:
+        return []
+
+    def wake_time(self, now: float) -> float | None:
+        return None
+
+
+class _Asked:
+    """Counts what was asked for of one destination since the last request."""
+
+    __slots__ = ("bundle", "leases", "run_messages_max", "taken_back")
+
+    def __init__(self) -> None:
+        self.leases = self.taken_back = self.run_messages_max = 0
+        self.bundle: pb.BundleDemand | None = None
+
+
+class OnDemandConsumer(Consumer):
+    """Leases only what it is asked for. Get one from `Client.on_demand` and use it as `async with`."""
+
+    destinations_max = DEMAND_DESTINATIONS_MAX
+
+    def __init__(self, router: Router, channels: Channels, destinations: Sequence[str], listener: Listener, *, name: str = "",
+                 lease_seconds: float | None = None, http_only: bool = False, tracing: Tracing | None = None,
+                 endpoints: bool = False) -> None:
+        self._listener = listener
+        self._http_only = http_only
+        self._asked: defaultdict[LeaseStream, dict[str, _Asked]] = defaultdict(dict)  # by destination; not sent yet
+        self._able: set[LeaseStream] = set()  # streams whose nodes can lease on demand
+        self._since: dict[LeaseStream, float] = {}  # stream whose node has not said whether it can -> when it opened
+        self._bundles: dict[LeasedRun, list[LeasedRun]] = {}  # of runs that have yet to pass `_hand_out`; empty once handed over
+        super().__init__(router, channels, destinations, name=name, lease_seconds=lease_seconds, tracing=tracing, endpoints=endpoints)
+
+    def ask(self, node: str, destination: str, leases: int, run_messages_max: int = 0, bundle: pb.BundleDemand | None = None) -> None:
+        """Asks a node for more leases; a negative number takes some back. `Listener.unused` is told of those that will not come."""
+        stream = self._streams.get(node)
+        if stream is None:
+            return  # the program was told that the node's stream has ended
+        asked = self._asked[stream].setdefault(destination, _Asked())
+        if leases > 0:
+            asked.leases += leases
+            asked.run_messages_max, asked.bundle = run_messages_max, bundle
+        else:
+            asked.taken_back -= leases
+        stream.wake()
+
+    @property
+    def reachable(self) -> bool:
+        """Whether any node can be reached."""
+        return any(stream.open for stream in self._streams.values())
+
+    @property
+    def wants_stand_in(self) -> bool:
+        """Whether an ordinary consumer must help out, because some node is too old to lease on demand, or leads shards but cannot be
+        reached from here."""
+        now = self._loop.time()
+        if any(now - since > ANSWER_SECONDS for since in self._since.values()):
+            return True
+        leaders = set(self._router.watch.current.leaders)
+        return self.reachable and any(
+            stream.node in leaders and stream.failing_since is not None and now - stream.failing_since > UNREACHABLE_SECONDS
+            for stream in self._streams.values())
+
+    # Streams
+
+    def subscription(self, messages: int, bytes: int, local_only: bool) -> pb.LeaseRequest:
+        request = super().subscription(0, 0, local_only)
+        subscribe = request.subscribe
+        subscribe.on_demand = True
+        subscribe.http_only = self._http_only
+        subscribe.release_after.FromMilliseconds(round(RELEASE_SECONDS * 1000))
+        return request
+
+    def next_request(self, stream: LeaseStream) -> pb.LeaseRequest | None:
+        asked = self._asked[stream]
+        if stream not in self._able or not asked:
+            return None
+        demands = []
+        for destination, one in list(asked.items())[:DEMAND_DESTINATIONS_MAX]:
+            del asked[destination]
+            if unsent := min(one.leases, one.taken_back):  # the node will never answer these
+                self._listener.unused(stream.node, destination, unsent)
+            if leases := one.leases - one.taken_back:
+                demands.append(pb.DestinationDemand(destination=destination, leases=leases, run_messages_max=one.run_messages_max,
+                                                    bundle=one.bundle))
+        if asked:
+            stream.wake()
+        return pb.LeaseRequest(demand=pb.Demand(destinations=demands)) if demands else None
+
+    def told(self, stream: LeaseStream, response: pb.LeaseResponse) -> None:
+        if response.on_demand:
+            self._able.add(stream)
+            self._since.pop(stream, None)
+        listener, node = self._listener, stream.node
+        for unused in response.unused:
+            listener.unused(node, unused.destination, unused.leases)
+        for ready in response.ready:
+            listener.ready(node, ready.destination, ready.leases, ready.etag)
+
+    def stream_opened(self, stream: LeaseStream) -> None:
+        if stream not in self._able:
+            self._since[stream] = self._loop.time()
+        super().stream_opened(stream)
+
+    def stream_ended(self, stream: LeaseStream) -> None:
+        self._asked.pop(stream, None)
+        self._able.discard(stream)
+        self._since.pop(stream, None)
+        if self._streams.get(stream.node, stream) is stream:  # no other stream has replaced it
+            self._listener.ended(stream.node)
+        super().stream_ended(stream)
+
+    def _close_stream(self, stream: LeaseStream) -> asyncio.Task[None]:
+        self._listener.ended(stream.node)
+        return super()._close_stream(stream)
+
+    def _check_forwarding(self) -> None:
+        """Does nothing: an ordinary consumer leases what unreachable nodes lead; see `wants_stand_in`."""
+
+    # Leases
+
+    def _credits(self, messages: int, bytes: int) -> Credits[LeaseStream]:
+        return _NoCredits()
+
+    @staticmethod
+    def _size(run: pb.LeasedRun, count: int) -> int:
+        """Returns the size of the whole run, which is five times faster to get. No credit depends on it, so it need not be exact."""
+        return run.ByteSize()
+
+    def _arrived(self, runs: list[LeasedRun]) -> None:
+        if self._bundles:  # of doubtful runs, which may have been lost since
+            self._bundles = {run: bundle for run, bundle in self._bundles.items() if not run.ended}
+        at = 0
+        while at < len(runs):
+            if followers := runs[at].followers:
+                bundle = runs[at:at + 1 + followers]
+                self._bundles.update(dict.fromkeys(bundle, bundle))
+            at += 1 + followers
+
+    def _hand_out(self, runs: list[LeasedRun]) -> None:
+        """Hands a whole bundle over with the first of its runs that is certain."""
+        for run in runs:
+            bundle = self._bundles.pop(run, None)
+            if run.ended:
+                continue
+            if self.tracing is not None:
+                self.tracing.received(run, self.name, time.time_ns())
+            if bundle is None:
+                self._listener.came(self._holdings.live[run].node, run)
+            elif bundle:
+                self._listener.came(self._holdings.live[run].node, *bundle)
+                bundle.clear()
+
+    def _came_too_late(self, run: LeasedRun, stream: LeaseStream) -> None:
+        """Answers the demand for a lease or a whole bundle, or the program would keep its slot for ever."""
+        bundle = self._bundles.pop(run, [run])
+        if bundle and all(one.ended for one in bundle):
+            bundle.clear()
+            self._listener.unused(stream.node, run.destination, 1)
+
+    def _check_leases(self) -> None:
+        super()._check_leases()
+        now = self._loop.time()
+        cut_off = {stream.address for stream in self._streams.values()
+                   if not stream.open and stream.closed_at and now - stream.closed_at > LET_GO_SECONDS}
+        if cut_off:
+            leader_of = self._router.watch.current.leader_of
+            for run in self._holdings.let_go(lambda shard: leader_of(shard) in cut_off):
+                run.lost()
+                self._listener.lost(run)
+
+    def _report_stale(self, run: LeasedRun, error: SpillwayError) -> None:
+        self._listener.lost(run)
+
+
+__all__ = ["Listener", "OnDemandConsumer"]

@@ -1,0 +1,260 @@
+"""Sends settlements to the leader of each lease's shard, in batches, until their outcome is certain.
+
+A settlement is retried across changes of leader until it is committed, found to be committed already, or refused. It never
+waits for credit. Settlements of one lease keep their order: one that ends the lease early waits until those before it are certain.
+"""
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+import grpc
+from spillway.client.errors import Closed, SpillwayError, StaleLease, from_item_error
+from spillway.client.leases import LeasedRun, Settlement
+from spillway.client.net import frames
+from spillway.client.net.connection import Channels
+from spillway.client.net.retry import Backoff
+from spillway.client.net.streams import Batch, BatchStream, check_answer
+from spillway.client.net.topology import Router, Topology
+from spillway.client.outcomes import ACK, DOWN, EXTEND, REJECT, RELEASE, RETRY, THROTTLED
+from spillway.contract.limits import FRAME_BYTES_SOFT_MAX, SETTLEMENTS_PER_REQUEST_MAX
+from spillway.v1 import message_pb2
+from spillway.v1 import queue_service_pb2 as pb
+
+log = logging.getLogger("spillway.client")
+
+METHOD = "/spillway.v1.QueueService/Ack"
+EAGER_REQUESTS_MAX = 2  # in flight, however small the next one is
+REQUESTS_MAX = 4
+LARGE_SETTLEMENTS = 256  # from this many on, one more request in flight is worth its cost
+RETRY_SECONDS_BASE = 0.02
+RETRY_SECONDS_CAP = 1.0
+_RETRIED = frozenset({message_pb2.ERROR_CODE_UNAVAILABLE, message_pb2.ERROR_CODE_RESOURCE_EXHAUSTED})
+
+
+class _Request(Batch):
+    __slots__ = ("settlements",)
+
+    def __init__(self, frame: bytes, settlements: list[Settlement]) -> None:
+        super().__init__(frame)
+        self.settlements = settlements
+
+
+class _Stream(BatchStream[_Request]):
+    """Sends settlements to one node over an Ack stream."""
+
+    def __init__(self, address: str, settler: Settler) -> None:
+        self.settler = settler
+        self.pending: deque[Settlement] = deque()
+        super().__init__(address, settler._router.health)
+
+    def channel(self) -> grpc.aio.Channel:
+        return self.settler._channels.get(self.address, "ack")
+
+    def reconnect(self) -> None:
+        self.settler._channels.replace(self.address, "ack")
+
+    def open(self) -> grpc.aio.StreamStreamCall[Any, Any]:
+        return self.channel().stream_stream(METHOD, None, pb.AckResponse.FromString)()
+
+    def token(self) -> str:
+        return self.settler._channels.token()
+
+    def fill(self) -> _Request | None:
+        pending = self.pending
+        in_flight = len(self.in_flight)
+        if not pending or (in_flight >= EAGER_REQUESTS_MAX and (
+                in_flight >= REQUESTS_MAX or len(pending) < LARGE_SETTLEMENTS)):
+            return None
+
+        settlements: list[Settlement] = []
+        pieces: list[bytes] = []
+        room = FRAME_BYTES_SOFT_MAX
+        encode = frames.settlement
+        while pending and len(settlements) < SETTLEMENTS_PER_REQUEST_MAX and room > 0:
+            one = pending.popleft()
+            run = one.run
+            outcome = one.outcome
+            if not run.send(outcome):
+                self.settler.hold(one)
+                continue
+            piece = encode(run.shard, run.fencing_token, one.sequence, outcome, one.delay, one.reason)
+            settlements.append(one)
+            pieces.append(piece)
+            room -= len(piece)
+        return _Request(b"".join(pieces), settlements) if settlements else None
+
+    def check(self, batch: _Request, response: pb.AckResponse) -> None:
+        check_answer(len(batch.settlements), len(response.results), response.errors)
+
+    def answered(self, batch: _Request, response: pb.AckResponse) -> None:
+        self.settler._answered(self, batch.settlements, response)
+
+    def broken(self, batches: list[_Request], error: SpillwayError, final: bool) -> None:
+        unanswered = [one for batch in batches for one in batch.settlements]
+        waiting = list(self.pending)
+        self.pending.clear()
+        self.settler._broken(self, unanswered, waiting, error, final)
+
+    def moved(self, batch: _Request) -> str:
+        return self.settler._router.moved({one.run.shard for one in batch.settlements}, self.address)
+
+
+class Settler:
+    """Settles the leases of one consumer. Calls `finished(settlement, error)` with every outcome."""
+
+    def __init__(self, router: Router, channels: Channels,
+                 finished: Callable[[Settlement, SpillwayError | None], None]) -> None:
+        self._router = router
+        self._channels = channels
+        self._finished = finished
+        self._loop = asyncio.get_running_loop()
+        self._streams: dict[str, _Stream] = {}
+        self._by_shard: dict[int, _Stream] = {}
+        self._retry: list[Settlement] = []  # to be sent again, in order
+        self._held: dict[LeasedRun, list[Settlement]] = {}  # wait until earlier settlements of their lease are certain
+        self._backoff = Backoff(RETRY_SECONDS_BASE, RETRY_SECONDS_CAP)
+        self._timer: asyncio.TimerHandle | None = None
+        self._drained: list[asyncio.Future[None]] = []
+        self._closed = False
+        self.unfinished = 0
+        router.watch.listen(self._topology_changed)
+
+    def submit(self, settlement: Settlement) -> None:
+        """Sends a settlement at once, or as soon as its shard can take it. Raises Closed."""
+        if self._closed:
+            raise Closed("the consumer is closed")
+        self.unfinished += 1
+        self._send(settlement)
+
+    def _send(self, settlement: Settlement) -> None:
+        shard = settlement.run.shard
+        stream = self._by_shard.get(shard)
+        if stream is None:
+            stream = self._by_shard[shard] = self._stream(self._router.route(shard))
+        stream.pending.append(settlement)
+        stream.wake()
+
+    def hold(self, settlement: Settlement) -> None:
+        """Holds a settlement back until those of its lease that are in flight are certain."""
+        self._held.setdefault(settlement.run, []).append(settlement)
+
+    def _unhold(self, run: LeasedRun) -> None:
+        for one in self._held.pop(run, ()):
+            self._send(one)
+
+    def _stream(self, address: str) -> _Stream:
+        stream = self._streams.get(address)
+        if stream is None:
+            stream = self._streams[address] = _Stream(address, self)
+        return stream
+
+    def _topology_changed(self, old: Topology, new: Topology) -> None:
+        self._by_shard.clear()
+        if self._timer is not None and old.leaders != new.leaders:
+            self._timer.cancel()
+            self._resend()
+
+    def _answered(self, stream: _Stream, settlements: list[Settlement], response: pb.AckResponse) -> None:
+        finished = self._finished
+        if not response.errors:
+            for one in settlements:
+                one.run.answered(one.outcome)
+                one.finish(None)
+                finished(one, None)
+                if self._held:
+                    self._unhold(one.run)
+            self.unfinished -= len(settlements)
+            self._backoff.reset()
+        else:
+            errors = {item.index: item for item in response.errors}
+            for i, one in enumerate(settlements):
+                item = errors.get(i)
+                if item is None:
+                    self._finish(one, None)
+                elif item.code in _RETRIED:
+                    self._retry.append(one)
+                else:
+                    self._finish(one, from_item_error(item))
+
+            if self._retry:
+                self._router.watch.suspect(stream.address, alive=True)  # another node may know a new leader
+                self._retry_later()
+
+        if not self.unfinished and self._drained:
+            self._tell_drained()
+
+    def _finish(self, one: Settlement, error: SpillwayError | None) -> None:
+        one.run.answered(one.outcome)
+        self.unfinished -= 1
+        one.finish(error)
+        self._finished(one, error)
+        self._unhold(one.run)
+
+    def _broken(self, stream: _Stream, unanswered: list[Settlement], waiting: list[Settlement], error: SpillwayError,
+                final: bool) -> None:
+        self._by_shard.clear()
+        self._router.watch.suspect(stream.address)
+        if final:
+            for one in unanswered:
+                self._finish(one, error)
+        else:
+            self._retry += unanswered
+        for one in waiting:
+            self._send(one)
+        self._retry_later()
+        self._tell_drained()
+
+    def _retry_later(self) -> None:
+        if self._retry and self._timer is None:
+            self._timer = self._loop.call_later(self._backoff.next(), self._resend)
+
+    def _resend(self) -> None:
+        self._timer = None
+        again, self._retry = self._retry, []
+        for one in again:
+            one.run.answered(one.outcome)
+            self._send(one)
+
+    def _tell_drained(self) -> None:
+        if not self.unfinished:
+            for waiter in self._drained:
+                if not waiter.done():
+                    waiter.set_result(None)
+            self._drained.clear()
+
+    async def drained(self) -> None:
+        """Waits until the outcome of every submitted settlement is certain."""
+        if self.unfinished:
+            waiter: asyncio.Future[None] = self._loop.create_future()
+            self._drained.append(waiter)
+            await waiter
+
+    async def close(self) -> None:
+        """Ends the streams. Settlements without an outcome fail with Closed, though they may be committed."""
+        self._closed = True
+        self._router.watch.forget(self._topology_changed)
+        if self._timer is not None:
+            self._timer.cancel()
+        streams = list(self._streams.values())
+        try:
+            await asyncio.gather(*(stream.close() for stream in streams))
+        finally:  # also if it is cancelled, or those who wait for an outcome would wait for ever
+            self._fail_rest(streams)
+
+    def _fail_rest(self, streams: list[_Stream]) -> None:
+        left = list(self._retry)
+        for stream in streams:
+            left += [one for batch in stream.in_flight for one in batch.settlements]
+            left += stream.pending
+        left += [one for held in self._held.values() for one in held]
+        for one in left:
+            one.finish(Closed("the consumer was closed before the settlement was certain"))
+        self.unfinished = 0
+        self._tell_drained()
+
+
+__all__ = ["ACK", "DOWN", "EXTEND", "REJECT", "RELEASE", "RETRY", "THROTTLED", "Settlement", "Settler", "StaleLease"]

@@ -1,0 +1,52 @@
+"""Makes the tables of a policy file from destinations and routes. `policy_file` reads them."""
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable, Mapping
+from dataclasses import fields, is_dataclass
+from typing import Any
+
+from spillway.client.files.policy_defaults import DEFAULT_HTTP, DEFAULT_POLICY, filled
+from spillway.client.model import Destination, Route, RouteTarget, Tenant
+
+
+def as_tables(destinations: Iterable[Destination], routes: Iterable[Route]) -> dict[str, list[dict[str, Any]]]:
+    """Returns what a file must say so that `apply` creates the same destinations and routes. Defaults are left out."""
+    found = {"destination": [_destination(one) for one in destinations], "route": [_route(one) for one in routes]}
+    return {kind: tables for kind, tables in found.items() if tables}
+
+
+def _destination(one: Destination) -> dict[str, Any]:
+    one = filled(one)
+    table = {"name": one.name, **_table(one.policy, DEFAULT_POLICY)}
+    if one.http is not None:
+        table["http"] = _table(one.http, DEFAULT_HTTP)
+    return table
+
+
+def tenant_table(one: Tenant) -> dict[str, Any]:
+    """Returns what a file must say so that `tenant apply` stores the same settings."""
+    table = {"name": one.name, **_table(one, Tenant(one.name))}
+    table.update(table.pop("policy", {}))
+    return table
+
+
+def _route(one: Route) -> dict[str, Any]:
+    window = {} if one.dedup_window is None else {"dedup_window": one.dedup_window}
+    return {"source": one.source, **window, "targets": [_table(target, RouteTarget("")) for target in one.targets]}
+
+
+def _table(value: Any, default: Any) -> dict[str, Any]:
+    """Returns the fields of a dataclass that differ from those of `default`."""
+    return {field.name: _plain(own) for field in fields(value)
+            if (own := getattr(value, field.name)) is not None and own != getattr(default, field.name)}
+
+
+def _plain(value: Any) -> Any:
+    if is_dataclass(value) and not isinstance(value, type):
+        return _table(value, type(value)())
+    if isinstance(value, enum.Enum):
+        return value.name.lower()
+    if isinstance(value, Mapping):
+        return {name: _plain(one) for name, one in value.items()}
+    return list(value) if isinstance(value, tuple) else value

@@ -1,0 +1,361 @@
+"""Reads destinations and routes from TOML or JSON files, for `spillway destination apply -f` and `spillway route apply -f`.
+
+A file has a table `[[destination]]` or `[[route]]` for each, or is one of these tables itself. Keys are the names of the fields of
+`Destination`, with those of its policy beside `name` and `http`. Keys that are left out take the broker's defaults. docs/policies.md
+describes all of them.
+"""
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Mapping
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+from spillway.client.admin.convert import STATUS_OUTCOMES
+from spillway.client.endpoints import Batch, Certificates, Endpoint, OAuth2
+from spillway.client.errors import InvalidArgument
+from spillway.client.files.policy_json import from_protobuf
+from spillway.client.files.policy_text import JsonObject, read_tables
+from spillway.client.model import Destination, HttpTarget, Route, RouteTarget, Tenant
+from spillway.client.policy import CLASSES, DeliveryPolicy, NackPolicy, TenantPolicy
+from spillway.contract.policy import BYTES, COUNT, FIELDS, NACK_POLICY, NUMBER, SECONDS, SWITCH, TENANTS
+
+_NUMBER_MAX = 1e30  # beyond every limit, but small enough that sums and products stay finite
+_UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86_400}
+_UNIT_BYTES = {"": 1, "b": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9, "tb": 10**12,
+               "kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30, "tib": 1 << 40}
+_SECRET_PATH = re.compile(r"(?:^|\.)http(?:$|\.(?:url|headers|signing_secrets|secrets|oauth2|tls)\b)")
+_HARMLESS_CHARACTERS = 5  # with quotes; too short for a secret
+_SWITCHES = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
+_KINDS = {str: "string", int: "number", float: "number", list: "list", dict: "table"}
+
+Parse = Callable[[str, Any], Any]  # (path, value in the file) -> value of a field; raises InvalidArgument naming the path
+
+
+# Single values
+
+
+class Cell(str):
+    """The text in a cell of a spreadsheet. Its key says whether it is a string, a number, a switch or a list."""
+
+    __slots__ = ()
+
+    def read_as(self, kind: type | tuple[type, ...]) -> Any:
+        """Returns the value of that type, or the text if it is none."""
+        if kind is bool:
+            return _SWITCHES.get(self.lower(), str(self))
+        if kind is not str and re.fullmatch(r"-?\d{1,30}(?:\.\d+)?(?:[eE][-+]?\d{1,2})?", self, re.ASCII):
+            return int(float(self)) if float(self).is_integer() else float(self)
+        return str(self)
+
+
+def parse_duration(value: str | float) -> float:
+    """Returns the seconds of "30s", "1h30m", "250ms", "7d" or a number of seconds. Raises ValueError saying what is wrong."""
+    if isinstance(value, bool) or not isinstance(value, str | int | float):
+        raise ValueError(f"{value!r} is not a duration, such as \"30s\", \"5m\", \"1h\", \"7d\" or a number of seconds")
+    if isinstance(value, int | float):
+        return _finite(value)
+    if re.fullmatch(r"\s*\d+(?:\.\d+)?\s*", value, re.ASCII):
+        return _finite(value)
+    if len(value) > 100 or not re.fullmatch(r"\s*(?:\d+(?:\.\d+)?\s*(?:ms|[smhd])\s*)+", value, re.ASCII):
+        raise ValueError(f"{value!r} is not a duration, such as \"30s\", \"5m\", \"1h\", \"7d\" or a number of seconds")
+    parts = re.findall(r"(\d+(?:\.\d+)?)\s*(ms|[smhd])\s*", value, re.ASCII)
+    return round(sum(_finite(number) * _UNIT_SECONDS[unit] for number, unit in parts), 6)
+
+
+def parse_size(value: str | int) -> int:
+    """Returns the bytes of "10MiB", "1.5 GB" or a number of bytes. Raises ValueError saying what is wrong."""
+    parts = None
+    if isinstance(value, int) and not isinstance(value, bool):
+        return value
+    if isinstance(value, str):
+        parts = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([A-Za-z]*)\s*", value, re.ASCII)
+    if parts is None or parts[2].lower() not in _UNIT_BYTES:
+        raise ValueError(f"{value!r} is not a size, such as \"10MiB\", \"1GB\" or a number of bytes")
+    _finite(parts[1])
+    return round(Decimal(parts[1]) * _UNIT_BYTES[parts[2].lower()])
+
+
+def _finite(value: str | float) -> float:
+    try:
+        found = float(value)
+    except OverflowError:
+        found = math.inf
+    if not abs(found) < _NUMBER_MAX:
+        raise ValueError(f"{str(value)[:20]} is too large, or not a number")
+    return found
+
+
+def _with(parse: Callable[[Any], Any]) -> Parse:
+    """Turns ValueErrors of a function into InvalidArguments that name the path."""
+    def parsed(path: str, value: Any) -> Any:
+        try:
+            return parse(value)
+        except ValueError as error:
+            raise InvalidArgument(path, str(error)) from None
+
+    return parsed
+
+
+def _typed(kind: type | tuple[type, ...], what: str) -> Parse:
+    """Accepts only values of a type. `what` names the type in errors."""
+    def parsed(path: str, value: Any) -> Any:
+        if isinstance(value, Cell):
+            value = value.read_as(kind)
+        if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
+            raise _wrong_type(path, value, what)
+        return value
+
+    return parsed
+
+
+def _wrong_type(path: str, value: Any, what: str) -> InvalidArgument:
+    """Returns the error for a value of the wrong type. It does not repeat a value that may be a secret, or contain one."""
+    shown = repr(value)
+    if len(shown) > _HARMLESS_CHARACTERS and (isinstance(value, list | Mapping) or _SECRET_PATH.search(path)):
+        shown = f"the {_KINDS.get(type(value), 'value')}"
+    return InvalidArgument(path, f"{shown} is not {what}")
+
+
+def _number(path: str, value: Any) -> float:
+    number = _typed((int, float), "a number")(path, value)
+    try:
+        return _finite(number)
+    except ValueError as error:
+        raise InvalidArgument(path, str(error)) from None
+
+
+def _concurrency(path: str, value: Any) -> int | str:
+    return "auto" if value == "auto" else _whole(path, value, 'a whole number or "auto"')
+
+
+def _whole(path: str, value: Any, wanted: str = "a whole number") -> int:
+    if isinstance(value, float) and value.is_integer():
+        return int(value)  # some programs write every number in JSON as a float
+    found: int = _typed(int, wanted)(path, value)
+    return found
+
+
+def _nack(path: str, value: Any) -> NackPolicy:
+    if not isinstance(value, str) or value.upper() not in NackPolicy.__members__:
+        raise InvalidArgument(path, f'{value!r} is not "block", "block_until" or "skip"')
+    return NackPolicy[value.upper()]
+
+
+def _statuses(path: str, value: Any) -> dict[str, str]:
+    """Returns statuses and outcomes as the broker spells them. A file may also say "5XX" and "dead-letter"."""
+    found = {}
+    for status, outcome in _mapping(_text)(path, value).items():
+        name = outcome.lower().replace("-", "_")
+        if name not in STATUS_OUTCOMES:
+            raise InvalidArgument(f"{path}.{_key(status)}", f"{outcome!r} is none of {', '.join(map(repr, STATUS_OUTCOMES))}")
+        found[status.lower()] = name
+    return found
+
+
+def _texts(path: str, value: Any) -> tuple[str, ...]:
+    if isinstance(value, Cell):
+        return tuple(value.split())
+    if not isinstance(value, list):
+        raise _wrong_type(path, value, "a list")
+    return tuple(_text(f"{path}[{i}]", one) for i, one in enumerate(value))
+
+
+def _mapping(parse: Parse) -> Parse:
+    """Parses a table whose keys are free and whose values are all of one kind."""
+    def parsed(path: str, value: Any) -> dict[str, Any]:
+        return {name: parse(f"{path}.{_key(name)}", one) for name, one in _table(path, value).items()}
+
+    return parsed
+
+
+def _table(path: str, value: Any) -> Mapping[str, Any]:
+    if not isinstance(value, Mapping):
+        raise _wrong_type(path, value, "a table")
+    return value
+
+
+def _struct(kind: Callable[..., Any], keys: Mapping[str, Parse], required: tuple[str, ...] = ()) -> Parse:
+    """Parses a table with known keys, and makes a `kind` of it."""
+    def parsed(path: str, value: Any) -> Any:
+        return kind(**_fields(path, _table(path, value), keys, required))
+
+    return parsed
+
+
+def _fields(path: str, table: Mapping[str, Any], keys: Mapping[str, Parse], required: tuple[str, ...] = ()) -> dict[str, Any]:
+    for name in table:
+        if name not in keys:
+            raise InvalidArgument(_join(path, name), f"not known; known are {', '.join(sorted(keys))}")
+    for name in required:
+        if name not in table:
+            raise InvalidArgument(_join(path, name), "missing")
+    return {name: keys[name](_join(path, name), value) for name, value in table.items()}
+
+
+def _join(path: str, name: str) -> str:
+    return f"{path}.{_key(name)}" if path else _key(name)
+
+
+def _key(name: str) -> str:
+    """Quotes a key as TOML does, if it needs quotes."""
+    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name, re.ASCII) else '"' + name.replace("\\", "\\\\").replace('"', '\\"') + '"'
+
+
+_duration, _size = _with(parse_duration), _with(parse_size)
+_flag, _text = _typed(bool, "true or false"), _typed(str, "a string")
+_PARSERS: dict[str, Parse] = {COUNT: _whole, BYTES: _size, NUMBER: _number, SECONDS: _duration, SWITCH: _flag, NACK_POLICY: _nack}
+
+
+def _policy_keys(kind: str) -> dict[str, Parse]:
+    """Returns how to parse each key of a policy, or of a part of one."""
+    return {field.name: _mapping(_part("TenantPolicy")) if field.kind == TENANTS else _PARSERS.get(field.kind) or _part(field.kind)
+            for field in FIELDS[kind]}
+
+
+def _part(kind: str) -> Parse:
+    return _struct(CLASSES[kind], _policy_keys(kind))
+
+
+def _http(path: str, value: Any) -> HttpTarget:
+    table = _table(path, value)
+    return HttpTarget(**_fields(path, table, _HTTP, () if table.get("url_per_tenant") else ("url",)))
+
+
+_ENDPOINT: dict[str, Parse] = {
+    "url": _text, "headers": _mapping(_text), "signing_secrets": _texts, "secrets": _mapping(_text),
+    "oauth2": _struct(OAuth2, {"token_url": _text, "client_id": _text, "client_secret": _text, "parameters": _mapping(_text),
+                               "credentials_in_body": _flag}, ("token_url", "client_id")),
+    "tls": _struct(Certificates, {"certificate": _text, "key": _text, "ca": _text})}
+_HTTP: dict[str, Parse] = {
+    **_ENDPOINT, "timeout": _duration, "concurrency_max": _concurrency, "allow_private_addresses": _flag, "redirects_max": _whole,
+    "statuses": _statuses, "content_type": _text, "method": lambda path, value: _text(path, value).upper(), "url_per_tenant": _flag,
+    "withhold_from_tenants": _texts,
+    "batch": _struct(Batch, {"messages_max": _whole, "bytes_max": _size, "wait": _duration, "lines": _flag, "wrapper": _text,
+                             "envelope": _flag, "partial": _flag, "failed": _text, "failed_item": _text})}
+_DESTINATION: dict[str, Parse] = {"name": _text, "http": _http, **_policy_keys("DeliveryPolicy")}
+_TENANT: dict[str, Parse] = {"name": _text, "http": _struct(Endpoint, _ENDPOINT), "disabled": _flag, "filter": _text,
+                             **_policy_keys("TenantPolicy")}
+_TARGET = _struct(RouteTarget, {"destination": _text, "filter": _text, "skip_over_budget": _flag}, ("destination",))
+
+
+def _targets(path: str, value: Any) -> tuple[RouteTarget, ...]:
+    if not isinstance(value, list):
+        raise InvalidArgument(path, f"{value!r} is not a list of names or tables")
+    return tuple(RouteTarget(one) if isinstance(one, str) else _TARGET(f"{path}[{i}]", one) for i, one in enumerate(value))
+
+
+_ROUTE: dict[str, Parse] = {"source": _text, "targets": _targets, "dedup_window": _duration}
+
+
+# Files
+
+
+def load_destinations(path: Path, tables: Any = None) -> dict[str, Destination]:
+    """Returns the destinations of a file by the paths of their tables, such as "destination[2]".
+
+    `tables` is what `read_tables` returned for the file, if that was called before. Raises InvalidArgument naming the file and the key; two
+    destinations with the same name are an error, too.
+    """
+    found = {where: _checked(path, "destination", where, table) for where, table in _tables(path, "destination", tables).items()}
+    _unique(path, {where: one.name for where, one in found.items()}, "name")
+    return found
+
+
+def load_routes(path: Path, tables: Any = None) -> dict[str, Route]:
+    """Returns the routes of a file, as `load_destinations` does. Sources must be unique."""
+    found = {where: _checked(path, "route", where, table) for where, table in _tables(path, "route", tables).items()}
+    _unique(path, {where: one.source for where, one in found.items()}, "source")
+    return found
+
+
+def parse_tenant(table: Any) -> Tenant:
+    """Returns the tenant that a table describes. Raises InvalidArgument naming the key."""
+    found: Tenant = _parsed("tenant", "", _table("", table))
+    return found
+
+
+def _parsed(kind: str, where: str, table: Mapping[str, Any]) -> Any:
+    """Returns the destination, route or tenant of a table. In JSON, it may also be as `show -o json` or protobuf writes it."""
+    make = {"destination": _destination, "route": _route, "tenant": _tenant}[kind]
+    if not isinstance(table, JsonObject):
+        return make(where, table)
+    flat = {name: value for name, value in table.items() if name != "etag"}
+    if isinstance(flat.get("policy"), Mapping):
+        flat.update(flat.pop("policy"))
+    try:
+        return make(where, flat)
+    except InvalidArgument:
+        if (found := from_protobuf(kind, where, table)) is None:
+            raise
+        return found
+
+
+def _destination(where: str, table: Mapping[str, Any]) -> Destination:
+    given = _fields(where, table, _DESTINATION, ("name",))
+    name, http = given.pop("name"), given.pop("http", None)
+    return Destination(name, DeliveryPolicy(**given), http)
+
+
+def _route(where: str, table: Mapping[str, Any]) -> Route:
+    return Route(**_fields(where, table, _ROUTE, ("source", "targets")))
+
+
+def _tenant(where: str, table: Mapping[str, Any]) -> Tenant:
+    given = _fields(where, table, _TENANT, ("name",))
+    policy = {field.name: given.pop(field.name) for field in FIELDS["TenantPolicy"] if field.name in given}
+    return Tenant(**given, policy=TenantPolicy(**policy) if policy else None)
+
+
+def other_tables(path: Path, kind: str, tables: Any = None) -> bool:
+    """Returns whether a file also has tables of the other kind."""
+    return not {"destination", "route"}.isdisjoint(set(tables or read_tables(path)) - {kind})
+
+
+def only_other_tables(kind: str, tables: Any) -> bool:
+    """Returns whether all tables of a file are of the other kind, as in the export of a cluster without routes."""
+    other, own_key, other_key = ("route", "name", "source") if kind == "destination" else ("destination", "source", "name")
+    if not tables.keys() <= {kind, other}:  # the whole file is one table
+        return other_key in tables and own_key not in tables and kind not in tables
+    return isinstance(tables.get(other), list) and tables.get(kind, []) == []
+
+
+def in_file(path: Path, where: str, error: InvalidArgument) -> InvalidArgument:
+    """Returns a broker's error with the place in the file instead of the field of the request."""
+    field = re.sub(r"^(destination|route)(\.|$)", "", error.field).removeprefix("policy.")
+    place = ".".join(part for part in (where, field) if part)
+    return InvalidArgument(f"{path}: {place}" if place else str(path), error.description)
+
+
+def _tables(path: Path, kind: str, found: Any = None) -> dict[str, Mapping[str, Any]]:
+    """Returns the tables of one kind by their paths; the path is "" if the whole file is one."""
+    found = found or read_tables(path)
+    if not found:
+        raise InvalidArgument(str(path), "the file is empty")
+    if not {"destination", "route"} & set(found):
+        return {"": found}
+    for name in set(found) - {"destination", "route"}:
+        raise InvalidArgument(f"{path}: {_key(name)}", "not known; a file has only [[destination]] and [[route]]")
+    tables = found.get(kind, [])
+    if not isinstance(tables, list) or not all(isinstance(one, Mapping) for one in tables):
+        raise InvalidArgument(f"{path}: {kind}", f"it must be tables: [[{kind}]]")
+    if not tables:
+        raise InvalidArgument(str(path), f"there is no [[{kind}]] in it")
+    return {f"{kind}[{i}]": one for i, one in enumerate(tables)}
+
+
+def _checked(path: Path, kind: str, where: str, table: Mapping[str, Any]) -> Any:
+    try:
+        return _parsed(kind, where, table)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{path}: {error.field}", error.description) from None
+
+
+def _unique(path: Path, names: Mapping[str, str], key: str) -> None:
+    first: dict[str, str] = {}
+    for where, name in names.items():
+        if name in first:
+            raise InvalidArgument(f"{path}: {where}.{key}", f"{first[name]} is called {name!r}, too")
+        first[name] = where

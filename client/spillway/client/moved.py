@@ -1,0 +1,63 @@
+"""Lets programs import the modules of `spillway.client` by the paths that they had in 0.4 and before.
+
+Paths that the manual and the examples used are files of their own, so type checkers find them, too.
+"""
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+# Former package, present package, modules. "a>b": module a is now called b.
+_MOVES = (
+    ("client", "cli", "commands plugins"),
+    ("client", "client", "clocks>lease_clock"),
+    ("client", "client.admin", "admin_tenants>tenants admin_wire>convert backup calls cluster many>chunked older>before_0_4"),
+    ("client", "client.consumer", "lease_streams on_demand settlements"),
+    ("client", "client.files", "policy_defaults policy_export policy_file policy_text"),
+    ("client", "client.net", "addresses connection retry security streams topology wire>frames"),
+    ("client", "client.producer", "sequencing"),
+    ("client", "client.programs", "connecting contexts exit_codes servers"),
+    ("client.commands", "cli.commands", "applied>destinations_apply backup cluster cluster_status completion contexts dead_letters "
+                                        "destinations export find history messages operations plugin_help queues routes status stuck "
+                                        "tenant_settings tenants tokens"),
+    ("client.commands", "cli.commands.bench", "bench>command histogram loads"),
+    ("client.commands", "cli.commands.check", "check>command health monitors>formats"),
+    ("client.commands", "cli.commands.top", "sorting top>command top_print>plain top_screen>screen traffic>rates traffic_tables>rows"),
+    ("client.commands", "cli.frame", "headings reach>preflight running"),
+    ("client.commands", "cli.input", "reading>files records sending>resume spreadsheet>csv_rows tenant_file"),
+    ("client.commands", "cli.options", "arguments options>shared policy_options>policy_fields"),
+    ("client.commands", "cli.output", "json_values listing>long_lists live>terminal phrases>formatting printing progress tables"),
+    ("client.dispatcher", "dispatcher", "program source"),
+    ("client.dispatcher", "dispatcher.engine", "attempts batch batching>batch_courier counts courier destinations pace patterns slots "
+                                               "stand_in>fallback_consumers totals turns>loop_load"),
+    ("client.dispatcher", "dispatcher.http", "addresses answer>result batch_answer>batch_response callers echo>excerpt excerpt headers "
+                                             "oauth outcome>statuses secrets sender signing waiting>retry_after"),
+    ("client.dispatcher", "dispatcher.http1", "connecting>dial connection connections>pool endpoint>url proxy resolver response "
+                                              "ticks>timeouts"),
+    ("client.dispatcher", "dispatcher.monitor", "metrics probes reports>status_log status>probes"),
+    ("client.web", "web", "application files nodes program refusals>errors"),
+    ("client.web", "web.api", "administration>admin joining>coalescing json_form messages receiving>receive_sharing recent>response_cache "
+                              "records shapes>shape_errors"),
+    ("client.web", "web.guards", "bodies requests"),
+    ("client.web", "web.incoming", "hook_file hooks segment>segment_api senders>signatures"),
+)
+_PRESENT = {f"spillway.{former}.{name.partition('>')[0]}": f"spillway.{present}.{name.rpartition('>')[2]}"
+            for former, present, names in _MOVES for name in names.split()} | {"spillway.client.web": "spillway.web"}
+
+
+class FormerPaths:
+    """Finds and loads modules for Python's import system. A former path gives the very module of the present one."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        """See importlib.abc.MetaPathFinder."""
+        return ModuleSpec(name, self) if name in _PRESENT else None  # type: ignore[arg-type]  # importlib.abc is slow to import
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """See importlib.abc.Loader."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        """See importlib.abc.Loader."""
+        sys.modules[module.__name__] = import_module(_PRESENT[module.__name__])

@@ -1,0 +1,1 @@
+"""Reaches the nodes: channels, TLS and tokens, leaders, streams and retries."""

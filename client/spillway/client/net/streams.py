@@ -1,0 +1,192 @@
+"""Sends batches over a stream that answers them in order: what Produce and Ack have in common.
+
+One task writes and one reads, with at most a few requests in flight. A stream that breaks or hangs gives back the batches that
+were not answered. Subclasses decide what to send, and what to do with answers.
+"""
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from typing import Any, Generic, TypeVar
+
+import grpc
+from spillway.client.errors import InternalError, SpillwayError, Unavailable, from_rpc_error
+from spillway.client.net.connection import Health, answers
+from spillway.client.net.retry import is_final
+from spillway.contract.in_flight import WATCH_SECONDS, InFlight
+from spillway.v1.message_pb2 import ItemError
+
+log = logging.getLogger("spillway.client")
+
+SILENCE_SECONDS_MAX = 5.0  # without an answer; then the node is asked whether it is alive, as it may just be busy
+QUESTION_SECONDS_MAX = 5.0  # for its reply; not less, because requests that are sent again add to a busy node's load
+ANSWER_SECONDS_MAX = 300.0  # for the answer to a request, even from a node that is alive
+
+
+class Batch:
+    """Holds one request. Subclasses add what it carries."""
+
+    __slots__ = ("frame",)
+
+    def __init__(self, frame: bytes) -> None:
+        self.frame = frame
+
+
+B = TypeVar("B", bound=Batch)
+
+
+class BatchStream(Generic[B]):
+    """Keeps one stream to one node going while there is work."""
+
+    def __init__(self, address: str, health: Health) -> None:
+        self.address = address
+        self.health = health
+        self.in_flight: InFlight[B] = InFlight(ANSWER_SECONDS_MAX)
+        self._work = asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self._task = asyncio.create_task(self._run(), name=f"spillway {type(self).__name__} {address}")
+
+    # To be provided
+
+    def channel(self) -> grpc.aio.Channel:
+        """Returns the channel that carries the call."""
+        raise NotImplementedError
+
+    def reconnect(self) -> None:
+        """Makes the next call use a new connection."""
+        raise NotImplementedError
+
+    def open(self) -> grpc.aio.StreamStreamCall[Any, Any]:
+        """Opens the call."""
+        raise NotImplementedError
+
+    def token(self) -> str:
+        """Returns the token that a call opened now carries."""
+        raise NotImplementedError
+
+    def fill(self) -> B | None:
+        """Returns the next request, or None if there is nothing to send now. `wake` makes the stream ask again."""
+        raise NotImplementedError
+
+    def check(self, batch: B, response: Any) -> None:
+        """Raises InternalError unless the response fits the batch. Changes nothing."""
+        raise NotImplementedError
+
+    def answered(self, batch: B, response: Any) -> None:
+        """Handles the answer to the oldest batch in flight."""
+        raise NotImplementedError
+
+    def broken(self, batches: list[B], error: SpillwayError, final: bool) -> None:
+        """Handles the end of the stream, which left `batches` unanswered. `final`: it would end the same way on any node."""
+        raise NotImplementedError
+
+    def moved(self, batch: B) -> str:
+        """Tells which other node is known to lead a shard that the batch is for; see `Router.moved`."""
+        raise NotImplementedError
+
+    # For the owner
+
+    def wake(self) -> None:
+        """Makes the stream check whether there is something to send."""
+        self._work.set()
+
+    def close(self) -> asyncio.Future[Any]:
+        """Ends the stream, even if the caller is cancelled while it awaits the result. What is in flight stays unanswered."""
+        self._task.cancel()
+        return asyncio.gather(self._task, return_exceptions=True)
+
+    # Inner
+
+    async def _run(self) -> None:
+        while True:
+            await self._work.wait()
+            try:
+                error, final = await self._serve()
+            except Exception as bug:  # uncaught, it would leave callers waiting forever
+                log.exception("bug in the stream to %s", self.address)
+                error, final = InternalError(f"{type(bug).__name__}: {bug}"), True
+            batches = self.in_flight.take_all()
+            wait = self.health.failed(self.address)
+            self.broken(batches, error, final)
+            await asyncio.sleep(wait)
+
+    async def _serve(self) -> tuple[SpillwayError, bool]:
+        """Runs one call until it ends. Returns why it ended, and whether it would end the same way on any node."""
+        token = self.token()
+        call = self.open()
+        reader = asyncio.create_task(self._read(call))
+        writer = asyncio.create_task(self._write(call))
+        question: asyncio.Task[bool] | None = None
+
+        try:
+            while True:
+                waiting = (reader, writer) if question is None else (reader, writer, question)
+                await asyncio.wait(waiting, timeout=WATCH_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+                if reader.done() or writer.done():
+                    break
+
+                if question is not None and question.done():
+                    alive, question = question.result(), None
+                    if not alive:
+                        self.reconnect()
+                        return Unavailable(f"{self.address} does not answer"), False
+                now = self._loop.time()
+                if reason := self.in_flight.given_up(now, self.moved):
+                    return Unavailable(f"{self.address} {reason}"), False
+                if question is None and self.in_flight.silence(now) > SILENCE_SECONDS_MAX:
+                    question = asyncio.create_task(self._alive())
+        finally:
+            call.cancel()
+            reader.cancel()
+            writer.cancel()
+            if question is not None:
+                question.cancel()
+            ended = await asyncio.gather(reader, writer, return_exceptions=True)
+
+        for result in ended:
+            if isinstance(result, grpc.aio.AioRpcError):
+                return from_rpc_error(result), is_final(result.code()) and self.token() == token  # a new one may work
+        for result in ended:
+            if isinstance(result, InternalError):
+                return result, True
+            if isinstance(result, Exception) and not isinstance(result, asyncio.InvalidStateError):
+                raise result  # a bug
+        return Unavailable(f"{self.address} ended the stream"), False
+
+    async def _alive(self) -> bool:
+        alive = await answers(self.channel(), QUESTION_SECONDS_MAX)
+        if alive:
+            self.in_flight.heard(self._loop.time())
+        return alive
+
+    async def _write(self, call: grpc.aio.StreamStreamCall[Any, Any]) -> None:
+        work = self._work
+        while True:
+            batch = self.fill()
+            if batch is None:
+                work.clear()
+                await work.wait()
+                continue
+            self.in_flight.sent(batch, self._loop.time())
+            await call.write(batch.frame)
+
+    async def _read(self, call: grpc.aio.StreamStreamCall[Any, Any]) -> None:
+        in_flight = self.in_flight
+        while True:
+            response = await call.read()
+            if response is grpc.aio.EOF:
+                return
+            self.health.worked(self.address)
+            in_flight.heard(self._loop.time())
+            if not in_flight:
+                raise InternalError(f"{self.address} answered what it was not asked")
+            self.check(in_flight.oldest, response)
+            self.answered(in_flight.take_oldest(), response)
+            self._work.set()
+
+
+def check_answer(asked: int, answered: int, errors: Sequence[ItemError]) -> None:
+    """Raises InternalError unless an answer has one result for each item that was asked for."""
+    if answered != asked or any(error.index >= asked for error in errors):
+        raise InternalError(f"the broker answered {answered} items, and refused {len(errors)}, of a request of {asked}")

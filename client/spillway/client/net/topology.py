@@ -1,0 +1,288 @@
+"""Tracks which node leads which shard.
+
+`Topology` and `merged` are pure. The watch moves to another node when its stream breaks. When a leader does not answer, it
+asks other nodes at once, because the node that it watches may be the one that hangs.
+"""
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+
+import grpc
+from spillway.client.errors import InternalError, SpillwayError, Unavailable, from_rpc_error, said
+from spillway.client.net.connection import Channels, Health
+from spillway.client.net.retry import Backoff, is_final
+from spillway.contract.limits import SHARDS_MAX
+from spillway.contract.processes import node_of
+from spillway.v1 import cluster_service_pb2 as pb
+from spillway.v1 import cluster_service_pb2_grpc as rpc
+
+log = logging.getLogger("spillway.client")
+
+REFRESH_SECONDS_MIN = 0.1  # between questions to other nodes after failures
+ASK_SECONDS_MAX = 1.0
+FIRST_SECONDS_MAX = 5.0  # for a node to send its first topology; it may hang, or not have joined yet
+FOREIGN_MAX = 100  # other clusters that are logged
+
+
+@dataclass(frozen=True, slots=True)
+class Topology:
+    """Describes the cluster as last heard. Tuples with an item for each shard begin with shard 1."""
+
+    cluster: str = ""
+    shard_count: int = 0  # 0: nothing is known yet
+    nodes: dict[str, str] = field(default_factory=dict)  # id -> host:port
+    leaders: tuple[str, ...] = ()  # node ids; "": none known
+    terms: tuple[int, ...] = ()
+    replicas: tuple[tuple[str, ...], ...] = ()
+    cluster_id: str = ""  # its identity, as several clusters may have the same name; "": not known
+
+    def leader_of(self, shard: int) -> str | None:
+        """Returns the address of the node that leads a shard, or None if it is not known."""
+        return self.nodes.get(self.leaders[shard - 1]) if 1 <= shard <= len(self.leaders) else None
+
+    def leads(self, node: str) -> frozenset[int]:
+        """Returns the shards that a node leads."""
+        return frozenset(i for i, leader in enumerate(self.leaders, 1) if leader == node)
+
+    @property
+    def ready(self) -> bool:
+        """Whether every shard has a leader."""
+        return self.shard_count > 0 and all(leader in self.nodes for leader in self.leaders)
+
+
+def is_foreign(known: Topology, heard: pb.Topology) -> bool:
+    """Returns whether a node belongs to another cluster than the known one. A cluster restored from the known one's backup does not
+    count. A foreign node can have the name of the known cluster and the address of one of its nodes: if that node lost its disk, and
+    was started as the first node of a new cluster."""
+    ids = ("", heard.cluster_id, *heard.former_ids)
+    return bool(heard.cluster_id) and known.cluster_id not in ids
+
+
+def merged(old: Topology, heard: pb.Topology) -> Topology:
+    """Returns the topology that is known after a node said `heard`: its view, except for shards of which a later term is known already.
+    Ignores nodes of another cluster. Raises InternalError for more shards than a cluster can have."""
+    if is_foreign(old, heard):
+        return old
+    count = heard.shard_count
+    if count > SHARDS_MAX:
+        raise InternalError(f"a node says that there are {count} shards; there can be {SHARDS_MAX}")
+
+    leaders = [""] * count
+    terms = [0] * count
+    replicas: list[tuple[str, ...]] = [()] * count
+    for shard in heard.shards:
+        if 1 <= shard.shard <= count:
+            leaders[shard.shard - 1] = shard.leader
+            terms[shard.shard - 1] = shard.term
+            replicas[shard.shard - 1] = tuple(shard.replicas)
+    nodes = {node.id: node.address for node in heard.nodes}
+
+    if old.cluster == heard.cluster and old.shard_count == count:
+        for i, term in enumerate(old.terms):
+            if term > terms[i] and old.leaders[i] in nodes:
+                leaders[i], terms[i] = old.leaders[i], term
+            elif term == terms[i] and not leaders[i]:
+                leaders[i] = old.leaders[i]  # the node has not heard from the shard's leader yet
+    return Topology(heard.cluster, count, nodes, tuple(leaders), tuple(terms), tuple(replicas), heard.cluster_id or old.cluster_id)
+
+
+class TopologyWatch:
+    """Keeps `current` up to date. Call `start` in the event loop that it shall run in."""
+
+    def __init__(self, seeds: Sequence[str], channels: Channels, health: Health) -> None:
+        self.current = Topology()
+        self._seeds = tuple(seeds)
+        self._channels = channels
+        self._health = health
+        self._listeners: list[Callable[[Topology, Topology], None]] = []
+        self._changed = asyncio.Event()
+        self._watched = ""
+        self._call: grpc.aio.UnaryStreamCall[pb.WatchTopologyRequest, pb.WatchTopologyResponse] | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._refresh: asyncio.Task[None] | None = None
+        self._refreshed = 0.0
+        self._turn = 0
+        self.reason = ""  # why the node that was asked last did not answer; empty if it did
+        self._refused: SpillwayError | None = None  # why nodes refuse this client
+        self._foreign: set[str] = set()  # identities of other clusters whose nodes answered
+
+    def start(self) -> None:
+        """Starts watching."""
+        self._task = asyncio.create_task(self._run(), name="spillway topology")
+
+    async def close(self) -> None:
+        """Stops watching."""
+        tasks = [task for task in (self._task, self._refresh) if task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def listen(self, listener: Callable[[Topology, Topology], None]) -> None:
+        """Calls `listener(old, new)` after every change."""
+        self._listeners.append(listener)
+
+    def forget(self, listener: Callable[[Topology, Topology], None]) -> None:
+        """Undoes `listen`."""
+        self._listeners.remove(listener)
+
+    async def known(self, complete: bool = False) -> Topology:
+        """Waits until a topology is known or, if `complete`, until every shard has a leader. Raises PermissionDenied if nodes refuse
+        this client."""
+        while not (self.current.ready if complete else self.current.shard_count):
+            if self._refused is not None:
+                raise self._refused
+            self._changed.clear()
+            await self._changed.wait()
+        return self.current
+
+    @property
+    def addresses(self) -> list[str]:
+        """Every address that may answer: the nodes, then the seeds."""
+        return list(dict.fromkeys((*self.current.nodes.values(), *self._seeds)))
+
+    def suspect(self, address: str, *, alive: bool = False) -> None:
+        """Asks other nodes who leads now, because something at `address` failed. If that is the watched node, then also watches
+        another one, unless it is `alive`."""
+        now = asyncio.get_running_loop().time()
+        if now - self._refreshed < REFRESH_SECONDS_MIN or self._task is None:
+            return
+        self._refreshed = now
+        if self._refresh is None or self._refresh.done():
+            self._refresh = asyncio.create_task(self._ask(address, alive), name="spillway topology refresh")
+
+    def reconnect(self, address: str) -> None:
+        """Replaces the connection to a node. Other connections to it went dead silently, so this one probably did, too."""
+        self._channels.replace(address, "control")
+        if self._watched == address and self._call is not None:
+            self._call.cancel()
+
+    async def _ask(self, suspect: str, alive: bool) -> None:
+        others = [a for a in self.addresses if a != suspect and self._health.is_up(a)]
+        nodes = {address: node_of(process) for process, address in self.current.nodes.items()}
+        others.sort(key=lambda a: suspect in nodes and nodes.get(a) == nodes[suspect])  # processes of one node tend to fail together
+        for address in others[:3]:
+            stub = rpc.ClusterServiceStub(self._channels.get(address, "control"))
+            try:
+                response = await stub.GetTopology(pb.GetTopologyRequest(), timeout=ASK_SECONDS_MAX)
+            except grpc.aio.AioRpcError:
+                continue
+            if not self._heard(response.topology, address):
+                continue
+            if self._watched == suspect and not alive and self._call is not None:
+                self._call.cancel()
+            return
+
+    async def _run(self) -> None:
+        backoff = Backoff(0.05, 2.0)
+        warned = False
+        while True:
+            token = self._channels.token()
+            address = self._watched = self._candidate()
+            stub = rpc.ClusterServiceStub(self._channels.get(address, "control"))
+            self._call = call = stub.WatchTopology(pb.WatchTopologyRequest())
+            reason = "the node ended it"
+
+            try:
+                async with asyncio.timeout(FIRST_SECONDS_MAX) as patience:
+                    async for response in call:
+                        if not self._heard(response.topology, address):
+                            call.cancel()
+                            reason = "it is of another cluster"
+                            break
+                        if not response.topology.shard_count:
+                            continue  # the node has not joined yet
+
+                        patience.reschedule(None)
+                        self._health.worked(address)
+                        backoff.reset()
+                        warned = False
+                        self.reason, self._refused = "", None
+            except TimeoutError:
+                call.cancel()
+                reason = "it has not told the topology"
+            except grpc.aio.AioRpcError as error:
+                reason = said(error)
+                if is_final(error.code()) and self._channels.token() == token:
+                    self._refused = from_rpc_error(error)
+                    self._changed.set()
+            except asyncio.CancelledError:
+                if not call.cancelled() or asyncio.current_task().cancelling():  # type: ignore[union-attr]
+                    call.cancel()
+                    raise
+                reason = "it hangs"
+
+            self.reason = reason
+            self._health.failed(address)
+            if not warned:
+                warned = True
+                log.warning("topology watch at %s ended (%s); trying other nodes", address, reason)
+            await asyncio.sleep(backoff.next())
+
+    def _candidate(self) -> str:
+        """Returns the next address to watch. They take turns; those that failed lately are skipped while there are others."""
+        addresses = self.addresses
+        self._turn += 1
+        order = [addresses[(self._turn + i) % len(addresses)] for i in range(len(addresses))]
+        return next((a for a in order if self._health.is_up(a)), order[0])
+
+    def _heard(self, heard: pb.Topology, address: str) -> bool:
+        """Updates `current` with what a node says. Returns False if the node belongs to another cluster."""
+        old = self.current
+        if is_foreign(old, heard):
+            self._health.failed(address)
+            if heard.cluster_id not in self._foreign and len(self._foreign) < FOREIGN_MAX:
+                self._foreign.add(heard.cluster_id)
+                log.error("%s belongs to another cluster, %r, with the identity %s instead of %s; what it says is ignored. To use that "
+                          "cluster, restart this client", address, heard.cluster, heard.cluster_id, old.cluster_id)
+            return False
+
+        if not heard.shard_count:
+            return True  # the node has not joined yet
+        try:
+            new = merged(old, heard)
+        except InternalError as error:
+            log.error("%s; what it says is ignored", error)
+            return True
+        if new == old:
+            return True
+
+        self.current = new
+        self._changed.set()
+        for listener in list(self._listeners):
+            listener(old, new)
+        return True
+
+
+class Router:
+    """Decides where a shard's requests go: to its leader or, if that is unknown or fails, to any node that answers, which forwards
+    them."""
+
+    def __init__(self, watch: TopologyWatch, health: Health) -> None:
+        self.watch = watch
+        self.health = health
+        self.answered = ""  # the address that answered the last of the calls that any node can serve
+
+    def route(self, shard: int) -> str:
+        """Returns the address to send a shard's requests to now. Raises Unavailable if no address is known at all."""
+        leader = self.watch.current.leader_of(shard)
+        if leader is not None and self.health.is_up(leader):
+            return leader
+        others = [a for a in self.watch.addresses if self.health.is_up(a)]
+        if others:
+            return others[shard % len(others)]
+        addresses = self.watch.addresses
+        if not addresses:
+            raise Unavailable("no address of a node is known")
+        return leader or addresses[shard % len(addresses)]
+
+    def moved(self, shards: Iterable[int], address: str) -> str:
+        """Names a shard that is known to be led by another node than the one at `address`: "HOST:PORT leads shard 3 now". Returns "" if
+        there is no such shard."""
+        for shard in shards:
+            leader = self.watch.current.leader_of(shard)
+            if leader is not None and leader != address:
+                return f"{leader} leads shard {shard} now"
+        return ""

@@ -1,0 +1,827 @@
+"""Sends records straight to the leader of each shard: in batches, in order, exactly once.
+
+A record goes out at once while nothing is in flight. While a request is in flight, the next one fills up.
+`sequencing.Track` decides on numbers and retries; this module moves bytes and reports outcomes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from datetime import datetime
+from types import TracebackType
+from typing import TYPE_CHECKING, Any
+
+import grpc
+from spillway.client.errors import (
+    BufferFull,
+    Closed,
+    InternalError,
+    InvalidArgument,
+    OutcomeUnknown,
+    OverBudget,
+    PartialFailure,
+    SendTimeout,
+    SpillwayError,
+    Unavailable,
+    check_seconds,
+    from_item_error,
+    wrong_type,
+)
+from spillway.client.lanes import record_type
+from spillway.client.model import BulkRecord, Receipt, Record
+from spillway.client.net import frames
+from spillway.client.net.connection import Channels
+from spillway.client.net.retry import Backoff, Verdict, verdict_of
+from spillway.client.net.streams import Batch, BatchStream, check_answer
+from spillway.client.net.topology import Router, Topology
+from spillway.client.producer.sequencing import Entry, Refusal, Track
+from spillway.contract.ids import SUFFIX_BYTES, unique_id
+from spillway.contract.item_errors import behind
+from spillway.contract.limits import FRAME_BYTES_SOFT_MAX, PRODUCER_ID_BYTES_MAX, RECORDS_PER_REQUEST_MAX
+from spillway.v1 import queue_service_pb2 as pb
+
+if TYPE_CHECKING:
+    from spillway.client.spans import Tracing
+
+log = logging.getLogger("spillway.client")
+
+METHOD = "/spillway.v1.QueueService/Produce"
+IN_FLIGHT_BYTES_MAX = 64 << 20
+EAGER_REQUESTS_MAX = 2  # in flight, however small the next one is: one commits while the other travels
+REQUESTS_MAX = 8  # in flight, if the next one is large
+LARGE_BYTES = 128 << 10  # from this size on, a frame costs what its bytes cost
+ENTRY_BYTES = 160  # memory that a waiting record takes beside its bytes
+NAMES_MAX = 65_536  # queue names whose encoding is cached
+RETRY_SECONDS_BASE = 0.02
+RETRY_SECONDS_CAP = 2.0
+
+
+class _One:
+    """Reports the outcome of a single send."""
+
+    __slots__ = ("future",)
+
+    def __init__(self, future: asyncio.Future[Receipt]) -> None:
+        self.future = future
+
+    def stored(self, position: int, receipt: Receipt) -> None:
+        if not self.future.done():
+            self.future.set_result(receipt)
+
+    def failed(self, position: int, error: SpillwayError) -> None:
+        if not self.future.done():
+            self.future.set_exception(error)
+
+
+class _Many:
+    """Collects the outcomes of a batch behind one future."""
+
+    __slots__ = ("_held", "_records", "errors", "future", "receipts", "remaining")
+
+    def __init__(self, records: list[Record], future: asyncio.Future[None]) -> None:
+        self._records = records
+        self._held: dict[tuple[str, str, str, bool], int] = {}  # by queue: the first record that was over a budget
+        self.receipts: list[Receipt | None] = [None] * len(records)
+        self.errors: dict[int, SpillwayError] = {}
+        self.remaining = len(records)
+        self.future = future
+
+    def stored(self, position: int, receipt: Receipt) -> None:
+        self.receipts[position] = receipt
+        self.remaining -= 1
+        if not self.remaining and not self.future.done():
+            self.future.set_result(None)
+
+    def failed(self, position: int, error: SpillwayError) -> None:
+        self.errors[position] = error
+        if isinstance(error, OverBudget):
+            queue = self._queue(position)
+            self._held[queue] = min(position, self._held.get(queue, position))
+        self.remaining -= 1
+        if not self.remaining and not self.future.done():
+            self.future.set_result(None)
+
+    def overtakes(self, position: int) -> OverBudget | None:
+        """Returns the error of a record whose queue has an earlier one that was over a budget."""
+        if self._held and (first := self._held.get(self._queue(position), position)) < position:
+            return OverBudget(behind(str(self.errors[first])))
+        return None
+
+    def _queue(self, position: int) -> tuple[str, str, str, bool]:
+        destination, _, tenant, key, *_ = record = self._records[position]
+        return destination, tenant, key, isinstance(record, BulkRecord)
+
+
+def _overtakes(entry: Entry) -> OverBudget | None:
+    return entry.sink.overtakes(entry.position) if isinstance(entry.sink, _Many) else None
+
+
+class _Request(Batch):
+    __slots__ = ("parts",)
+
+    def __init__(self, frame: bytes, parts: list[tuple[_Track, list[Entry]]]) -> None:
+        super().__init__(frame)
+        self.parts = parts
+
+
+class _Track(Track):
+    """Adds to a track which stream carries it, and when it resumes."""
+
+    __slots__ = ("backoff", "queued", "stream", "timer")
+
+    def __init__(self, shard: int, producer_id: str, fresh: Callable[[], str]) -> None:
+        super().__init__(shard, producer_id, fresh, _overtakes)
+        self.stream: _Stream | None = None  # carries its batches in flight, and the next ones
+        self.queued = False  # whether it is in its stream's `ready`
+        self.timer: asyncio.TimerHandle | None = None  # resumes it after a failure
+        self.backoff = Backoff(RETRY_SECONDS_BASE, RETRY_SECONDS_CAP)
+
+
+class _Stream(BatchStream[_Request]):
+    """Sends batches to one node over a Produce stream."""
+
+    def __init__(self, address: str, producer: Producer) -> None:
+        self.producer = producer
+        self.ready: deque[_Track] = deque()
+        self.first_at: float | None = None  # when `ready` began to wait; for linger
+        self.alarm = 0.0  # when a timer will wake the stream; for linger
+        super().__init__(address, producer._router.health)
+
+    def channel(self) -> grpc.aio.Channel:
+        return self.producer._channels.get(self.address, "produce")
+
+    def reconnect(self) -> None:
+        self.producer._channels.replace(self.address, "produce")
+
+    def open(self) -> grpc.aio.StreamStreamCall[Any, Any]:
+        return self.channel().stream_stream(METHOD, None, pb.ProduceResponse.FromString)()
+
+    def token(self) -> str:
+        return self.producer._channels.token()
+
+    def offer(self, track: _Track) -> None:
+        """Queues a track that has something to send."""
+        track.queued = True
+        self.ready.append(track)
+        if self.first_at is None:
+            self.first_at = self._loop.time()
+        self.wake()
+
+    def fill(self) -> _Request | None:
+        ready = self.ready
+        if not ready:
+            return None
+        in_flight = len(self.in_flight)
+        if in_flight >= EAGER_REQUESTS_MAX and (in_flight >= REQUESTS_MAX or self._waiting() < LARGE_BYTES):
+            return None
+        if self.producer.linger and not self.producer._hurry:
+            assert self.first_at is not None
+            due = self.first_at + self.producer.linger
+            if due > self._loop.time() and self._waiting() < FRAME_BYTES_SOFT_MAX:
+                if due != self.alarm:
+                    self.alarm = due
+                    self._loop.call_at(due, self.wake)
+                return None
+        return self._build()
+
+    def _waiting(self) -> int:
+        return sum(track.pending_bytes for track in self.ready)
+
+    def _build(self) -> _Request | None:
+        ready = self.ready
+        producer_id = next((track.producer_id for track in ready if track.sendable), ready[0].producer_id)
+        head = frames.produce_head(producer_id)
+        pieces = [head]
+        parts: list[tuple[_Track, list[Entry]]] = []
+        records = RECORDS_PER_REQUEST_MAX
+        room = FRAME_BYTES_SOFT_MAX - len(head)
+        number = frames.number
+
+        for _ in range(len(ready)):
+            track = ready.popleft()
+            if track.producer_id != producer_id or not track.sendable:
+                if track.sendable:
+                    ready.append(track)
+                else:
+                    track.queued = False
+                continue
+
+            entries, size = track.take(records, room - frames.NUMBER_BYTES, oversize=not parts)
+            if entries:
+                parts.append((track, entries))
+                for entry in entries:
+                    pieces.append(entry.body)
+                    pieces.append(number(entry.number))
+                room -= size + frames.NUMBER_BYTES * len(entries)
+                records -= len(entries)
+
+            if track.sendable:
+                ready.append(track)
+            else:
+                track.queued = False
+            if room <= frames.NUMBER_BYTES or not records:
+                break
+
+        self.first_at = self._loop.time() if ready else None
+        return _Request(b"".join(pieces), parts) if parts else None
+
+    def check(self, batch: _Request, response: pb.ProduceResponse) -> None:
+        check_answer(sum([len(entries) for _, entries in batch.parts]), len(response.sequences), response.errors)
+        if response.duplicates and max(response.duplicates) >= len(response.sequences):
+            raise InternalError(f"the broker knew record {max(response.duplicates)} of a request of {len(response.sequences)}")
+
+    def answered(self, batch: _Request, response: pb.ProduceResponse) -> None:
+        self.producer._answered(self, batch, response)
+
+    def broken(self, batches: list[_Request], error: SpillwayError, final: bool) -> None:
+        self.producer._broken(self, batches, error, final)
+
+    def moved(self, batch: _Request) -> str:
+        return self.producer._router.moved([track.shard for track, _ in batch.parts], self.address)
+
+
+class Producer:
+    """Sends records. Get one from `Client.producer` and use it as `async with`.
+
+    Stores the records of a queue in the order of the calls, each exactly once. That holds across retries and changes of
+    leader, for as long as the producer lives.
+    """
+
+    def __init__(self, router: Router, channels: Channels, *, linger: float = 0.0,
+                 in_flight_bytes_max: int = IN_FLIGHT_BYTES_MAX, producer_id: str | None = None,
+                 payload_bytes_max: int, close_timeout: float = 30.0, tracing: Tracing | None = None) -> None:
+        self.linger = linger
+        self.payload_bytes_max = payload_bytes_max
+        self._name = producer_id
+        if producer_id is not None and not 0 < len(frames.name_bytes("producer_id", producer_id)) <= (
+                PRODUCER_ID_BYTES_MAX - SUFFIX_BYTES):
+            raise InvalidArgument("producer_id", f"it must have 1 to {PRODUCER_ID_BYTES_MAX - SUFFIX_BYTES} bytes")
+        self.producer_id = self._fresh_id()
+
+        self._router = router
+        self._channels = channels
+        self._loop = asyncio.get_running_loop()
+        self._tracks: dict[int, _Track] = {}
+        self._streams: dict[str, _Stream] = {}
+        self._names: dict[tuple[str, str, str], tuple[_Track, frames.QueueName]] = {}
+
+        self._room = in_flight_bytes_max
+        self._room_max = in_flight_bytes_max
+        self._line = asyncio.Lock()  # sends wait here for room, in the order of their calls; the first one holds it
+        self._in_line = 0  # sends that wait there; no other send may overtake them
+        self._vacancy: asyncio.Future[None] | None = None  # wakes the first of them
+        self._early = 0  # sends that came before the first topology and have not gone on yet
+        self._entrance = asyncio.Lock()  # they wait here, in the order of their calls
+
+        self._flushes: list[tuple[dict[_Track, int], asyncio.Future[None]]] = []
+        self._hurry = 0  # flushes under way; nothing lingers during one
+        self._closed = False  # whether new records are refused
+        self._ending: asyncio.Future[None] = self._loop.create_future()  # done once `close` no longer waits for outcomes
+        self._warned = False
+        self._close_timeout = close_timeout
+        self._tracing = tracing
+        router.watch.listen(self._topology_changed)
+
+    def __repr__(self) -> str:
+        waiting = sum(track.accepted - track.resolved for track in self._tracks.values()) + self._in_line + self._early
+        return f"<Producer {self.producer_id}: {waiting} records unacknowledged, {self._room_max - self._room} bytes>"
+
+    async def __aenter__(self) -> Producer:
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None,
+                        traceback: TracebackType | None) -> None:
+        await self.close(flush=not isinstance(error, asyncio.CancelledError))
+
+    @property
+    def closed(self) -> bool:
+        """Whether the producer refuses new records."""
+        return self._closed
+
+    # Sending
+
+    async def send(self, destination: str, payload: bytes, *, tenant: str = "", key: str = "",
+                   headers: Mapping[str, str] | None = None, id: str = "", delay: float | None = None,
+                   deliver_at: datetime | None = None, ttl: float | None = None, dedup_id: str = "", lane: str = "live",
+                   timeout: float | None = None) -> Receipt:
+        """Stores one message. Returns once a majority of its shard's replicas has it on disk.
+
+        `Record` and `BulkRecord` explain the options. `timeout` is in seconds and covers the whole send; without one, it
+        waits for as long as the cluster cannot be reached. Also waits while `in_flight_bytes_max` is reached.
+
+        Raises InvalidArgument, DestinationNotFound, OverBudget or PermissionDenied if the message is refused; then it is not stored.
+        Also raises SendTimeout (see its `outcome_unknown`), OutcomeUnknown and Closed. Cancelling drops a record that was not sent yet;
+        one that was sent may be stored.
+        """
+        if timeout is not None:
+            check_seconds("timeout", timeout)
+        record = record_type(lane)(destination, payload, tenant, key, headers, id, delay, deliver_at, ttl, dedup_id)
+        if self._tracing is None:
+            return await self._send(record, timeout)
+        with self._tracing.sending(record) as sending:
+            receipt = await self._send(sending.record, timeout)
+            sending.stored(receipt)
+            return receipt
+
+    async def _send(self, record: Record, timeout: float | None) -> Receipt:
+        deadline = None if timeout is None else self._loop.time() + timeout
+        await self._ready(deadline)
+        track, body = self._encode(record)
+        future: asyncio.Future[Receipt] = self._loop.create_future()
+        sink = _One(future)
+
+        if self._take_room(len(body) + ENTRY_BYTES):
+            entry = self._accept(track, body, sink, 0)
+        else:
+            try:
+                async with asyncio.timeout_at(deadline), self._turn():
+                    await self._room_for(len(body) + ENTRY_BYTES)
+                    entry = self._accept(track, body, sink, 0)
+            except TimeoutError:
+                raise SendTimeout("the buffer stayed full", outcome_unknown=False) from None
+
+        if deadline is None:
+            try:
+                return await future
+            except asyncio.CancelledError:
+                self._forget(track, entry)
+                raise
+        try:
+            async with asyncio.timeout_at(deadline):
+                return await future
+        except TimeoutError:
+            raise self._timed_out(self._forget(track, entry)) from None
+        except asyncio.CancelledError:
+            self._forget(track, entry)
+            raise
+
+    def send_nowait(self, destination: str, payload: bytes, *, tenant: str = "", key: str = "",
+                    headers: Mapping[str, str] | None = None, id: str = "", delay: float | None = None,
+                    deliver_at: datetime | None = None, ttl: float | None = None, dedup_id: str = "",
+                    lane: str = "live") -> asyncio.Future[Receipt]:
+        """Works as `send`, but returns a future of the receipt at once. Raises BufferFull instead of waiting. Raises Unavailable
+        until the first topology has arrived (see `Client.wait_ready`) and the sends that waited for it have gone on."""
+        if self._closed:
+            raise Closed("the producer is closed")
+        if not self._router.watch.current.shard_count:
+            raise Unavailable("the topology is not known yet; await Client.wait_ready() first")
+        if self._early:
+            raise Unavailable("sends that waited for the topology are about to go on, and must not be overtaken; try again in a moment")
+        record = record_type(lane)(destination, payload, tenant, key, headers, id, delay, deliver_at, ttl, dedup_id)
+        if self._tracing is None:
+            return self._send_nowait(record)
+        sending = self._tracing.sending(record)
+        try:
+            future = self._send_nowait(sending.record)
+        except BaseException as error:
+            sending.__exit__(type(error), error, error.__traceback__)
+            raise
+        if sending.span is not None:
+            future.add_done_callback(sending.concluded)
+        return future
+
+    def _send_nowait(self, record: Record) -> asyncio.Future[Receipt]:
+        track, body = self._encode(record)
+        if not self._take_room(len(body) + ENTRY_BYTES):
+            raise BufferFull(f"{self._room_max - self._room} bytes are unacknowledged; the limit is {self._room_max}")
+        future: asyncio.Future[Receipt] = self._loop.create_future()
+        self._accept(track, body, _One(future), 0)
+        return future
+
+    async def send_many(self, records: Iterable[Record], *, timeout: float | None = None) -> list[Receipt]:
+        """Stores many messages and returns their receipts in order. Costs less than a `send` for each: all share one future.
+
+        Checks every record before it sends the first: InvalidArgument names `records[i].field`, and nothing is stored.
+        If records fail later, raises PartialFailure once every outcome is known. Waits while `in_flight_bytes_max` is reached.
+        Behind a record that fails with OverBudget, the rest of its queue does, too. So sending the failed ones again keeps the order.
+        """
+        if self._tracing is None:
+            return await self._send_many(records, timeout)
+        begin = time.time_ns()
+        traced = [self._tracing.creating(record) for record in records]
+        created = [context for _, context in traced if context is not None]
+        failed: BaseException | None = None
+        try:
+            return await self._send_many([record for record, _ in traced], timeout)
+        except BaseException as error:
+            failed = error
+            raise
+        finally:
+            if created:
+                self._tracing.sent_many(begin, created, len(traced), failed)
+
+    async def _send_many(self, records: Iterable[Record], timeout: float | None) -> list[Receipt]:
+        deadline = None if timeout is None else self._loop.time() + timeout
+        await self._ready(deadline)
+
+        encode, records = self._encode, list(records)
+        encoded: list[tuple[_Track, bytes]] = []
+        try:
+            for record in records:
+                encoded.append(encode(record))
+        except InvalidArgument as error:
+            raise InvalidArgument(f"records[{len(encoded)}].{error.field}", str(error).partition(": ")[2]) from None
+        except (TypeError, ValueError):
+            if isinstance(record, Record):
+                raise  # a bug
+            raise wrong_type(f"records[{len(encoded)}]", record, "a Record") from None
+        if not encoded:
+            return []
+
+        many = _Many(records, self._loop.create_future())
+        entries: list[Entry] = []
+        try:
+            async with asyncio.timeout_at(deadline):
+                try:
+                    await self._accept_many(encoded, many, entries)
+                except Closed as closed:
+                    if not entries:
+                        raise
+                    for i in range(len(entries), len(encoded)):  # the ones before were accepted and report their own outcomes
+                        many.failed(i, closed)
+                await many.future
+        except TimeoutError:
+            forgotten = self._forget_many(encoded, entries)
+            for i in range(len(encoded)):
+                if i >= len(entries) or i in forgotten:
+                    many.errors[i] = self._timed_out(never_sent=True)
+                elif many.receipts[i] is None and i not in many.errors:
+                    many.errors[i] = self._timed_out(never_sent=False)
+        except asyncio.CancelledError:
+            self._forget_many(encoded, entries)
+            raise
+
+        if many.errors:
+            raise PartialFailure(list(many.receipts), dict(sorted(many.errors.items())))
+        return many.receipts  # type: ignore[return-value] # none is None
+
+    async def flush(self) -> None:
+        """Waits until the outcome of every earlier send is known. That includes sends that still wait for a node or for room, and
+        those in tasks that have not begun yet. Reports no outcomes: the sends do."""
+        self._hurry += 1
+        try:
+            await asyncio.sleep(0)  # lets tasks that were just created begin their sends
+            for stream in self._streams.values():
+                stream.wake()
+            if self._early:
+                async with self._entrance:  # lets every send that waits there go first
+                    pass
+            if self._in_line:
+                async with self._line:
+                    pass
+            targets = {track: track.accepted for track in self._tracks.values() if not track.idle}
+            if targets:
+                future: asyncio.Future[None] = self._loop.create_future()
+                self._flushes.append((targets, future))
+                await future
+        finally:
+            self._hurry -= 1
+
+    async def close(self, *, flush: bool = True) -> None:
+        """Waits for the outcomes of earlier sends, at most `close_timeout` seconds, then ends the streams. Records that have no
+        outcome by then fail: with OutcomeUnknown if they were sent, else with Closed."""
+        if flush and not self._closed:
+            await asyncio.sleep(0)  # as in `flush`
+        if self._closed:
+            return
+        self._closed = True
+        try:
+            if flush:
+                async with asyncio.timeout(self._close_timeout):
+                    await self.flush()
+        except TimeoutError:
+            log.warning("%r closed with records unacknowledged", self)
+        finally:
+            self._ending.set_result(None)
+            self._vacated()  # a send that still waits for room raises Closed
+            self._router.watch.forget(self._topology_changed)
+            for track in self._tracks.values():
+                if track.timer is not None:
+                    track.timer.cancel()
+
+            streams = list(self._streams.values())
+            try:
+                await asyncio.gather(*(stream.close() for stream in streams))
+            finally:  # also if it is cancelled, or sends would wait for ever
+                for stream in streams:
+                    for batch in stream.in_flight:
+                        for track, entries in batch.parts:
+                            track.broken(entries)
+                for track in self._tracks.values():
+                    track.fail_all(_closed_error)
+
+    # Inner: accepting
+
+    def _fresh_id(self) -> str:
+        """Returns a producer id that is never used again, because the numbers of its records start at 1."""
+        return unique_id(self._name or "")
+
+    async def _ready(self, deadline: float | None) -> None:
+        """Waits until a topology is known, and lets callers go on in the order of their calls. Raises Closed or SendTimeout."""
+        if self._closed:
+            raise Closed("the producer is closed")
+        if self._early or not self._router.watch.current.shard_count:
+            self._early += 1
+            try:
+                async with asyncio.timeout_at(deadline), self._entrance:
+                    await self._known()
+            except TimeoutError:
+                raise SendTimeout("no node could be reached in time", outcome_unknown=False) from None
+            finally:
+                self._early -= 1
+            if self._ending.done():
+                raise Closed("the producer was closed before any node could be reached")
+
+    async def _known(self) -> None:
+        """Waits until a topology is known or the producer is closed."""
+        known = asyncio.ensure_future(self._router.watch.known())
+        try:
+            await asyncio.wait((known, self._ending), return_when=asyncio.FIRST_COMPLETED)
+            if known.done():
+                known.result()  # raises if nodes refuse this client
+        finally:
+            known.cancel()
+
+    def _encode(self, record: Record) -> tuple[_Track, bytes]:
+        destination, payload, tenant, key, headers, id, delay, deliver_at, ttl, dedup_id = record
+        options = b""
+        if delay is not None or deliver_at is not None or ttl is not None or dedup_id:
+            options = frames.record_options(delay, deliver_at, ttl, dedup_id)
+        if isinstance(record, BulkRecord):
+            options += frames.IN_BULK_LANE
+        try:
+            track, name = self._names[destination, tenant, key]
+        except (KeyError, TypeError):  # TypeError: not a name, but something unhashable
+            track, name = self._name_of(destination, tenant, key)
+        return track, frames.record(name, payload, headers, id, options, self.payload_bytes_max)
+
+    def _name_of(self, destination: str, tenant: str, key: str) -> tuple[_Track, frames.QueueName]:
+        name = frames.queue_name(destination, tenant, key, self._router.watch.current.shard_count)
+        track = self._tracks.get(name.shard)
+        if track is None:
+            track = self._tracks[name.shard] = _Track(name.shard, self.producer_id, self._fresh_id)
+        if len(self._names) >= NAMES_MAX:
+            self._names.clear()
+        found = self._names[destination, tenant, key] = (track, name)
+        return found
+
+    def _accept(self, track: _Track, body: bytes, sink: _One | _Many, position: int) -> Entry:
+        entry = Entry(body, sink, position)
+        track.add(entry)
+        if not track.queued:
+            self._offer(track)
+        return entry
+
+    async def _accept_many(self, encoded: list[tuple[_Track, bytes]], many: _Many, entries: list[Entry]) -> None:
+        """Accepts records as room becomes free, without another send's records in between."""
+        accept = self._accept
+        for track, body in encoded:
+            if not self._take_room(len(body) + ENTRY_BYTES):
+                break
+            entries.append(accept(track, body, many, len(entries)))
+        if len(entries) < len(encoded):
+            async with self._turn():
+                for track, body in encoded[len(entries):]:
+                    await self._room_for(len(body) + ENTRY_BYTES)
+                    entries.append(accept(track, body, many, len(entries)))
+                    if (error := many.overtakes(len(entries) - 1)) is not None:
+                        self._forget(track, entries[-1], error)
+
+    def _forget_many(self, encoded: list[tuple[_Track, bytes]], entries: list[Entry]) -> set[int]:
+        """Drops the records that were never sent and returns their positions."""
+        return {entry.position for (track, _), entry in zip(encoded, entries, strict=False) if self._forget(track, entry)}
+
+    def _forget(self, track: _Track, entry: Entry, error: SpillwayError | None = None) -> bool:
+        """Drops a record if it was never sent; returns whether it was dropped."""
+        size = len(entry.body) + ENTRY_BYTES
+        dropped = track.drop(entry, error or Closed("nobody waits for it now"))
+        if dropped:
+            self._room += size
+            self._vacated()
+            self._check_flushes()
+        return dropped
+
+    @staticmethod
+    def _timed_out(never_sent: bool) -> SendTimeout:
+        if never_sent:
+            return SendTimeout("the record was not sent in time, and is forgotten", outcome_unknown=False)
+        return SendTimeout("the record was sent but not acknowledged in time; it may be, or still become, stored",
+                           outcome_unknown=True)
+
+    def _take_room(self, size: int) -> bool:
+        """Takes `size` bytes of the buffer if they are free and no send waits in line. A record larger than the buffer goes alone."""
+        if self._in_line or not self._fits(size):
+            return False
+        self._room -= size
+        return True
+
+    def _fits(self, size: int) -> bool:
+        return size <= self._room or self._room >= self._room_max
+
+    @asynccontextmanager
+    async def _turn(self) -> AsyncIterator[None]:
+        """Waits in line for room. Inside the block it is this send's turn."""
+        self._in_line += 1
+        try:
+            async with self._line:
+                yield
+        finally:
+            self._in_line -= 1
+
+    async def _room_for(self, size: int) -> None:
+        """Waits until `size` bytes are free, and takes them. Call it inside `_turn`. Raises Closed."""
+        while not self._ending.done() and not self._fits(size):
+            self._vacancy = self._loop.create_future()
+            try:
+                await self._vacancy
+            finally:
+                self._vacancy = None
+        if self._ending.done():
+            raise Closed("the producer was closed before there was room for the record")
+        self._room -= size
+
+    def _vacated(self) -> None:
+        """Wakes the first send in line, which checks whether there is enough room now."""
+        if self._vacancy is not None and not self._vacancy.done():
+            self._vacancy.set_result(None)
+
+    # Inner: routing
+
+    def _offer(self, track: _Track) -> None:
+        """Queues a track that has something to send at its leader's stream. If batches of the track are still in flight on
+        another stream, it waits for their answers, so that records keep their order."""
+        if track.queued or not track.sendable:
+            return
+        stream = track.stream
+        if stream is None or not track.in_flight:
+            stream = track.stream = self._stream(self._router.route(track.shard))
+        elif stream.address != self._router.route(track.shard):
+            return
+        stream.offer(track)
+
+    def _stream(self, address: str) -> _Stream:
+        stream = self._streams.get(address)
+        if stream is None:
+            stream = self._streams[address] = _Stream(address, self)
+        return stream
+
+    def _topology_changed(self, old: Topology, new: Topology) -> None:
+        if old.shard_count and old.shard_count != new.shard_count:
+            log.error("the number of shards changed from %d to %d: this is another cluster",
+                      old.shard_count, new.shard_count)
+        for track in self._tracks.values():
+            if track.queued and track.stream is not None and track.stream.address != self._router.route(track.shard):
+                track.stream.ready.remove(track)
+                track.queued = False
+            if track.timer is not None and old.leader_of(track.shard) != new.leader_of(track.shard):
+                track.timer.cancel()
+                self._resume(track)  # the new leader is known, so there is no need to wait longer
+            else:
+                self._offer(track)
+
+    # Inner: answers
+
+    def _answered(self, stream: _Stream, batch: _Request, response: pb.ProduceResponse) -> None:
+        sequences = list(response.sequences)
+        for i in response.duplicates:
+            sequences[i] = -sequences[i]
+
+        errors = response.errors
+        start = 0
+        if not errors:
+            for track, entries in batch.parts:
+                end = start + len(entries)
+                with _Freed(self, track):
+                    track.stored(entries, sequences[start:end])
+                track.backoff.reset()
+                start = end
+                if track.blocked:
+                    self._blocked(track)
+                elif not track.queued:
+                    self._offer(track)
+        else:
+            refusals = {item.index: Refusal(verdict_of(item.code), from_item_error(item)) for item in errors}
+            self._warn(next(iter(refusals.values())).error)
+            if any(refusal.verdict is Verdict.UNKNOWN for refusal in refusals.values()):
+                self._router.watch.suspect(stream.address, alive=True)  # another node may know a new leader
+
+            for track, entries in batch.parts:
+                end = start + len(entries)
+                refused = {i - start: refusals[i] for i in range(start, end) if i in refusals}
+                with _Freed(self, track):
+                    if refused:
+                        track.mixed(entries, sequences[start:end], refused)
+                    else:
+                        track.stored(entries, sequences[start:end])
+                start = end
+                if track.blocked:
+                    self._blocked(track)
+                else:
+                    self._offer(track)
+
+        if self._vacancy is not None:
+            self._vacated()
+        if self._flushes:
+            self._check_flushes()
+
+    def _broken(self, stream: _Stream, batches: list[_Request], error: SpillwayError, final: bool) -> None:
+        if batches or stream.ready:
+            self._warn(error)
+        self._router.watch.suspect(stream.address)
+        stranded = list(stream.ready)
+        stream.ready.clear()
+        stream.first_at = None
+
+        touched: dict[_Track, None] = {}
+        for batch in batches:
+            for track, entries in batch.parts:
+                with _Freed(self, track):
+                    if final:
+                        track.abort(entries, error)
+                    else:
+                        track.broken(entries)
+                touched[track] = None
+        for track in stranded:
+            track.queued = False
+            touched[track] = None
+
+        for track in touched:
+            if track.blocked:
+                self._blocked(track)
+            else:
+                self._offer(track)
+        self._vacated()
+        self._check_flushes()
+
+    def _blocked(self, track: _Track) -> None:
+        """Resumes a failed track once all its batches are answered; pauses first if waiting may help."""
+        if not track.stuck or track.timer is not None:
+            return
+        if track.impatient and track.backoff.failures < 3:
+            track.backoff.next()
+            self._resume(track)
+        else:
+            track.timer = self._loop.call_later(track.backoff.next(), self._resume, track)
+
+    def _resume(self, track: _Track) -> None:
+        track.timer = None
+        with _Freed(self, track):
+            track.resume()
+        if track.blocked:
+            self._blocked(track)
+        else:
+            self._offer(track)
+        self._vacated()
+        self._check_flushes()
+
+    def _check_flushes(self) -> None:
+        if not self._flushes:
+            return
+        waiting = []
+        for targets, future in self._flushes:
+            if all(track.resolved >= target for track, target in targets.items()):
+                if not future.done():
+                    future.set_result(None)
+            else:
+                waiting.append((targets, future))
+        self._flushes = waiting
+
+    def _warn(self, error: SpillwayError) -> None:
+        if not self._warned:
+            self._warned = True
+            log.warning("a produce request failed (%s); what may still succeed is sent again, other sends raise. Further failures of this "
+                        "producer are logged at DEBUG.", error)
+        else:
+            log.debug("a produce request failed: %s", error)
+
+
+class _Freed:
+    """Frees the buffer of the records that a track resolves inside the block."""
+
+    __slots__ = ("bytes", "count", "producer", "track")
+
+    def __init__(self, producer: Producer, track: _Track) -> None:
+        self.producer = producer
+        self.track = track
+
+    def __enter__(self) -> None:
+        self.bytes = self.track.resolved_bytes
+        self.count = self.track.resolved
+
+    def __exit__(self, *_: object) -> None:
+        track = self.track
+        self.producer._room += track.resolved_bytes - self.bytes + ENTRY_BYTES * (track.resolved - self.count)
+
+
+def _closed_error(sent: bool) -> SpillwayError:
+    if sent:
+        return OutcomeUnknown("the producer was closed before the record was acknowledged")
+    return Closed("the producer was closed before the record was sent")
+
+
+__all__: Sequence[str] = ["IN_FLIGHT_BYTES_MAX", "Producer"]

@@ -1,0 +1,14 @@
+"""The HTTP dispatcher, `spillway dispatch`: leases messages and sends each to its destination's URL, in order per queue.
+
+docs/webhooks.md says what a request has, what a response means, and how a receiver applies each message exactly once.
+"""
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Runs `spillway dispatch`, and returns the exit code."""
+    from spillway.dispatcher.program import main
+
+    return main(argv)

@@ -1,0 +1,106 @@
+"""Gets targets and leases from a cluster, through the client library."""
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+
+from spillway.client.client import Client
+from spillway.client.consumer.on_demand import Listener
+from spillway.client.errors import Unavailable
+from spillway.client.model import Destination
+from spillway.contract.limits import CONCURRENCY, CONCURRENCY_MAX, OTHER_DESTINATIONS_MAX
+from spillway.dispatcher.http.statuses import rules_of
+from spillway.dispatcher.source import Leases, Run, Target
+from spillway.v1.history_pb2 import RecordAttemptsRequest
+
+TIMEOUT_SECONDS = 10.0  # if a target names none; the broker has the same default
+READ_SECONDS_MAX = 3.0
+READ_TOGETHER_MAX = OTHER_DESTINATIONS_MAX + 1  # destinations in one call
+CREDIT_BYTES = 4 << 20  # of messages that the stand-in holds for one destination
+
+
+class ClientBroker:
+    """Fulfils `Broker` with a connected client."""
+
+    def __init__(self, client: Client, name: str = "") -> None:
+        """`name` is shown to people as the name of the consumer."""
+        self._client = client
+        self._name = name or "dispatcher"
+        self._wanted: dict[str, asyncio.Future[Destination | None]] = {}  # by destination; what is asked for in this turn of the event loop
+        self._readings: set[asyncio.Task[None]] = set()
+
+    async def target(self, destination: str) -> tuple[str, Target | None]:
+        """See Broker. Destinations that are asked for at the same time are read in one call."""
+        loop = asyncio.get_running_loop()
+        if not self._wanted:
+            loop.call_soon(self._read_wanted)
+        wanted = self._wanted.get(destination)
+        if wanted is None:
+            wanted = self._wanted[destination] = loop.create_future()
+        found = await asyncio.shield(wanted)
+        return (found.etag, _target(found)) if found is not None else ("", None)
+
+    def _read_wanted(self) -> None:
+        """Reads all destinations that were asked for in this turn."""
+        wanted, self._wanted = self._wanted, {}
+        names = list(wanted)
+        for start in range(0, len(names), READ_TOGETHER_MAX):
+            reading = asyncio.create_task(self._read({name: wanted[name] for name in names[start:start + READ_TOGETHER_MAX]}))
+            self._readings.add(reading)
+            reading.add_done_callback(self._readings.discard)
+
+    async def _read(self, wanted: dict[str, asyncio.Future[Destination | None]]) -> None:
+        """Reads destinations in one call, and gives each to those who asked for it."""
+        try:
+            found = await self._client.admin.get_destinations(list(wanted), timeout=READ_SECONDS_MAX)
+        except Exception as error:
+            if len(wanted) > 1 and not isinstance(error, Unavailable):
+                for name, one in wanted.items():  # the error may be about one of them alone
+                    await self._read({name: one})
+                return
+            for one in wanted.values():
+                one.set_exception(error)
+                one.exception()  # marks the error as seen, because the task that waited may have been cancelled
+            return
+        for name, one in wanted.items():
+            one.set_result(found.get(name))
+
+    async def destinations(self) -> list[str]:
+        """See Broker."""
+        return [found.name async for found in self._client.admin.list_destinations() if found.http is not None]
+
+    async def record(self, attempts: RecordAttemptsRequest) -> None:
+        """See Broker."""
+        await self._client.admin.record(attempts, READ_SECONDS_MAX)
+
+    def lease(self, patterns: Sequence[str], listener: Listener, lease_seconds: float) -> AbstractAsyncContextManager[Leases]:
+        """See Broker."""
+        return self._client.on_demand(patterns, listener, name=self._name, lease_seconds=lease_seconds, http_only=True, endpoints=True)
+
+    @asynccontextmanager
+    async def consume(self, destination: str, leases: int, lease_seconds: float) -> AsyncIterator[AsyncIterator[Run]]:
+        """See Broker."""
+        async with self._client.consumer([destination], name=self._name, credit_messages=leases, credit_bytes=CREDIT_BYTES,
+                                         run_messages_max=1, lease_seconds=lease_seconds, endpoints=True) as consumer:
+            yield consumer.runs()
+
+
+def _target(destination: Destination) -> Target | None:
+    http = destination.http
+    if http is None:
+        return None
+    return Target(
+        destination=destination.name,
+        url=http.url,
+        timeout=http.timeout or TIMEOUT_SECONDS,
+        concurrency_max=CONCURRENCY_MAX if http.concurrency_max == "auto" else http.concurrency_max or CONCURRENCY,
+        concurrency_auto=http.concurrency_max == "auto",
+        headers=tuple(sorted(http.headers.items())),
+        signing_secrets=tuple(http.signing_secrets),
+        allow_private_addresses=http.allow_private_addresses,
+        redirects_max=http.redirects_max or 0,
+        rules=rules_of(http.statuses),
+        content_type=http.content_type,
+        method=http.method, oauth2=http.oauth2, tls=http.tls, secrets=http.secrets, batch=http.batch, url_per_tenant=http.url_per_tenant,
+        withheld=frozenset(http.withhold_from_tenants))

@@ -1,0 +1,207 @@
+"""Keeps the destinations that have had something to deliver lately, and how each is delivered now.
+
+A destination is read when a node first says that it has messages. Nodes also tell the destination's etag, so a changed one is read again
+at once, and nobody polls. Once a destination has had nothing for a while, it is forgotten with its connections.
+"""
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from spillway.client.errors import SpillwayError
+from spillway.contract.limits import PAYLOAD_BYTES_MAX
+from spillway.dispatcher.engine.attempts import AttemptLog
+from spillway.dispatcher.engine.batch_courier import Batching
+from spillway.dispatcher.engine.counts import Counts, total
+from spillway.dispatcher.engine.courier import CLOSED, Courier
+from spillway.dispatcher.engine.totals import Totals
+from spillway.dispatcher.http.callers import Callers, Shared
+from spillway.dispatcher.source import Broker, Target
+
+if TYPE_CHECKING:
+    from spillway.client.spans import Tracing
+
+log = logging.getLogger("spillway.dispatcher")
+
+IDLE_SECONDS = 60.0  # without anything to deliver, until a destination is forgotten
+READS_MAX = 1000  # destinations read at a time; one call reads a hundred
+READ_SECONDS_MIN, READ_SECONDS_MAX = 0.5, 10.0  # before a failed reading is repeated; the time doubles
+
+
+class ActiveDestination:
+    """Tells how a destination is delivered, and what was last reported of it."""
+
+    def __init__(self, name: str, now: float) -> None:
+        self.name = name
+        self.etag = ""  # of the version in use; empty until it was read
+        self.courier: Courier | None = None  # None until it has had a target that can be used
+        self.batching: Batching | None = None  # None: each request has one message
+        self.delivered = False  # it has a target that can be used
+        self.slots = 0  # as `Slots` was last told
+        self.leases = 0  # that are being worked on
+        self.payload_bytes = 0  # of these
+        self.lease_bytes = PAYLOAD_BYTES_MAX  # the most that a lease had lately; at first the worst is assumed
+        self.unusable = ""  # why its target cannot be used
+        self.busy_at = now  # when a lease last came, or a node first had something
+        self.reading: asyncio.Task[None] | None = None
+        self.read_again = False  # it has changed since the reading began
+
+        self.state: str | None = None  # as last reported; None until something was sent
+        self.circuit = CLOSED  # as last reported
+        self.reported = Counts()  # of the courier, when its state was last looked at
+
+    def __repr__(self) -> str:
+        return f"<ActiveDestination {self.name!r}: {self.state or 'new'}, {self.slots} requests at most>"
+
+
+class Destinations:
+    """Keeps the active destinations. Each has a courier of its own."""
+
+    def __init__(self, broker: Broker, shared: Shared, changed: Callable[[ActiveDestination], None],
+                 tracing: Tracing | None = None) -> None:
+        """
+        Args:
+            broker: tells how destinations are delivered.
+            shared: connections, secrets and tokens.
+            changed: called after a destination was read that is delivered in another way now.
+            tracing: makes spans of deliveries whose message is sampled.
+        """
+        self.active: dict[str, ActiveDestination] = {}
+        self.totals = Totals()
+        self.attempts = AttemptLog(broker)
+        self._broker = broker
+        self._shared = shared
+        self._changed = changed
+        self._tracing = tracing
+        self._reads = asyncio.Semaphore(READS_MAX)
+
+    def __repr__(self) -> str:
+        return f"<Destinations: {len(self.active)} active>"
+
+    def get(self, name: str) -> ActiveDestination:
+        """Returns a destination, which becomes active if it was not."""
+        one = self.active.get(name)
+        if one is None:
+            one = self.active[name] = ActiveDestination(name, self._shared.outside.monotonic())
+        return one
+
+    def couriers(self) -> list[tuple[str, Courier]]:
+        """Returns the couriers with their destinations' names."""
+        return [(name, one.courier) for name, one in self.active.items() if one.courier is not None]
+
+    def counts(self) -> Counts:
+        """Returns what was done since the dispatcher started, for all destinations together."""
+        return total([self.totals.counts(), *(courier.counts for _, courier in self.couriers())])
+
+    @property
+    def unusable(self) -> int:
+        """How many destinations have a target that cannot be used."""
+        return sum(bool(one.unusable) for one in self.active.values())
+
+    # Reading
+
+    def refresh(self, name: str, etag: str) -> None:
+        """Reads a destination unless the version with this etag is in use."""
+        one = self.get(name)
+        if one.etag != etag:
+            self._read(one)
+
+    async def courier(self, name: str) -> Courier | None:
+        """Returns the courier of a destination once its target is known, or None if it is not delivered."""
+        one = self.get(name)
+        if not one.etag:
+            self._read(one)
+        if one.reading is not None:
+            await asyncio.wait([one.reading])
+        return one.courier
+
+    def _read(self, one: ActiveDestination) -> None:
+        if one.reading is None:
+            one.reading = asyncio.create_task(self._read_until_known(one), name=f"read {one.name}")
+        else:
+            one.read_again = True
+
+    async def _read_until_known(self, one: ActiveDestination) -> None:
+        """Reads a destination, as often as it takes, and delivers it as it is now."""
+        pause, warned = READ_SECONDS_MIN, False
+        try:
+            while True:
+                one.read_again = False
+                try:
+                    async with self._reads:
+                        etag, target = await self._broker.target(one.name)
+                except SpillwayError as error:
+                    if not warned:
+                        log.warning("destination=%s cannot be read: %s; %s", one.name, error,
+                                    "going on with what is known" if one.courier is not None else "it is not delivered yet")
+                    warned = True
+                    await asyncio.sleep(pause)
+                    pause = min(2 * pause, READ_SECONDS_MAX)
+                    continue
+
+                if etag != one.etag:
+                    one.etag = etag
+                    self._use(one, target)
+                    self._changed(one)
+                if not one.read_again:
+                    return
+        except Exception:
+            log.exception("destination=%s cannot be used", one.name)
+        finally:
+            one.reading = None
+
+    def _use(self, one: ActiveDestination, target: Target | None) -> None:
+        """Delivers to a target from now on. Requests under way are finished as they began."""
+        one.unusable = ""
+        one.delivered = False
+        if target is None:
+            return
+        if one.courier is None or target != one.courier.target:
+            try:
+                callers = Callers(target, self._shared)
+            except ValueError as error:
+                log.error("destination=%s is not delivered: %s", one.name, error)
+                one.unusable = str(error)
+                return
+            self._send_with(one, target, callers)
+        one.delivered = True
+
+    def _send_with(self, one: ActiveDestination, target: Target, callers: Callers) -> None:
+        if one.courier is None:
+            one.courier = Courier(callers, self.attempts, tracing=self._tracing)
+            log.debug("destination=%s started: concurrency_max=%d timeout=%gs", one.name, target.concurrency_max, target.timeout)
+        else:
+            one.courier.change(callers)
+            log.info("destination=%s changed", one.name)
+        one.batching = None if target.batch is None else Batching(one.courier, target.batch)
+
+    # Forgetting
+
+    def forget_idle(self, forget: Callable[[str], bool]) -> None:
+        """Forgets destinations that have had nothing for a while. `forget` is asked for each; if it returns False, the destination
+        stays."""
+        before = self._shared.outside.monotonic() - IDLE_SECONDS
+        for one in list(self.active.values()):
+            if one.busy_at < before and one.reading is None and not _needed(one.courier) and forget(one.name):
+                log.debug("destination=%s has nothing", one.name)
+                self._end(one)
+
+    def close(self) -> None:
+        """Ends all couriers, and closes their connections."""
+        for one in list(self.active.values()):
+            self._end(one)
+
+    def _end(self, one: ActiveDestination) -> None:
+        del self.active[one.name]
+        if one.reading is not None:
+            one.reading.cancel()
+        if one.courier is not None:
+            self.totals.ended(one.name, one.courier)
+            one.courier.callers.close()
+
+
+def _needed(courier: Courier | None) -> bool:
+    """Returns whether a courier has requests under way, or knows of an outage that the next one would have to find again."""
+    return courier is not None and (courier.in_flight > 0 or courier.blame.doubts)

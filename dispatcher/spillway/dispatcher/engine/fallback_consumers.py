@@ -1,0 +1,114 @@
+"""Leases from all nodes while some cannot lease on demand, or cannot be reached from here: with a consumer for each destination.
+
+While it runs, nothing is asked for on demand. Each consumer has a stream to every node, so it can serve a few thousand destinations at
+most.
+"""
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable
+
+from spillway.client.errors import SpillwayError
+from spillway.dispatcher.engine.courier import LEASE_SECONDS
+from spillway.dispatcher.engine.destinations import Destinations
+from spillway.dispatcher.source import Broker, Run
+
+log = logging.getLogger("spillway.dispatcher")
+
+LIST_SECONDS = 2.0  # how often destinations are listed
+AGAIN_SECONDS = 1.0  # before another try, after a subscription ended with an error
+CONSUMERS_MAX = 2048  # destinations beyond that are not delivered meanwhile
+
+
+class StandIn:
+    """Leases with ordinary consumers, between `start` and `stop`."""
+
+    def __init__(self, broker: Broker, wanted: Callable[[str], bool], destinations: Destinations,
+                 deliver: Callable[[Run], asyncio.Task[None] | None]) -> None:
+        """
+        Args:
+            broker: gives the leases.
+            wanted: tells by its name whether a destination is to be delivered.
+            destinations: tell how each is delivered.
+            deliver: takes a lease, and returns the task that sends it.
+        """
+        self._broker = broker
+        self._wanted = wanted
+        self._destinations = destinations
+        self._deliver = deliver
+        self._task: asyncio.Task[None] | None = None
+        self._ending: set[asyncio.Task[None]] = set()
+
+    @property
+    def running(self) -> bool:
+        """Whether it leases."""
+        return self._task is not None
+
+    def start(self) -> None:
+        """Begins to lease."""
+        log.warning("some nodes do not lease on demand (an older version), or cannot be reached from here: a consumer for each destination"
+                    " stands in")
+        self._task = asyncio.create_task(self._run(), name="stand-in")
+
+    def stop_soon(self) -> None:
+        """Leases no more. What it holds is finished in the background."""
+        if self._task is not None:
+            self._task.cancel()
+            self._ending.add(self._task)
+            self._task.add_done_callback(self._ending.discard)
+            self._task = None
+
+    async def stop(self) -> None:
+        """Leases no more, and waits for settlements."""
+        self.stop_soon()
+        if self._ending:
+            await asyncio.wait(self._ending)
+
+    async def _run(self) -> None:
+        """Keeps a consumer for each destination that is listed."""
+        consumers: dict[str, asyncio.Task[None]] = {}
+        try:
+            while True:
+                try:
+                    names = [name for name in await self._broker.destinations() if self._wanted(name)][:CONSUMERS_MAX]
+                except SpillwayError as error:
+                    log.warning("destinations cannot be listed: %s; going on with those known", error)
+                else:
+                    for name in consumers.keys() - set(names):
+                        consumers.pop(name).cancel()
+                    for name in names:
+                        if name not in consumers:
+                            consumers[name] = asyncio.create_task(self._consume(name), name=f"stand-in {name}")
+                await asyncio.sleep(LIST_SECONDS)
+        finally:
+            for task in consumers.values():
+                task.cancel()
+            if consumers:
+                await asyncio.wait(consumers.values())
+
+    async def _consume(self, name: str) -> None:
+        """Leases messages of one destination, for ever."""
+        while True:
+            courier = await self._destinations.courier(name)
+            if courier is not None:
+                leases = courier.slots if courier.target.concurrency_auto else courier.target.concurrency_max
+                try:
+                    async with self._broker.consume(name, leases, LEASE_SECONDS) as runs:
+                        await self._pass_on(runs)
+                except SpillwayError as error:
+                    log.warning("destination=%s subscription ended: %s; trying again", name, error)
+            await asyncio.sleep(AGAIN_SECONDS)
+
+    async def _pass_on(self, runs: AsyncIterator[Run]) -> None:
+        """Passes runs to the dispatcher. Waits for their requests before it ends, even if it is cancelled. Closing the consumer earlier
+        would give their leases back, and the messages would be sent twice."""
+        under_way: set[asyncio.Task[None]] = set()
+        try:
+            async for run in runs:
+                if (task := self._deliver(run)) is not None:
+                    under_way.add(task)
+                    task.add_done_callback(under_way.discard)
+        finally:
+            if under_way:
+                await asyncio.wait(under_way)

@@ -1,0 +1,1 @@
+"""Makes the HTTP request for a message, and judges the response."""

@@ -1,0 +1,118 @@
+"""Reads from the answer to a batch which of its messages failed. Pure. docs/batches.md has the forms.
+
+An answer that cannot be understood is never taken for a success: that could lose messages.
+"""
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+import msgspec
+from spillway.client.endpoints import Batch
+from spillway.contract.expressions import compile_expression
+from spillway.dispatcher.http.result import Answer
+
+MULTI_STATUS = 207
+VALUES_MAX = 100_000  # in an answer; all deliveries wait while it is read
+ITEMS_MAX = 16  # in the list of failures, for each message of the batch
+TRANSLATED_MAX = 2048  # items, as each takes a run of `failed_item`; two for each message of the largest batch
+_compiled = lru_cache(1024)(compile_expression)
+
+
+class Unreadable(Exception):
+    """The answer does not say which messages failed. The message tells people why."""
+
+
+class Refusal(NamedTuple):
+    """Holds what a receiver says of one failed message."""
+
+    status: int = 0  # 0: it names no status
+    text: str = ""
+
+
+def refusals_in(answer: Answer, settings: Batch, count: int, ids: Callable[[], list[str]]) -> dict[int, Refusal]:
+    """Returns the failed messages by their positions. `ids` returns those of all `count` messages. Raises Unreadable."""
+    expression = settings.failed
+    if answer.status != MULTI_STATUS and (not expression or _says_nothing(answer)):
+        return {}
+    if answer.body.count(b",") + answer.body.count(b"[") > VALUES_MAX:
+        raise Unreadable("the answer has too many values")
+    try:
+        body = msgspec.json.decode(answer.body.removeprefix(b"\xef\xbb\xbf"))
+    except (ValueError, RecursionError):
+        raise Unreadable(answer.detail or "the answer is not JSON, or not complete") from None
+
+    entries = _listed(settings, body, answer.status, count) if expression else _results(body, count)
+    places: dict[str, list[int]] = {}
+    found = {}
+    for i, entry in enumerate(entries):
+        fields = _fields(entry)
+        if "index" in fields:
+            positions = [fields["index"]]
+        elif expression and "id" in fields:
+            places = places or _places(ids())
+            positions = places.get(str(fields["id"]), [-1])
+        else:
+            positions = [i if len(entries) == count else -1]
+
+        status = fields.get("status", 0)
+        if type(status) is not int or not all(type(at) is int and 0 <= at < count for at in positions):
+            raise Unreadable(f"entry {i} of the answer names no message of the batch, or its status is not a number")
+        if not 200 <= status <= 299:
+            text = fields.get("error") or fields.get("message") or ""
+            found.update(dict.fromkeys(positions, Refusal(status if 300 <= status <= 999 else 0, str(text))))
+    return found
+
+
+def _says_nothing(answer: Answer) -> bool:
+    """Returns whether a success has no body, and not just one that did not arrive."""
+    return not answer.body and answer.complete and 200 <= answer.status <= 299
+
+
+def _listed(settings: Batch, body: Any, status: int, count: int) -> list[Any]:
+    items = _evaluated("failed", settings.failed, {"body": body, "status": status})
+    if items is None:  # servers in Go and Java write an empty list as null
+        return []
+    if not isinstance(items, list) or len(items) > ITEMS_MAX * count:
+        raise Unreadable(f"batch.failed does not give a list of at most {ITEMS_MAX} items for each message")
+    if settings.failed_item and len(items) > TRANSLATED_MAX:
+        raise Unreadable(f"batch.failed gives more than {TRANSLATED_MAX} items for batch.failed_item; lower batch.messages_max")
+    return [_evaluated("failed_item", settings.failed_item, {"item": item}) for item in items] if settings.failed_item else items
+
+
+def _evaluated(name: str, expression: str, variables: dict[str, Any]) -> Any:
+    try:
+        return _compiled(expression).execute(variables)
+    except (KeyboardInterrupt, SystemExit):
+        raise
+    except BaseException as error:  # a panic of the evaluator is no Exception
+        why = f"there is no {error}; if that may be missing, ask with has()" if isinstance(error, KeyError) else str(error)
+        raise Unreadable(f"batch.{name} fails on the answer: {why}") from None
+
+
+def _results(body: Any, count: int) -> list[Any]:
+    """Returns the entries of a 207 in the usual form, which is a status for each message. Leaves out bare statuses of success."""
+    entries = body.get("results") if isinstance(body, dict) else body
+    if isinstance(entries, list) and len(entries) == count:
+        if all(type(one) is int for one in entries):
+            return [{"index": i, "status": status} for i, status in enumerate(entries) if not 200 <= status <= 299]
+        entries = [{"status": one} if type(one) is int else one for one in entries]
+        if all(isinstance(one, dict) and "status" in one for one in entries) and (
+                len({repr(one.get("index", i)) for i, one in enumerate(entries)}) == count):
+            return entries
+    raise Unreadable("the answer does not list a status for each message; set batch.failed to say how to read it")
+
+
+def _fields(entry: Any) -> dict[str, Any]:
+    """Returns an entry in its long form."""
+    if isinstance(entry, bool):
+        return {} if entry else {"status": 200}
+    return entry if isinstance(entry, dict) else {"id" if isinstance(entry, str) else "index": entry}
+
+
+def _places(ids: list[str]) -> dict[str, list[int]]:
+    places: dict[str, list[int]] = {}
+    for position, name in enumerate(ids):
+        places.setdefault(name, []).append(position)
+    return places

@@ -1,0 +1,110 @@
+"""Shows how the body of an answer begins, for people who ask why a receiver refuses. Pure.
+
+A receiver may write anything, so an excerpt is short, has one line, and has no characters that change how others look. The receiver may
+also repeat the request, so the request's credentials are blotted out.
+
+Many receivers repeat what they refuse, such as FastAPI in the `input` of its errors. But reasons stand in logs, and are read by operators
+who have no business with payloads. So a reason ends where it begins to echo the payload.
+"""
+from __future__ import annotations
+
+import json
+import re
+from base64 import b64decode
+from collections.abc import Iterable
+from contextlib import suppress
+from html import unescape
+from itertools import islice
+from urllib.parse import quote, quote_plus, unquote
+
+CHARACTERS_MAX = 200
+LOOKED_AT_BYTES = 8192  # of the body that are searched: pages have much before their text
+SECRET_CHARACTERS_MIN = 4  # a shorter text is no secret, and would be found everywhere
+PIECE_CHARACTERS = 8  # of a secret that are recognised, wherever it was cut
+BLOT = "***"
+
+_SCHEMES = frozenset(("basic", "bearer"))  # before the secret in an Authorization header
+_TAG = re.compile(r"<[^<>]*>")
+_COVERED = re.compile("\0+")  # marks what is covered; the text itself has lost all such characters
+
+
+def pieces(secrets: Iterable[str]) -> frozenset[str]:
+    """Returns the pieces by which secrets are recognised, escaped or not, wherever they are cut."""
+    out: set[str] = set()
+    for secret in secrets:
+        for word in {word for plain in (secret, *_login_in(secret)) for form in _forms(plain) for word in form.split()}:
+            if len(word) >= SECRET_CHARACTERS_MIN and word.lower() not in _SCHEMES:
+                out.update(word[at:at + PIECE_CHARACTERS] for at in range(max(len(word) - PIECE_CHARACTERS, 0) + 1))
+    return frozenset(out)
+
+
+def _login_in(value: str) -> tuple[str, ...]:
+    """Returns the login in the value of a Basic header: whole, the user, and the password."""
+    if value[:6].lower() == "basic ":
+        with suppress(ValueError):
+            login = b64decode(value[6:].strip() + "==").decode("utf-8", "replace")
+            return login, *login.split(":", 1)
+    return ()
+
+
+def _forms(secret: str) -> set[str]:
+    """Returns a secret as it is, and as URLs and JSON write it. For most secrets all are the same."""
+    scheme, _, rest = secret.partition(" ")
+    secret = (rest if scheme.lower() in _SCHEMES else secret).strip()
+    in_json = json.dumps(secret)[1:-1]
+    return {secret, unquote(secret), quote(secret, errors="replace"), quote_plus(secret, errors="replace"),
+            in_json, in_json.replace("/", "\\/")}
+
+
+def excerpt(body: bytes, hidden: frozenset[str]) -> str:
+    """Returns the first words of a body; for a page, its title if it has one.
+
+    Args:
+        body: as received.
+        hidden: `pieces` of what must not be shown.
+    """
+    text = body[:LOOKED_AT_BYTES].decode("utf-8", "replace")
+    if text.lstrip("\ufeff \t\r\n").startswith("<"):
+        text = _page(text)
+    printable = filter(str.isprintable, " ".join(text.split()))
+    text = _blotted("".join(islice(printable, CHARACTERS_MAX + PIECE_CHARACTERS)), hidden)
+    return text if len(text) <= CHARACTERS_MAX else text[:CHARACTERS_MAX - 1] + "…"
+
+
+def _page(text: str) -> str:
+    """Returns the title of a page, or its text if it has no title."""
+    lower = text.lower()
+    begin = lower.find("<title")
+    if begin >= 0:
+        begin = lower.find(">", begin) + 1
+        end = lower.find("</title", begin)
+        if begin and end > begin and text[begin:end].strip():
+            return unescape(text[begin:end])
+    return unescape(_TAG.sub(" ", text))
+
+
+def _blotted(text: str, hidden: frozenset[str]) -> str:
+    """Returns the text with BLOT in place of what is hidden."""
+    covered = bytearray(len(text))
+    for length in {len(piece) for piece in hidden}:
+        for at in range(len(text) - length + 1):
+            if text[at:at + length] in hidden:
+                covered[at:at + length] = b"\1" * length
+    if not any(covered):
+        return text
+    return _COVERED.sub(BLOT, "".join("\0" if cover else c for c, cover in zip(text, covered, strict=True)))
+
+
+ALIKE_CHARACTERS = 16  # this many in a row are no coincidence; names of fields are shorter
+PAYLOAD_BYTES_MAX = 4 << 10  # of a payload that are searched: an echo begins as the payload does, and failures come in thousands
+
+
+def without_echo(text: str, payload: bytes) -> str:
+    """Returns the text up to where it repeats the payload. Ignores spaces in both."""
+    sent = b"".join(payload[:PAYLOAD_BYTES_MAX].split()).decode("utf-8", "replace")
+    places = [i for i, c in enumerate(text) if not c.isspace()]
+    said = "".join(text.split())
+    for at in range(len(said) - ALIKE_CHARACTERS + 1):
+        if said[at:at + ALIKE_CHARACTERS] in sent:
+            return text[:places[at]] + "…"
+    return text

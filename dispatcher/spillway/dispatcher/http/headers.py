@@ -1,0 +1,131 @@
+"""Makes the headers of a request to a receiver. Pure.
+
+Headers of messages come from tenants. A tenant must not be able to forge the dispatcher's own headers (`Spillway-*`), to affect the
+connection (hop-by-hop headers, lengths, Host), or to smuggle in a second header or request. So headers that are not certain to be harmless
+are left out; the message is delivered all the same.
+"""
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from urllib.parse import quote
+
+import msgspec
+from spillway.dispatcher.source import Gap, Message, Run
+
+JSON, TEXT, BYTES = "application/json", "text/plain; charset=utf-8", "application/octet-stream"
+PREFIX = "spillway-"
+REPLAY = "spillway-replay"  # a header of messages, which the broker adds to copies; so a producer can set it, too
+
+# Hop-by-hop headers (RFC 9110 7.6.1, RFC 2616 13.5.1), and those that frame or route the request.
+CONNECTION_HEADERS = frozenset((
+    "connection", "keep-alive", "proxy-connection", "proxy-authenticate", "proxy-authorization", "te", "trailer",
+    "trailers", "transfer-encoding", "upgrade", "http2-settings", "content-length", "host", "expect"))
+
+_TOKEN = re.compile(r"[!#$%&'*+\-.^_`|~0-9A-Za-z]{1,256}", re.ASCII)
+_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
+_BOM = b"\xef\xbb\xbf"
+_OPENS = re.compile(rb"[ \t\r\n]*[{[]")  # of JSON: an object or an array
+_NOT_IN_TEXT = bytes({*range(0x20), 0x7f} - {*b"\t\n\v\f\r\x1b"})
+_check_json = msgspec.json.Decoder(msgspec.Raw).decode  # makes no objects, so it costs a tenth of json.loads
+# Printable ASCII without the space, which is lost at the ends of headers, and the percent sign, which begins an escape.
+_PRINTABLE = "!\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~"
+
+
+def run_headers(run: Run) -> dict[str, str]:
+    """Returns the headers that all requests of a run share.
+
+    Names (`Spillway-Message-Id`, `-Destination`, `-Tenant`, `-Key`) are percent-encoded as UTF-8 where they are not printable ASCII, and
+    so are spaces and percent signs. So percent-decoding always gives the name back.
+    """
+    headers = {
+        "Spillway-Shard": str(run.shard),
+        "Spillway-Fencing-Token": str(run.fencing_token),
+        "Spillway-Destination": encode(run.destination),
+        "Spillway-Tenant": encode(run.tenant),
+        "Spillway-Key": encode(run.key),
+    }
+    if run.lane != "live":
+        headers["Spillway-Lane"] = run.lane
+    return headers
+
+
+def request_headers(shared: Mapping[str, str], shard: int, message: Message, gap: Gap | None = None,
+                    content_type: str = "") -> dict[str, str]:
+    """Returns all headers of the request for one message, in ASCII.
+
+    Args:
+        shared: `run_headers` of its run.
+        shard: of its queue.
+        message: the message to send.
+        gap: the messages missing right before it: the run's gap for the first message, None for the others.
+        content_type: for messages that do not name theirs; if it is empty, the payload decides.
+    """
+    own = message.headers
+    headers = message_headers(own)
+    if REPLAY in own:
+        headers["Spillway-Replay"] = "true"
+    if "Content-Type" not in headers:
+        headers["Content-Type"] = content_type or type_of(message.payload)
+    headers.update(shared)
+    headers["Spillway-Message-Id"] = encode(message.id) if message.id else f"{shard}-{message.sequence}"
+    headers["Spillway-Sequence"] = str(message.sequence)
+    headers["Spillway-Attempt"] = str(message.attempt)
+    if gap is not None:
+        headers["Spillway-Gap"] = f"count={gap.count}, first={gap.first_sequence}, last={gap.last_sequence}"
+    return headers
+
+
+def message_headers(headers: Mapping[str, str]) -> dict[str, str]:
+    """Returns the message's own headers that are safe to send.
+
+    Leaves out headers that the dispatcher sets, headers that concern a connection (by their name, or because a Connection header names
+    them), and headers whose name is no HTTP token or whose value has a control character. Of names that differ only in case, one stays.
+    Values beyond ASCII are percent-encoded as UTF-8, because some receivers take single bytes of UTF-8 for line ends (http.client:
+    bpo-22233).
+    """
+    if not headers:
+        return {}
+    dropped = CONNECTION_HEADERS
+    kept: dict[str, tuple[str, str]] = {}
+    for name, value in headers.items():
+        if name.lower() == "connection":
+            dropped = dropped | {option.strip().lower() for option in value.split(",")}
+
+    for name in sorted(headers):
+        value = headers[name]
+        lower = name.lower()
+        if lower in dropped or lower.startswith(PREFIX) or not _TOKEN.fullmatch(name) or _CONTROL.search(value):
+            continue
+        if lower == "content-type":
+            name = "Content-Type"
+        kept.setdefault(lower, (name, value.strip() if value.isascii() else encode_beyond_ascii(value.strip())))
+    return dict(kept.values())
+
+
+def type_of(payload: bytes) -> str:
+    """Returns the content type that a payload looks like: JSON if it is an object or an array, text if it is UTF-8, else bytes.
+
+    A lone number or word is text, although it may be JSON, too. Otherwise the type of short texts would change with what they say.
+    """
+    try:
+        if not payload.isascii():
+            payload.decode()
+        if _OPENS.match(payload, len(_BOM) if payload.startswith(_BOM) else 0):
+            _check_json(payload.removeprefix(_BOM))
+            return JSON
+    except UnicodeDecodeError:
+        return BYTES
+    except (msgspec.DecodeError, RecursionError):
+        pass  # it only begins like JSON
+    return TEXT if payload and len(payload.translate(None, _NOT_IN_TEXT)) == len(payload) else BYTES
+
+
+def encode(name: str) -> str:
+    """Returns a name as printable ASCII without spaces. `urllib.parse.unquote` gives the name back."""
+    return quote(name, safe=_PRINTABLE)
+
+
+def encode_beyond_ascii(value: str) -> str:
+    """Returns the value with the characters beyond ASCII percent-encoded, and no others."""
+    return "".join(c if c.isascii() else quote(c) for c in value)

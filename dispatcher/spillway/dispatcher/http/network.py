@@ -1,0 +1,81 @@
+"""Reaches receivers over real connections."""
+from __future__ import annotations
+
+from collections.abc import Iterable
+from concurrent.futures import Executor
+from contextlib import suppress
+from pathlib import Path
+from weakref import WeakValueDictionary
+
+from spillway.contract.version import VERSION
+from spillway.dispatcher.http.sender import Sender
+from spillway.dispatcher.http1.dial import AddressCheck
+from spillway.dispatcher.http1.pool import CONNECTIONS_MAX, Connections, Pool, raise_file_limit
+from spillway.dispatcher.http1.proxy import Proxy
+from spillway.dispatcher.http1.resolver import THREADS, Resolver
+from spillway.dispatcher.http1.threads import DaemonThreads
+from spillway.dispatcher.source import Target
+
+CONNECTION_BYTES = 128 << 10  # of a container's memory limit, for a request with TLS and its part of payloads and responses
+MEMORY_LIMITS = (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"))  # cgroups 2 and 1
+USER_AGENT = f"spillway/{VERSION}"
+
+
+class HttpNetwork:
+    """Fulfils `Network` with HTTP/1.1."""
+
+    def __init__(self, connections: Connections, address_check: AddressCheck | None = None,
+                 threads: Executor | None = None) -> None:
+        """`threads` are those of the connections' resolver, if they are to end with the network."""
+        self.connections = connections
+        self.address_check = address_check
+        self.requests_max = connections.limit
+        self._threads = threads
+
+    @property
+    def lag(self) -> float:
+        """See Network."""
+        return self.connections.ticks.lag
+
+    def senders(self) -> HttpSenders:
+        """See Network."""
+        return HttpSenders(self)
+
+    def close(self) -> None:
+        """See Network."""
+        if self._threads is not None:
+            self._threads.shutdown(wait=False)
+
+
+class HttpSenders:
+    """Fulfils `Senders`. Those to the same server, with the same certificates and rule about addresses, share their idle connections."""
+
+    def __init__(self, network: HttpNetwork) -> None:
+        self._network = network
+        self._pools: WeakValueDictionary[object, Pool] = WeakValueDictionary()
+
+    def of(self, target: Target) -> Sender:
+        """See Senders."""
+        sender = Sender(target, self._network.connections, USER_AGENT, self._network.address_check)
+        sender.idle_pool = self._pools.setdefault((sender.endpoint.origin, target.tls, target.allow_private_addresses), sender.idle_pool)
+        return sender
+
+    def close(self) -> None:
+        """See Senders."""
+        for pool in list(self._pools.values()):
+            self._network.connections.close(pool)
+
+
+def connections_in_memory(limits: Iterable[Path] = MEMORY_LIMITS) -> int:
+    """Returns how many connections the memory limit of this process's container has room for."""
+    for path in limits:
+        with suppress(OSError, ValueError):  # there is no such file, or it says "max"
+            return int(path.read_text()) // CONNECTION_BYTES
+    return CONNECTIONS_MAX
+
+
+def open_network(address_check: AddressCheck | None, proxy: Proxy | None) -> HttpNetwork:
+    """Returns a network with as many connections as this process may have."""
+    threads = DaemonThreads(THREADS, "resolve")
+    limit = min(raise_file_limit(), connections_in_memory())
+    return HttpNetwork(Connections(limit, Resolver(threads), proxy=proxy), address_check, threads)

@@ -1,0 +1,43 @@
+"""Describes what came of one HTTP request. `Sender` makes answers, and `outcome` judges them."""
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from enum import Enum
+from types import MappingProxyType
+from typing import NamedTuple
+
+from spillway.dispatcher.http.excerpt import excerpt
+
+_NO_HEADERS: Mapping[str, str] = MappingProxyType({})
+
+
+def _plain_excerpt(body: bytes) -> str:
+    return excerpt(body, frozenset())
+
+
+class Failure(Enum):
+    """Tells why there is no answer."""
+
+    CONNECT = "no connection"  # refused, unreachable, unknown host, TLS failure; nothing was sent
+    CONNECT_TIMEOUT = "connect timeout"  # nothing was sent
+    TIMEOUT = "timeout"  # sent at least in part
+    BROKEN = "broken response"  # sent at least in part; the receiver closed early, or speaks no HTTP
+    FORBIDDEN = "address not allowed"  # by our own rules; nothing was sent
+    LOGIN = "cannot log in"  # no token, or a secret that is missing or unusable; nothing was sent
+    REDIRECT = "redirect not followed"  # by our own rules; the receiver that redirects has not taken the message
+
+
+class Answer(NamedTuple):
+    """Holds an answer's status and headers, or a failure."""
+
+    status: int  # 0 for a failure. If redirects were followed, it is that of the last request
+    headers: Mapping[str, str] = _NO_HEADERS  # finds headers by name, in any case
+    failure: Failure | None = None  # why there is no status; if there is one, this does not count
+    detail: str = ""  # for people: the cause of the failure, or why the body cannot be read
+    text: str = ""  # for people: how the answer's body begins; empty for a success
+    body: bytes = b""  # as far as it was read; unpacked, unless `detail` says why not
+    complete: bool = True  # whether nothing of the body is missing
+    excerpt: Callable[[bytes], str] = _plain_excerpt  # returns the first words of a part of the body, without the request's secrets
+    # Returns a context that charges the receiver for the CPU time of its body, beyond the given seconds.
+    metered: Callable[[float], AbstractContextManager[object]] = nullcontext

@@ -1,0 +1,313 @@
+"""Sends messages to one HTTP endpoint, and returns its answers, or why there are none.
+
+All senders share `Connections`, but each has connections of its own, so nothing that one endpoint does (hang, answer without end) can be
+felt at another. A sender that has nothing to send holds nothing.
+
+A receiver may close an idle connection at the very moment when a request arrives over it. Then the request is sent again at once, over a
+new connection. That may be a second delivery, as after any lost answer, but it is no failed attempt.
+"""
+from __future__ import annotations
+
+import re
+import socket
+import time
+from base64 import b64encode
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from types import TracebackType
+from typing import Self
+
+from spillway.contract.limits import CONCURRENCY_MAX
+from spillway.dispatcher.http.addresses import AddressForbidden, check_public
+from spillway.dispatcher.http.excerpt import excerpt, pieces
+from spillway.dispatcher.http.failure_text import NO_HANDSHAKE, not_connected, unanswered
+from spillway.dispatcher.http.headers import message_headers
+from spillway.dispatcher.http.result import Answer, Failure
+from spillway.dispatcher.http.signing import SIGNATURE_HEADERS, Signer
+from spillway.dispatcher.http1.connection import Connection, End
+from spillway.dispatcher.http1.decompress import CannotUnpack, unpacked
+from spillway.dispatcher.http1.dial import AddressCheck, connect, tls_context_with
+from spillway.dispatcher.http1.pool import Connections, Pool
+from spillway.dispatcher.http1.read_shares import OWN_SECONDS, Receiver
+from spillway.dispatcher.http1.response import BODY_BYTES_MAX, Headers, Response
+from spillway.dispatcher.http1.url import HTTP, Endpoint, Origin, credentials, parse, redirected
+from spillway.dispatcher.source import Target
+
+CONNECT_SECONDS_MAX = 10.0  # connecting may take up to half of the timeout, and not longer than this
+BATCH_ANSWER_BYTES_MAX = 2 << 20  # it may say something of each message
+
+_FOLLOWED = frozenset((307, 308))  # redirects that keep method and body
+_REQUEST_TIMEOUT = 408
+_CREDENTIALS = frozenset(("authorization", "cookie"))  # headers that other origins do not get
+_FOR_ANYBODY = frozenset(("content-type", "user-agent"))  # headers of targets that are no secret
+_SECRET_NAME = re.compile(r"(?!spillway-).*(?:auth|cookie|credential|key|passw|secret|session|signature|token)")  # headers of messages
+_URL_PARTS = re.compile(r"[^/?&=]+")
+_DIGIT = re.compile(r"[0-9]")
+
+Lines = Mapping[str, str]
+"""The lines of a request's headers as they are sent, by the headers' names in lower case."""
+
+
+class _Deadline:
+    """Says when a request's time is up. It can be moved while the request is under way."""
+
+    __slots__ = ("tick",)
+
+    def __init__(self, tick: int) -> None:
+        self.tick = tick
+
+
+class Sender:
+    """Sends messages to one target."""
+
+    def __init__(self, target: Target, connections: Connections, user_agent: str,
+                 address_check: AddressCheck | None = None, wall: Callable[[], float] = time.time) -> None:
+        """
+        Args:
+            target: where to send, and how.
+            connections: shared with all other senders.
+            user_agent: value of the User-Agent header.
+            address_check: asked before every connection, in addition to the target's own rule.
+            wall: returns seconds since 1970, for signatures.
+
+        Raises:
+            ValueError: the target's URL, or one of its secrets, cannot be used. The message shows neither.
+        """
+        try:
+            self.endpoint = parse(target.url)
+            user = credentials(target.url)
+        except ValueError:
+            raise ValueError(f"the URL of destination {target.destination!r} is not {HTTP}") from None
+
+        # `message_headers`, because the target's headers may not forge the dispatcher's either.
+        own = {name.lower(): f"{name}: {value}\r\n" for name, value in message_headers(dict(target.headers)).items()
+               if name.lower() not in SIGNATURE_HEADERS}
+        if user is not None and target.oauth2 is None:
+            own.setdefault("authorization", f"Authorization: Basic {b64encode(':'.join(user).encode()).decode()}\r\n")
+        self._own = own  # the target's headers, as Lines
+        self._withheld = _CREDENTIALS | own.keys() - _FOR_ANYBODY  # headers that other origins do not get
+        self._defaults = {"user-agent": f"User-Agent: {user_agent}\r\n", "accept": "Accept: */*\r\n"}
+        if target.batch is not None:  # only then the body of a success is needed
+            self._defaults["accept-encoding"] = "Accept-Encoding: identity\r\n"
+        self._signer = Signer(target.signing_secrets) if target.signing_secrets else None
+
+        self._timeout = target.timeout
+        self._connect_seconds = min(target.timeout / 2, CONNECT_SECONDS_MAX)
+        self._redirects_max = target.redirects_max
+        self._checks: list[AddressCheck] = [] if target.allow_private_addresses else [check_public]
+        if address_check is not None:
+            self._checks.append(address_check)
+
+        self._connections = connections
+        self._receiver = Receiver(target.destination, target.url)
+        self._share = connections.shares.of(self._receiver)
+        self._pool = Pool(CONCURRENCY_MAX if target.url_per_tenant else target.concurrency_max)  # then the broker limits each tenant
+        self.idle_pool = self._pool
+        """Holds its connections between requests. Senders of one destination may share one if they have the same certificates."""
+        self._method = target.method
+        self._tls = None if target.tls is None else tls_context_with(target.tls)
+        self._answer_bytes_max = BODY_BYTES_MAX if target.batch is None else BATCH_ANSWER_BYTES_MAX
+        self._wall = wall
+        self._secrets = (*(user or ()), *target.referred, target.oauth2.client_secret if target.oauth2 else "")
+        self._path_is_secret = target.url_has_secret
+        self._hidden: frozenset[str] | None = None  # what excerpts of answers may not show; made for the first excerpt
+
+    def __repr__(self) -> str:
+        return f"<Sender: {self._pool.busy} requests under way>"
+
+    def close(self) -> None:
+        """Closes its idle connections now, and the others when their requests are done."""
+        self._connections.close(self._pool)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self.close()
+
+    async def post(self, payload: bytes, headers: Mapping[str, str]) -> Answer:
+        """Sends one message and waits for the whole answer, within the target's timeout. If redirects are followed, the answer is that to
+        the last request. Never raises but for cancellation and bugs.
+
+        Neither a slow name server nor other destinations use the timeout up, nor this process if it is too busy to look.
+
+        Args:
+            payload: the body.
+            headers: `request_headers` of the message; the target's headers and signatures are added.
+        """
+        pool, connections = self._pool, self._connections
+        if self._share.overdrawn:
+            await self._share.paid()
+        await connections.enter(pool)
+        try:
+            return await self._post(payload, self._lines(payload, headers))
+        finally:
+            connections.leave(pool)
+
+    def _lines(self, payload: bytes, headers: Mapping[str, str]) -> Lines:
+        lines = {**self._defaults, **{name.lower(): f"{name}: {value}\r\n" for name, value in headers.items()}, **self._own}
+        if self._signer is not None:
+            for name, value in self._signer.headers(headers["Spillway-Message-Id"], payload, self._wall()).items():
+                lines[name] = f"{name}: {value}\r\n"
+        return lines
+
+    async def _post(self, payload: bytes, lines: Lines) -> Answer:
+        """Sends a request, and follows redirects."""
+        deadline = _Deadline(self._connections.ticks.after(self._timeout))
+        endpoint = self.endpoint
+        for redirects_left in range(self._redirects_max, -1, -1):
+            answer = await self._post_once(endpoint, payload, lines, deadline)
+            if answer.status not in _FOLLOWED or not self._redirects_max:
+                return answer
+            if not redirects_left:
+                return Answer(0, failure=Failure.REDIRECT, detail=f"more than {self._redirects_max}")
+
+            to = redirected(endpoint, answer.headers.get("Location"))
+            if isinstance(to, str):
+                return Answer(0, failure=Failure.REDIRECT, detail=to)
+            if to.origin != endpoint.origin:
+                lines = {name: line for name, line in lines.items() if name not in self._withheld}
+            endpoint = to
+        raise AssertionError("a redirect beyond the last was answered above")
+
+    async def _post_once(self, endpoint: Endpoint, payload: bytes, lines: Lines, deadline: _Deadline) -> Answer:
+        """Sends a request, over an idle connection if there is one."""
+        target, proxy = endpoint.target, self._connections.proxy
+        if proxy is not None and not endpoint.origin.secure:
+            target = f"http://{endpoint.authority}{target}"
+            lines = {**lines, "proxy-authorization": proxy.login} if proxy.login else lines
+        head = (f"{self._method} {target} HTTP/1.1\r\nHost: {endpoint.authority}\r\n{''.join(lines.values())}"
+                f"Content-Length: {len(payload)}\r\n\r\n").encode()
+        assert head.count(b"\n") == len(lines) + 4, "a header with a line end could smuggle a request in"
+
+        connections = self._connections
+        ticks = connections.ticks
+        connection = connections.take(self.idle_pool, endpoint.origin)
+        reused = connection is not None
+        while True:
+            if connection is None:
+                made = await self._connect(endpoint, deadline)
+                if isinstance(made, Answer):
+                    return made
+                connection = made
+
+            response = Response(self._answer_bytes_max)
+            connection.share = self._share
+            end = await connection.exchange(head, payload, response, max(deadline.tick, ticks.now + 1))
+            if not reused or not _unheard(response, end):
+                break
+            reused, connection = False, None
+
+        if connection.usable:
+            connections.keep(self.idle_pool, connection, response.keep_alive)
+        if response.status:
+            # A body that ends with the connection is complete only if that ends without an error (RFC 9112, 8).
+            complete = response.whole or (end is End.CLOSED and response.open_ended and connection.error is None)
+            if response.codings and response.body:
+                return await self._unpacked_answer(response, lines, complete, deadline)
+            return self._answer(response, lines, response.body, complete)
+        if end is End.LATE:
+            return Answer(0, failure=Failure.TIMEOUT)
+        if response.begun and not response.start:
+            return Answer(0, failure=Failure.BROKEN, detail="only interim (1xx) responses")
+        return unanswered(response.start, connection.error, endpoint.origin.secure, reused)
+
+    async def _connect(self, endpoint: Endpoint, deadline: _Deadline) -> Connection | Answer:
+        """Returns a new connection, or why there is none."""
+        connections = self._connections
+        ticks = connections.ticks
+        began = ticks.now
+        proxy = connections.proxy
+        connection = None
+        try:
+            if proxy is not None:
+                await self._check_for_proxy(endpoint.origin)
+            to = endpoint.origin if proxy is None else proxy.origin
+            addresses = await connections.resolver.resolve(to.host, to.port, ticks, self._receiver)
+            deadline.tick += ticks.now - began  # a slow name server is not the endpoint's fault
+
+            connection = connections.new(endpoint.origin, self._share)
+            async with ticks.limit(min(ticks.after(self._connect_seconds), deadline.tick)):
+                await connect(connection, addresses, self._checks if proxy is None else (),
+                              self._tls if endpoint.origin == self.endpoint.origin else None,
+                              proxy.tunnel if proxy is not None and endpoint.origin.secure else None)
+        except AddressForbidden as e:
+            return Answer(0, failure=Failure.FORBIDDEN, detail=str(e))
+        except TimeoutError:
+            return Answer(0, failure=Failure.CONNECT_TIMEOUT, detail=NO_HANDSHAKE if connection and connection.began_tls else "")
+        except UnicodeError:
+            return Answer(0, failure=Failure.CONNECT, detail="unknown host")
+        except OSError as e:
+            return Answer(0, failure=Failure.CONNECT, detail=not_connected(e, connection is not None and connection.began_tls))
+        return connection
+
+    async def _check_for_proxy(self, origin: Origin) -> None:
+        """Raises AddressForbidden if any address of a host is not allowed. A name that cannot be resolved here is left to the proxy."""
+        if self._checks:
+            with suppress(socket.gaierror, TimeoutError):
+                for address in await self._connections.resolver.resolve(origin.host, origin.port, self._connections.ticks, self._receiver):
+                    for check in self._checks:
+                        check(address.host, address.port)
+
+    async def _unpacked_answer(self, response: Response, lines: Lines, complete: bool, deadline: _Deadline) -> Answer:
+        """Returns the answer with its body unpacked. A few bytes may unpack to megabytes, so beyond the usual size that waits for the
+        receiver's share, as reading a long body does."""
+        share, packed = self._share, response.body
+        try:
+            with share.metered(OWN_SECONDS):
+                body, whole = unpacked(packed, response.codings, BODY_BYTES_MAX)
+            if not whole and len(body) == BODY_BYTES_MAX < self._answer_bytes_max and await self._turn(len(packed), deadline):
+                with share.metered(0.0):
+                    body, whole = unpacked(packed, response.codings, self._answer_bytes_max)
+        except CannotUnpack as error:  # the body is passed on, as it may be plain with a wrong header
+            return Answer(response.status, Headers(response.head), detail=str(error), body=packed, complete=complete,
+                          excerpt=partial(self._excerpt, lines), metered=share.metered)
+        return self._answer(response, lines, body, complete and whole)
+
+    async def _turn(self, held_bytes: int, deadline: _Deadline) -> bool:
+        """Waits until the receiver may take more CPU time. Returns False if the request's time or the receiver's memory is used up."""
+        if not self._share.reserve(held_bytes):
+            return False
+        try:
+            async with self._connections.ticks.limit(deadline.tick):
+                await self._share.turn()
+        except TimeoutError:
+            return False
+        finally:
+            self._share.release(held_bytes)
+        return True
+
+    # What people are shown
+
+    def _answer(self, response: Response, lines: Lines, body: bytes, complete: bool) -> Answer:
+        status, headers = response.status, Headers(response.head)
+        if not body:
+            return Answer(status, headers, complete=complete)
+        text = ""
+        if not 200 <= status <= 299:
+            with self._share.metered(OWN_SECONDS):
+                text = self._excerpt(lines, body)
+        return Answer(status, headers, text=text, body=body, complete=complete, excerpt=partial(self._excerpt, lines),
+                      metered=self._share.metered)
+
+    def _excerpt(self, lines: Lines, body: bytes) -> str:
+        """Returns the first words of an answer's body, without secrets that the receiver repeats from the request."""
+        if self._hidden is None:
+            path, _, query = self.endpoint.target.partition("?")
+            self._hidden = pieces([
+                *self._secrets,
+                *(_value(line) for name, line in self._own.items() if name not in _FOR_ANYBODY),
+                *_URL_PARTS.findall(query),
+                *(part for part in _URL_PARTS.findall(path) if self._path_is_secret or _DIGIT.search(part))])  # words have no digits
+        of_message = [_value(line) for name, line in lines.items() if name not in self._own and _SECRET_NAME.match(name)]
+        return excerpt(body, self._hidden | pieces(of_message) if of_message else self._hidden)
+
+
+def _value(line: str) -> str:
+    return line.partition(": ")[2]
+
+
+def _unheard(response: Response, end: End) -> bool:
+    """Returns whether the receiver closed an idle connection without looking at the request. Some send a 408 first."""
+    return (end is End.CLOSED and not response.begun) or (response.status == _REQUEST_TIMEOUT and not response.reusable)

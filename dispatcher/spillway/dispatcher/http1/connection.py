@@ -1,0 +1,274 @@
+"""Sends requests over one connection to a receiver, one at a time, and reads their answers."""
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable
+from enum import Enum
+from typing import cast
+
+from spillway.dispatcher.http1.read_shares import OWN_SECONDS, READ_BYTES, Share
+from spillway.dispatcher.http1.response import Response
+from spillway.dispatcher.http1.timeouts import Ticks
+from spillway.dispatcher.http1.tls import Tls
+from spillway.dispatcher.http1.url import Origin
+
+JOINED_BYTES_MAX = 64 << 10  # up to this size, copying a payload behind its headers costs less than a second write
+TOGETHER_MAX = 8  # requests; with more, the receiver would wait while they are made
+USUAL_BYTES_MAX = 1024  # a first read up to this size is not worth measuring
+READ_SECONDS = 0.00002  # that the event loop and the system take for a read, beside what is measured
+HANDSHAKE_SECONDS = 0.01  # of CPU time for a TLS handshake, which are not charged; it takes one or two thousandths
+
+
+class End(Enum):
+    """Tells why nothing more of an answer is waited for."""
+
+    COMPLETE = "complete"  # or as much of it as is of interest
+    CLOSED = "closed"
+    LATE = "late"
+
+
+class Outbox:
+    """Sends the requests of all connections several at a time.
+
+    The first one wakes the receiver, and those behind it find it awake, which saves both sides time. A request waits at most until the
+    event loop has done what is due.
+    """
+
+    def __init__(self) -> None:
+        self._waiting: list[tuple[Connection, Response, bytes]] = []
+
+    def put(self, connection: Connection, response: Response, request: bytes) -> None:
+        """Sends a request soon."""
+        waiting = self._waiting
+        waiting.append((connection, response, request))
+        if len(waiting) == 1:
+            asyncio.get_running_loop().call_soon(self.send)
+        elif len(waiting) >= TOGETHER_MAX:
+            self.send()
+
+    def send(self) -> None:
+        """Sends the requests that wait."""
+        waiting, self._waiting = self._waiting, []
+        for connection, response, request in waiting:
+            connection.send(response, request)
+
+
+class Connection(asyncio.BufferedProtocol):
+    """A connection that is open, or about to be. It is the protocol of its transport, and reads only as far as its share allows."""
+
+    __slots__ = ("_answered", "_last_look", "_lost", "_outbox", "_own_seconds", "_paused", "_reserved", "_response", "_ticks", "_tls",
+                 "_transport", "_until", "error", "made_at", "origin", "share", "usable_until")
+
+    def __init__(self, origin: Origin, made_at: float, outbox: Outbox, ticks: Ticks, share: Share,
+                 lost: Callable[[Connection], None]) -> None:
+        """
+        Args:
+            origin: where it leads to.
+            made_at: when it was made, by the clock of `Connections`.
+            outbox: sends its requests.
+            ticks: limit the time of its requests.
+            share: that of the receiver which it serves first.
+            lost: called when it is closed, by whichever side.
+        """
+        self.origin = origin
+        self.made_at = made_at
+        self.usable_until = 0.0  # while it is idle, by the clock of `Connections`; 0: it was never used
+        self.error: Exception | None = None  # why it was lost, if there was an error
+        self.share = share  # of the receiver that it serves now; set only between requests
+        self._tls: Tls | None = None
+        self._outbox = outbox
+        self._ticks = ticks
+        self._lost = lost
+        self._transport: asyncio.Transport | None = None
+        self._response: Response | None = None  # takes the answer; None until the request is sent
+        self._answered: asyncio.Future[End] | None = None  # ends the wait for a response, or for the handshake
+        self._until = 0  # the tick at which the response is late
+        self._last_look = False  # whether its time ran out while it was paused
+        self._own_seconds = HANDSHAKE_SECONDS  # CPU time that reading may still take before it is charged
+        self._reserved = 0  # bytes of the share's memory
+        self._paused = False
+
+    @property
+    def usable(self) -> bool:
+        """Whether a request can be sent, as far as is known on this side."""
+        return self._transport is not None and not self._transport.is_closing()
+
+    @property
+    def began_tls(self) -> bool:
+        """Whether it got as far as the TLS handshake."""
+        return self._tls is not None
+
+    async def handshake(self, context: ssl.SSLContext) -> None:
+        """Does the TLS handshake. Raises OSError."""
+        self._answered = asyncio.get_running_loop().create_future()
+        try:
+            tls = self._tls = Tls(context, self.origin.host.rstrip("."))
+            if self.usable:
+                self._take(b"")
+                await self._answered
+            if not tls.ready:
+                raise self.error or ConnectionResetError()
+        except BaseException:
+            self.close()
+            raise
+        finally:
+            self._answered = None
+
+    async def exchange(self, head: bytes, payload: bytes, response: Response, until: int) -> End:
+        """Sends a request and fills `response`, until the tick `until`. Closes the connection afterwards if it is not fit for another
+        request."""
+        transport = self._transport
+        assert self._answered is None, "one request at a time"
+        if transport is None:
+            return End.CLOSED
+        self._until, self._own_seconds = until, OWN_SECONDS
+        answered = self._answered = asyncio.get_running_loop().create_future()
+
+        if len(payload) > JOINED_BYTES_MAX:
+            self.send(response, head)
+            self._write(payload)
+        elif self.usable_until:
+            self._outbox.put(self, response, head + payload)
+        else:  # over a new connection at once: a server of another protocol may speak first, and is recognised by what it says
+            self.send(response, head + payload)
+
+        self._ticks.watch(until, self)
+        end = None
+        try:
+            end = await answered
+        finally:
+            self._ticks.forget(self._until, self)
+            self._answered = self._response = None
+            if self._reserved:
+                self.share.release(self._reserved)
+                self._reserved = 0
+            # If the answer came before the whole request was sent, the rest must not be taken for the next request.
+            if (end is not End.COMPLETE or not response.reusable or self._last_look or transport.get_write_buffer_size()
+                    or (self._tls is not None and self._tls.unsent)):
+                self.close()
+        return end
+
+    def send(self, response: Response, request: bytes) -> None:
+        """Sends a request, and takes what comes from now on for its answer. Does nothing if the connection is closed by now. Only
+        `exchange` and the outbox call it."""
+        if self._answered is not None and self._transport is not None and not self._transport.is_closing():
+            self._response = response
+            self._write(request)
+
+    def _write(self, data: bytes) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            try:
+                self._transport.write(data if self._tls is None else self._tls.encrypted(data))
+            except ssl.SSLError as error:
+                self.error = error
+                self.close()
+
+    def close(self) -> None:
+        """Closes it at once."""
+        self.share.paused.pop(self, None)
+        if self._transport is not None:
+            self._transport.abort()  # `close` would wait until everything is sent
+
+    def expire(self) -> None:
+        """Waits no longer for the response, because its time is up. If it is paused, it first reads once more."""
+        if self._paused and self._answered is not None and not self._answered.done():
+            self._last_look = True
+            self._read_on()
+            self._until = self._ticks.now + 1
+            self._ticks.watch(self._until, self)
+        else:
+            self._end(End.LATE)
+
+    def resume(self) -> bool:
+        """See Reader."""
+        if may := self._may_read():
+            self._read_on()
+        return may
+
+    def _read_on(self) -> None:
+        self._paused = False
+        self.share.paused.pop(self, None)
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.resume_reading()
+
+    def _may_read(self) -> bool:
+        """Returns whether there is time and memory to read on. Reserves the memory."""
+        if self._own_seconds <= 0 and self.share.overdrawn:
+            return False
+        response = self._response
+        if response is not None and not self._reserved and response.size >= READ_BYTES:
+            if not self.share.reserve(size := response.size_max + 3 * READ_BYTES):  # the last read may complete a TLS record
+                return False
+            self._reserved = size
+        return True
+
+    def _take(self, data: bytes) -> None:
+        """Takes a part of the handshake or the response. Content without a request, or after its response, closes the connection."""
+        tls = self._tls
+        if tls is not None:
+            ready = tls.ready
+            data = tls.receive(data)
+            if (replies := tls.replies()) and self._transport is not None:
+                self._transport.write(replies)
+            if tls.ready and not ready:
+                self._end(End.COMPLETE)
+        if data:
+            if self._response is None:
+                self.close()
+            elif self._response.feed(data):
+                self._response = None
+                self._end(End.COMPLETE)
+        if tls is not None and tls.ended:
+            self.error = self.error or tls.error
+            self.close()
+
+    def _end(self, end: End) -> None:
+        if self._answered is not None and not self._answered.done():
+            self._answered.set_result(end)
+
+    # Called by the event loop
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Keeps the transport."""
+        self._transport = cast(asyncio.Transport, transport)
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        """Returns where to read to."""
+        return self.share.shares.buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        """Takes what was read, and charges the time for it. Pauses if the receiver has used its share."""
+        share = self.share
+        data = bytes(share.shares.buffer[:nbytes])
+        if self._own_seconds == OWN_SECONDS and nbytes <= USUAL_BYTES_MAX:
+            self._own_seconds -= READ_SECONDS
+            self._take(data)
+            if not self._last_look:
+                return
+        else:
+            with share.metered(self._own_seconds - READ_SECONDS) as meter:
+                self._take(data)
+            self._own_seconds = meter.left
+
+        if not self.usable:
+            return
+        if self._answered is None or self._answered.done():
+            if self._own_seconds <= 0 and self._answered is None:  # TLS records without content, while nothing was asked
+                self.close()
+        elif self._last_look or not self._may_read():
+            assert self._transport is not None
+            self._transport.pause_reading()
+            if self._last_look:
+                self._end(End.LATE)
+            else:
+                self._paused = True
+                share.pause(self)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Notes that the connection is closed."""
+        self._transport = None
+        self.error = self.error or exc
+        self.share.paused.pop(self, None)
+        self._end(End.CLOSED)
+        self._lost(self)

@@ -1,0 +1,230 @@
+"""Keeps the connections of all destinations: how many may be open, and which destination may have one more.
+
+There may be ten thousand destinations, each allowed a thousand requests at a time, but a process can open only so many files. So the
+connections of all destinations together are bounded, and shared out as slots are (see `slots`): a destination gets at most half,
+and of the last quarter less than an eighth of what is free. Idle connections count as free: the one that was unused longest is closed to
+make room for a new one.
+
+A connection belongs to the `Pool` that it was made for, and so to one destination. No destination gets a connection that was made under
+another's rules about addresses, or with another's credentials.
+"""
+from __future__ import annotations
+
+import asyncio
+import resource
+import time
+from collections import OrderedDict
+from collections.abc import Callable
+
+from spillway.dispatcher.engine.slots import room
+from spillway.dispatcher.http1.connection import Connection, Outbox
+from spillway.dispatcher.http1.proxy import Proxy
+from spillway.dispatcher.http1.read_shares import Share, Shares
+from spillway.dispatcher.http1.resolver import Resolver
+from spillway.dispatcher.http1.timeouts import Ticks
+from spillway.dispatcher.http1.url import Origin
+
+CONNECTIONS_MAX = 16_384  # even if more files are allowed: with TLS each may take 50 KiB
+FILES_RESERVED = 512  # for brokers, look-ups, logs, and sockets that are being closed
+IDLE_SECONDS = 4.0  # if the receiver names no time: below the 5 s of Node, Apache and uvicorn
+IDLE_SECONDS_MAX = 50.0  # even if the receiver names a longer time: many balancers and firewalls forget a connection after 60 s
+IDLE_PART = 0.8  # of the time that the receiver names, because the next request has to get there in time
+AGE_SECONDS_MIN, AGE_SECONDS_MAX = 45, 60  # even if busy, to follow the DNS name; spread, so that not all end at once
+SWEEP_SECONDS = 1.0
+
+
+def raise_file_limit() -> int:
+    """Raises the process's limit of open files as far as it may, and returns how many connections that allows."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft != hard:
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+            soft = hard
+        except (ValueError, OSError):
+            pass  # some systems refuse "unlimited"; then the limit stays
+    files = CONNECTIONS_MAX * 2 if soft == resource.RLIM_INFINITY else soft
+    return min(max(files - FILES_RESERVED, files // 2), CONNECTIONS_MAX)
+
+
+class Pool:
+    """Holds one sender's connections, and its requests that wait for one."""
+
+    __slots__ = ("__weakref__", "busy", "busy_max", "closed", "idle", "waiting")
+
+    def __init__(self, busy_max: int) -> None:
+        self.busy = 0  # requests under way; each has one connection at most
+        self.busy_max = busy_max
+        self.idle: dict[Origin, dict[Connection, None]] = {}  # the one used last at the end
+        self.waiting: OrderedDict[asyncio.Future[None], None] = OrderedDict()
+        self.closed = False
+
+
+class Connections:
+    """Shares out connections among the pools of all senders."""
+
+    def __init__(self, limit: int, resolver: Resolver, clock: Callable[[], float] = time.monotonic, proxy: Proxy | None = None) -> None:
+        """
+        Args:
+            limit: how many may be open at a time.
+            resolver: looks up names.
+            clock: returns seconds that only grow.
+            proxy: all connections go through it.
+        """
+        self.proxy = proxy
+        self.resolver = resolver
+        self.ticks = Ticks()
+        self.shares = Shares(self.ticks)
+        self._outbox = Outbox()
+        self.limit = limit
+        self._clock = clock
+        self._busy = 0
+        self._idle: OrderedDict[Connection, Pool] = OrderedDict()  # the one unused longest first
+        # Pools that wait for others to leave, by their requests under way; the one that is next first. As those add up to `limit` at
+        # most, there are fewer than 200 lines.
+        self._lines: dict[int, OrderedDict[Pool, None]] = {}
+        self._made = 0
+        self._sweeping = False
+
+    def __repr__(self) -> str:
+        return f"<Connections: {self._busy} in use, {len(self._idle)} idle, {self.limit} at most>"
+
+    # Who may send
+
+    def _may_enter(self, pool: Pool) -> bool:
+        return pool.busy < pool.busy_max and room(pool.busy, self.limit - self._busy, self.limit) > 0
+
+    async def enter(self, pool: Pool) -> None:
+        """Waits until one more request of this pool may be under way. Call `leave` when it is done."""
+        if not pool.waiting and self._may_enter(pool):
+            pool.busy += 1
+            self._busy += 1
+            return
+
+        admitted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        pool.waiting[admitted] = None
+        self._line_up(pool)
+        try:
+            await admitted
+        except asyncio.CancelledError:
+            if not admitted.cancelled():
+                self.leave(pool)  # it was admitted at the same moment
+            else:
+                pool.waiting.pop(admitted, None)
+                if not pool.waiting:
+                    self._step_out(pool)
+            raise
+
+    def leave(self, pool: Pool) -> None:
+        """Notes that a request is done, and admits the next one."""
+        if pool.waiting:
+            self._step_out(pool)
+        pool.busy -= 1
+        self._busy -= 1
+        if pool.waiting:
+            self._line_up(pool)
+        if self._lines:
+            self._admit()
+
+    def _admit(self) -> None:
+        """Admits requests while there is room. The pool with the fewest under way comes first, then the one that has waited longest."""
+        while self._lines and self._may_enter(pool := next(iter(self._lines[min(self._lines)]))):
+            self._step_out(pool)
+            admitted, _ = pool.waiting.popitem(last=False)
+            if not admitted.cancelled():
+                pool.busy += 1
+                self._busy += 1
+                admitted.set_result(None)
+            self._line_up(pool)
+
+    def _line_up(self, pool: Pool) -> None:
+        if pool.waiting and pool.busy < pool.busy_max:
+            self._lines.setdefault(pool.busy, OrderedDict()).setdefault(pool)
+
+    def _step_out(self, pool: Pool) -> None:
+        line = self._lines.get(pool.busy)
+        if line is not None:
+            line.pop(pool, None)
+            if not line:
+                del self._lines[pool.busy]
+
+    # Connections
+
+    def take(self, pool: Pool, origin: Origin) -> Connection | None:
+        """Takes an idle connection to this origin out of the pool, or returns None. Takes the one used last, so that the others become old
+        enough to close."""
+        while idle := pool.idle.get(origin):
+            connection, _ = idle.popitem()
+            del self._idle[connection]
+            if not idle:
+                del pool.idle[origin]
+            if connection.usable and self._clock() < connection.usable_until:
+                return connection
+            connection.close()
+        return None
+
+    def new(self, origin: Origin, share: Share) -> Connection:
+        """Returns a connection that is yet to be made, for a request that was let in by `enter`. Closes idle ones to make room for it."""
+        while self._idle and self._busy + len(self._idle) > self.limit:
+            self._drop(next(iter(self._idle)))
+        self._made += 1
+        made_at = self._clock() - self._made % (AGE_SECONDS_MAX - AGE_SECONDS_MIN)
+        return Connection(origin, made_at, self._outbox, self.ticks, share, self._lost)
+
+    def keep(self, pool: Pool, connection: Connection, keep_alive: bytes | None) -> None:
+        """Keeps a connection for the next request.
+
+        Args:
+            pool: the one that it was made for.
+            connection: has no request under way.
+            keep_alive: the Keep-Alive header of its last answer, in lower case.
+        """
+        now = self._clock()
+        connection.usable_until = min(now + idle_seconds(keep_alive), connection.made_at + AGE_SECONDS_MAX)
+        if pool.closed or connection.usable_until <= now:
+            connection.close()
+            return
+        pool.idle.setdefault(connection.origin, {})[connection] = None
+        self._idle[connection] = pool
+        if not self._sweeping:
+            self._sweeping = True
+            asyncio.get_running_loop().call_later(SWEEP_SECONDS, self._sweep)
+
+    def close(self, pool: Pool) -> None:
+        """Closes a pool's idle connections now, and the others when their requests are done."""
+        pool.closed = True
+        for connection in [connection for idle in pool.idle.values() for connection in idle]:
+            self._drop(connection)
+
+    def _drop(self, connection: Connection) -> None:
+        self._lost(connection)
+        connection.close()
+
+    def _lost(self, connection: Connection) -> None:
+        """Forgets a closed connection, if it was idle."""
+        pool = self._idle.pop(connection, None)
+        if pool is not None:
+            idle = pool.idle[connection.origin]
+            del idle[connection]
+            if not idle:
+                del pool.idle[connection.origin]
+
+    def _sweep(self) -> None:
+        """Closes connections that were idle for too long."""
+        now = self._clock()
+        for connection in [connection for connection in self._idle if connection.usable_until <= now]:
+            self._drop(connection)
+        self._sweeping = bool(self._idle)
+        if self._sweeping:
+            asyncio.get_running_loop().call_later(SWEEP_SECONDS, self._sweep)
+
+
+def idle_seconds(keep_alive: bytes | None) -> float:
+    """Returns how long to keep an unused connection, by the Keep-Alive header of its last answer, in lower case."""
+    if keep_alive is None:
+        return IDLE_SECONDS
+    for option in keep_alive.split(b","):
+        name, _, value = option.partition(b"=")
+        value = value.strip()
+        if name.strip() == b"timeout" and value.isdigit():
+            return min(float(value) * IDLE_PART, IDLE_SECONDS_MAX) if len(value) < 9 else IDLE_SECONDS_MAX
+    return IDLE_SECONDS

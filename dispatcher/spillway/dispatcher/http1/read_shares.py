@@ -1,0 +1,178 @@
+"""Shares out among receivers what reading responses takes: CPU time of the event loop, and memory.
+
+A usual response needs neither share: it has a little time and memory of its own. What a response takes beyond that is charged to its
+receiver, which is a URL of a destination. While a receiver has used its share, such responses are not read on (backpressure), and while it
+owes CPU time, it gets no new requests. The time is measured, so the shape and pace of a response do not matter.
+"""
+from __future__ import annotations
+
+import asyncio
+import gc
+import time
+from collections import OrderedDict
+from collections.abc import Callable
+from itertools import islice
+from typing import NamedTuple, Protocol
+from weakref import WeakValueDictionary
+
+from spillway.dispatcher.http1.timeouts import TICK_SECONDS, Ticks
+
+READ_BYTES = 8 << 10  # at a time, which bounds the work and the memory that one read can bring
+OWN_SECONDS = 0.0005  # of CPU time for each response; a usual one takes a twentieth of it
+CREDIT_SECONDS = 0.02  # that a receiver may owe before it waits
+LOOP_PART = 0.1  # of the time pays off what is owed, in equal parts for all receivers that owe
+MEMORY_BYTES = 256 << 20  # for responses longer than one read
+FREE_EACH = 8  # a receiver gets more memory while it holds less than an eighth of what is free
+WOKEN_MAX = 64  # connections of a receiver at a time
+
+
+class Receiver(NamedTuple):
+    """Names who has a share."""
+
+    destination: str
+    url: str
+
+    def __repr__(self) -> str:
+        return f"<Receiver of {self.destination}>"  # URLs may hold secrets
+
+
+class Reader(Protocol):
+    """Something that has stopped reading."""
+
+    def resume(self) -> bool:
+        """Reads on if it may. Returns whether it does."""
+
+
+class Shares:
+    """Has the shares of all receivers."""
+
+    def __init__(self, ticks: Ticks, cpu_time: Callable[[], float] = time.thread_time) -> None:
+        self.cpu_time = cpu_time
+        self.buffer = memoryview(bytearray(READ_BYTES))  # all connections read into it, one after the other
+        self.free_bytes = MEMORY_BYTES
+        self._ticks = ticks
+        self._known: WeakValueDictionary[Receiver, Share] = WeakValueDictionary()
+        self._tended: dict[Share, None] = {}  # those that owe time or wait for memory
+        self._paid_at = 0
+
+    def of(self, receiver: Receiver) -> Share:
+        """Returns the share of a receiver."""
+        return self._known.setdefault(receiver, Share(self))
+
+    def tend(self, share: Share) -> None:
+        """Looks after a share at every tick, until it owes nothing and nobody waits for it."""
+        if not self._tended:
+            self._paid_at = self._ticks.now
+            self._ticks.watch(self._paid_at + 1, self)
+        self._tended[share] = None
+
+    def expire(self) -> None:
+        """Pays off debts with the time that has passed, and wakes those that may go on."""
+        now = self._ticks.now
+        seconds, self._paid_at = (now - self._paid_at) * TICK_SECONDS * LOOP_PART, now
+        shares = sorted(self._tended, key=lambda share: share.owed)  # what a small debt leaves goes to the others
+        for at, share in enumerate(shares):
+            paid = min(share.owed, seconds / (len(shares) - at))
+            share.owed -= paid
+            seconds -= paid
+            share.wake()
+            if not share.owed and not share.paused:
+                del self._tended[share]
+        if self._tended:
+            self._ticks.watch(now + 1, self)
+
+
+class Share:
+    """Counts what the responses of one receiver take."""
+
+    __slots__ = ("__weakref__", "_line", "_paid", "held_bytes", "owed", "paused", "shares")
+
+    def __init__(self, shares: Shares) -> None:
+        self.shares = shares
+        self.owed = 0.0  # seconds of CPU time
+        self.held_bytes = 0
+        self.paused: OrderedDict[Reader, None] = OrderedDict()
+        self._paid: asyncio.Event | None = None
+        self._line: asyncio.Lock | None = None
+
+    @property
+    def overdrawn(self) -> bool:
+        """Whether it has to wait until it owes less."""
+        return self.owed > CREDIT_SECONDS
+
+    async def paid(self) -> None:
+        """Waits until it is no longer overdrawn."""
+        self._paid = self._paid or asyncio.Event()
+        await self._paid.wait()
+
+    async def turn(self) -> None:
+        """Waits until it is not overdrawn. Those who wait go on one at a time, so that each sees what the one before was charged."""
+        self._line = self._line or asyncio.Lock()
+        async with self._line:
+            while self.overdrawn:
+                await self.paid()
+
+    def charge(self, seconds: float) -> None:
+        """Notes CPU time that a response took beyond its own."""
+        self.owed += seconds
+        self.shares.tend(self)
+
+    def metered(self, own_seconds: float) -> Meter:
+        """Returns a context that charges the CPU time of its body, which does not await, as far as it exceeds `own_seconds`."""
+        return Meter(self, own_seconds)
+
+    def reserve(self, size: int) -> bool:
+        """Takes memory if there is room. A response takes all that it may need at once, so that no two wait for each other."""
+        shares = self.shares
+        if size > shares.free_bytes or self.held_bytes * FREE_EACH >= shares.free_bytes:
+            return False
+        self.held_bytes += size
+        shares.free_bytes -= size
+        return True
+
+    def release(self, size: int) -> None:
+        """Gives memory back."""
+        self.held_bytes -= size
+        self.shares.free_bytes += size
+        self.wake()
+
+    def pause(self, reader: Reader) -> None:
+        """Calls `reader.resume()` when it is its turn."""
+        self.paused[reader] = None
+        self.shares.tend(self)
+
+    def wake(self) -> None:
+        """Lets those go on that may."""
+        if self.overdrawn:
+            return
+        if self._paid is not None:
+            self._paid.set()
+            self._paid = None
+        for reader in list(islice(self.paused, WOKEN_MAX)):
+            if not reader.resume():
+                self.paused.move_to_end(reader)  # it lacks memory, which those behind it may have
+
+
+class Meter:
+    """Measures one piece of work for a receiver."""
+
+    __slots__ = ("_began", "_collects", "_share", "left")
+
+    def __init__(self, share: Share, own_seconds: float) -> None:
+        self._share = share
+        self.left = own_seconds
+        self._began = 0.0
+        self._collects = gc.isenabled()
+
+    def __enter__(self) -> Meter:
+        gc.disable()  # a collection takes long, and is not this receiver's doing
+        self._began = self._share.shares.cpu_time()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.left -= self._share.shares.cpu_time() - self._began
+        if self._collects:
+            gc.enable()
+        if self.left < 0:
+            self._share.charge(-self.left)
+            self.left = 0.0

@@ -1,0 +1,174 @@
+"""Looks up names of hosts in threads, and remembers their addresses.
+
+A slow name server does not mean that the endpoint is down: one lost packet costs 5 s. So while a new look-up is slow or fails, the last
+addresses are used, and the first look-up of a name has a time limit of its own. There are many threads, as each may hang for a name
+server, and at most one look-up for each name at a time. No receiver or destination gets all threads, nor do the names that were slow.
+"""
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import Executor
+from contextlib import ExitStack
+from functools import partial
+from typing import NamedTuple
+from weakref import WeakValueDictionary
+
+from spillway.dispatcher.http1.read_shares import Receiver
+from spillway.dispatcher.http1.timeouts import Ticks
+
+FRESH_SECONDS = 10.0  # for which an address is used without asking again; short, as endpoints move
+PATIENCE_SECONDS = 1.0  # to wait for a new look-up while there are addresses from before; it goes on in the background
+LOOKUP_SECONDS_MAX = 15.0  # to wait for the first look-up of a name: three attempts of the system's resolver
+REMEMBERED_SECONDS_MAX = 3600.0  # while look-ups fail; later, an address may belong to somebody else
+NAMES_MAX = 20_000  # remembered, because redirects can bring any number
+THREADS = 384  # started only when needed; each may have a socket open
+DESTINATION_THREADS_MAX = 256
+RECEIVER_THREADS_MAX = 2  # redirects can bring it any number of names
+SLOW_THREADS_MAX = 64  # for all names whose last look-up took longer than PATIENCE_SECONDS
+
+
+class Address(NamedTuple):
+    """An address of a host, with the fields of `socket.getaddrinfo`."""
+
+    family: int
+    kind: int
+    protocol: int
+    canonical_name: str
+    where: tuple[str, int] | tuple[str, int, int, int]  # in IPv6 with flow and scope
+
+    @property
+    def host(self) -> str:
+        """The numeric address."""
+        return self.where[0]
+
+    @property
+    def port(self) -> int:
+        """The port."""
+        return self.where[1]
+
+
+LookUp = Callable[[str, int], Sequence[Address]]
+
+_GONE = frozenset((socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME)))
+
+
+def look_up(host: str, port: int) -> Sequence[Address]:
+    """Returns the addresses of a host, by the system's resolver. Blocks. Raises OSError, and UnicodeError for a text that cannot be a
+    name."""
+    return [Address(*found) for found in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG)]
+
+
+def numeric(host: str, port: int) -> Sequence[Address]:
+    """Returns the address of a host that is written as a number, in any notation, or nothing for a name. Does not block."""
+    try:
+        return [Address(*found) for found in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)]
+    except (OSError, UnicodeError):
+        return ()
+
+
+class _Name:
+    """Remembers what is known of a name."""
+
+    __slots__ = ("addresses", "asked_at", "first", "found_at", "looking", "slow")
+
+    def __init__(self) -> None:
+        self.addresses: Sequence[Address] = ()
+        self.found_at = 0.0  # when the addresses came
+        self.asked_at = 0.0  # when the latest look-up began
+        self.looking: asyncio.Future[Sequence[Address]] | None = None  # the look-up under way
+        self.slow = False  # whether the last look-up was
+        self.first = 0  # index of the address that the last caller was given first
+
+
+class Resolver:
+    """Looks up names for all senders."""
+
+    def __init__(self, executor: Executor, look_up: LookUp = look_up, clock: Callable[[], float] = time.monotonic) -> None:
+        """
+        Args:
+            executor: runs the look-ups in its threads; the caller shuts it down.
+            look_up: looks up one name.
+            clock: returns seconds that only grow.
+        """
+        self._executor = executor
+        self._look_up = look_up
+        self._clock = clock
+        self._names: dict[tuple[str, int], _Name] = {}
+        self._slow = asyncio.Semaphore(SLOW_THREADS_MAX)
+        self._threads: WeakValueDictionary[Receiver | str, asyncio.Semaphore] = WeakValueDictionary()  # by receiver, and by destination
+
+    async def resolve(self, host: str, port: int, ticks: Ticks, receiver: Receiver) -> Sequence[Address]:
+        """Returns the addresses of a host, each time beginning with another one. Raises OSError, and UnicodeError for a text that cannot
+        be a name."""
+        if found := numeric(host, port):
+            return found
+
+        name = self._names.get((host, port))
+        if name is None:
+            while len(self._names) >= NAMES_MAX:
+                del self._names[next(iter(self._names))]
+            name = self._names[host, port] = _Name()
+
+        now = self._clock()
+        if name.addresses and now - name.found_at > REMEMBERED_SECONDS_MAX:
+            name.addresses = ()
+        if not name.addresses or name.looking is not None or now - name.asked_at > FRESH_SECONDS:
+            await self._renew(name, host, port, ticks, receiver)
+        if not name.addresses:
+            raise socket.gaierror(socket.EAI_NONAME, "no address")
+
+        name.first = (name.first + 1) % len(name.addresses)
+        return [*name.addresses[name.first:], *name.addresses[:name.first]]
+
+    async def _renew(self, name: _Name, host: str, port: int, ticks: Ticks, receiver: Receiver) -> None:
+        """Looks a name up, and waits for that; only shortly while there are addresses from before."""
+        threads = []
+        patience = PATIENCE_SECONDS if name.addresses else LOOKUP_SECONDS_MAX
+        if name.looking is None:
+            threads = [self._threads.setdefault(receiver, asyncio.Semaphore(RECEIVER_THREADS_MAX)), *([self._slow] if name.slow else []),
+                       self._threads.setdefault(receiver.destination, asyncio.Semaphore(DESTINATION_THREADS_MAX))]
+        elif name.addresses:
+            patience -= self._clock() - name.asked_at
+        if patience <= 0 or (name.addresses and any(one.locked() for one in threads)):
+            return
+        try:
+            async with ticks.limit(ticks.after(patience)):
+                if threads:
+                    await self._begin(name, host, port, threads)
+                if name.looking is not None:
+                    await asyncio.shield(name.looking)
+        except TimeoutError:
+            if not name.addresses:
+                raise socket.gaierror(socket.EAI_AGAIN, "the name server does not answer") from None
+        except (OSError, UnicodeError):
+            if not name.addresses:
+                raise
+
+    async def _begin(self, name: _Name, host: str, port: int, threads: list[asyncio.Semaphore]) -> None:
+        """Waits for a thread, and begins a look-up unless another request has made it needless. Until then the name is not marked, so
+        that nobody waits behind another receiver's names."""
+        with ExitStack() as held:
+            for one in threads:
+                await one.acquire()
+                held.callback(one.release)
+                if name.looking is not None or (name.addresses and self._clock() - name.asked_at <= FRESH_SECONDS):
+                    return
+            name.asked_at = self._clock()
+            name.looking = asyncio.get_running_loop().run_in_executor(self._executor, self._look_up, host, port)
+            name.looking.add_done_callback(partial(self._looked_up, name, held.pop_all()))
+
+    def _looked_up(self, name: _Name, held: ExitStack, looking: asyncio.Future[Sequence[Address]]) -> None:
+        held.close()
+        name.looking = None
+        name.slow = self._clock() - name.asked_at > PATIENCE_SECONDS
+        if looking.cancelled():
+            return
+        error = looking.exception()
+        if error is None:
+            name.addresses = looking.result()
+            name.found_at = self._clock()
+        elif isinstance(error, socket.gaierror) and error.errno in _GONE:
+            name.addresses = ()  # the name server says that the name no longer exists

@@ -1,0 +1,1 @@
+"""Tells operators what a dispatcher does: metrics, logs, probes and status."""

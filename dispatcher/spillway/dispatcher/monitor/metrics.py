@@ -1,0 +1,101 @@
+"""Defines every metric of a dispatcher, and collects them.
+
+Couriers count in plain integers, which become samples only when somebody asks. `Totals` bounds how many destinations have series of their
+own; the others count as `other`.
+"""
+from __future__ import annotations
+
+from typing import Protocol
+
+from spillway.contract.telemetry import process
+from spillway.contract.telemetry.metrics import MILLISECOND_POWERS, Family, Metric, Sample, Value
+from spillway.dispatcher.engine.counts import NAMES, values
+from spillway.dispatcher.engine.courier import CLOSED, Courier
+from spillway.dispatcher.engine.totals import Total, Totals
+
+HTTP = Metric("spillway_dispatcher_http_seconds", "histogram", "s",
+              "HTTP requests, from the first byte to the end of the answer, or until it is clear that none will come.",
+              "How fast is the receiver?", ("destination",), MILLISECOND_POWERS, 1000)
+OUTCOMES = Metric("spillway_dispatcher_outcomes_total", "counter", "{message}",
+                  "What became of messages: delivered, retried, throttled, down or rejected; and of leases: released (given back on "
+                  "stopping) or lost (ended early).",
+                  "What does the receiver answer?", ("destination", "outcome"))
+IN_FLIGHT = Metric("spillway_dispatcher_in_flight", "gauge", "{request}", "Requests under way.", "Is it waiting for the receiver?",
+                   ("destination",))
+CONCURRENCY = Metric("spillway_dispatcher_concurrency_max", "gauge", "{request}", "Requests that may be under way at a time.",
+                     "Is concurrency what limits it?", ("destination",))
+CIRCUIT = Metric("spillway_dispatcher_circuit_open", "gauge", "1", "1 while the receiver cannot be reached, else 0.", "Is it down?",
+                 ("destination",))
+FAILURES = Metric("spillway_dispatcher_failures_in_a_row", "gauge", "{request}", "Requests since the last success.",
+                  "Is it broken, or unlucky?", ("destination",))
+DESTINATIONS = Metric("spillway_dispatcher_destinations", "gauge", "{destination}", "Destinations that this dispatcher delivers.",
+                      "Does it have work?")
+NOT_DELIVERED = Metric("spillway_dispatcher_destinations_unusable", "gauge", "{destination}", "Destinations whose target cannot be used.",
+                       "Is a target misconfigured?")
+REACHABLE = Metric("spillway_dispatcher_broker_reachable", "gauge", "1", "1 while a node can be reached that gives leases, else 0.",
+                   "Does it see the cluster?")
+ALL = [HTTP, OUTCOMES, IN_FLIGHT, CONCURRENCY, CIRCUIT, FAILURES, DESTINATIONS, NOT_DELIVERED, REACHABLE, *process.ALL]
+
+
+class Measured(Protocol):
+    """What metrics are collected from: `Destinations`."""
+
+    @property
+    def totals(self) -> Totals:
+        """What ended couriers did."""
+
+    @property
+    def unusable(self) -> int:
+        """How many destinations have a target that cannot be used."""
+
+    def couriers(self) -> list[tuple[str, Courier]]:
+        """Returns the couriers with their destinations' names."""
+
+
+class _Level:
+    """Sums up what the couriers of a label are doing now."""
+
+    def __init__(self) -> None:
+        self.in_flight = 0
+        self.concurrency_max = 0
+        self.circuit_open = 0  # 1 if any of them is open
+        self.failures_in_a_row = 0  # the most of all of them
+
+    def add(self, courier: Courier) -> None:
+        """Adds a courier."""
+        self.in_flight += courier.in_flight
+        self.concurrency_max += courier.slots
+        self.circuit_open = max(self.circuit_open, int(courier.circuit != CLOSED))
+        self.failures_in_a_row = max(self.failures_in_a_row, courier.failures_in_a_row)
+
+
+async def collect(destinations: Measured, reachable: bool) -> list[Family]:
+    """Returns all metrics as they are now. `reachable` tells whether a node of the broker can be reached."""
+    samples: dict[Metric, list[Sample]] = {metric: [] for metric in ALL}
+
+    def add(metric: Metric, value: Value, *labels: str) -> None:
+        samples[metric].append((labels, value))
+
+    couriers = [(destinations.totals.label(name), courier) for name, courier in destinations.couriers()]
+    totals = destinations.totals.copy()
+    levels: dict[str, _Level] = {}
+    for label, courier in couriers:
+        totals.setdefault(label, Total()).add(courier.counts, courier.latency)
+        levels.setdefault(label, _Level()).add(courier)
+
+    for label, total in totals.items():
+        for outcome, count in zip(NAMES, values(total.counts), strict=True):
+            add(OUTCOMES, count, label, outcome)
+        add(HTTP, total.latency, label)
+    for label, level in levels.items():
+        add(IN_FLIGHT, level.in_flight, label)
+        add(CONCURRENCY, level.concurrency_max, label)
+        add(CIRCUIT, level.circuit_open, label)
+        add(FAILURES, level.failures_in_a_row, label)
+
+    add(DESTINATIONS, len(couriers))
+    add(NOT_DELIVERED, destinations.unusable)
+    add(REACHABLE, int(reachable))
+    for metric, figure in process.values().items():
+        add(metric, figure)
+    return [Family(metric, found) for metric, found in samples.items()]

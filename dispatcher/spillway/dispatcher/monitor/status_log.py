@@ -1,0 +1,143 @@
+"""Tells people what a dispatcher does: logs changes of a destination's state, logs a summary now and then, and shows its status.
+
+Reports hold names, counts, statuses and reasons, but never payloads, headers or URLs, which may contain passwords.
+"""
+from __future__ import annotations
+
+import logging
+from dataclasses import asdict
+from datetime import UTC, datetime
+
+from spillway.dispatcher.engine.counts import Counts
+from spillway.dispatcher.engine.courier import CLOSED, Courier
+from spillway.dispatcher.engine.destinations import ActiveDestination, Destinations
+from spillway.dispatcher.outside import Outside
+
+log = logging.getLogger("spillway.dispatcher")
+
+SUMMARY_SECONDS = 10.0
+CONNECT_SECONDS = 3.0  # after the start, before anybody is told that the broker cannot be reached
+NAMES_SHOWN_MAX = 10  # of troubled destinations in a summary
+
+BACKOFF = "backoff"  # instead of a time that only the broker knows
+DELIVERING, FAILING, THROTTLED, DOWN = "delivering", "failing", "throttled", "down"
+
+
+def state_of(recent: Counts, reachable: bool = False) -> str | None:
+    """Returns a destination's state by what its courier did lately, or None if that was nothing, so that the state stays what it was.
+
+    One success outweighs any number of failures: some queues fail, but the destination works. While it is `reachable`, only
+    tenants were parked.
+    """
+    if recent.delivered:
+        return DELIVERING
+    if recent.down and not reachable:
+        return DOWN
+    if recent.retried or recent.rejected or recent.down:
+        return FAILING
+    return THROTTLED if recent.throttled else None
+
+
+class Reporter:
+    """Logs what has changed since it last did, and describes what is going on now."""
+
+    def __init__(self, destinations: Destinations, outside: Outside, summary_seconds: float) -> None:
+        self.unreported: set[ActiveDestination] = set()
+        """Destinations that were sent something since the last report."""
+        self._destinations = destinations
+        self._outside = outside
+        self._summary_seconds = summary_seconds
+        self._summary_due = self._outside.monotonic() + summary_seconds
+        self._summarised = Counts()  # as of the last summary
+        self._begun = self._outside.monotonic()
+        self._reachable = True  # as last reported
+
+    def report(self, reachable: bool) -> None:
+        """Logs what has changed, and a summary if one is due. `reachable` tells whether a node of the broker can be reached."""
+        if reachable != self._reachable and (reachable or self._outside.monotonic() - self._begun > CONNECT_SECONDS):
+            self._reachable = reachable
+            if reachable:
+                log.info("the broker can be reached again")
+            else:
+                log.warning("no node of the broker can be reached; trying again")
+
+        unreported, self.unreported = self.unreported, set()
+        for destination in unreported:
+            if destination.courier is not None:
+                _report(destination, destination.courier)
+
+        if self._outside.monotonic() >= self._summary_due:
+            self._summary_due += self._summary_seconds
+            self.summary()
+
+    def summary(self) -> None:
+        """Logs what was done since the last summary."""
+        counts = self._destinations.counts()
+        recent = counts.since(self._summarised)
+        self._summarised = counts
+        active = self._destinations.active
+        troubled = sorted(f"{name} ({one.state})" for name, one in active.items() if one.state not in (None, DELIVERING))
+        more = f" and {len(troubled) - NAMES_SHOWN_MAX} more" if len(troubled) > NAMES_SHOWN_MAX else ""
+        log.info("destinations=%d %s%s", len(active), " ".join(f"{name}={count}" for name, count in asdict(recent).items()),
+                 f"; troubled: {', '.join(troubled[:NAMES_SHOWN_MAX])}{more}" if troubled else "")
+
+    def status(self, stopping: bool, reachable: bool) -> dict[str, object]:
+        """Returns what is going on now, ready for JSON; `docs/dispatcher.md` describes the fields."""
+        destinations = sorted(self._destinations.active.items())
+        return {
+            "time": _moment(self._outside.wall()),
+            "stopping": stopping,
+            "broker_reachable": reachable,
+            "counts": asdict(self._destinations.counts()),
+            "destinations": [_status(name, one) for name, one in destinations if not one.unusable],
+            "not_delivered": [{"destination": name, "reason": one.unusable} for name, one in destinations if one.unusable],
+        }
+
+
+def _report(destination: ActiveDestination, courier: Courier) -> None:
+    """Logs a destination's state if it has changed."""
+    counts = courier.counts.copy()
+    circuit = courier.circuit
+    state = state_of(counts.since(destination.reported), circuit == CLOSED) or destination.state
+    destination.reported = counts
+    if (state, circuit) == (destination.state, destination.circuit):
+        return
+
+    # While a destination is down, each probe makes its circuit half-open for a moment. That is of interest for debugging only.
+    level = logging.INFO if state == DELIVERING else logging.WARNING if state != destination.state else logging.DEBUG
+    log.log(level, "destination=%s state=%s was=%s circuit=%s failures_in_a_row=%d until=%s%s", destination.name, state,
+            destination.state or "new", circuit, courier.failures_in_a_row, _until(courier),
+            "" if state == DELIVERING else f": {courier.last_failure}")
+    destination.state, destination.circuit = state, circuit
+
+
+def _moment(seconds: float | None) -> str | None:
+    """Returns seconds since 1970 in the form of RFC 3339."""
+    return None if seconds is None else datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds")
+
+
+def _until(courier: Courier) -> str:
+    """Returns until when nothing is sent, for a log line: for throttled tenants, when the last of them goes on."""
+    if courier.circuit != CLOSED:
+        return BACKOFF
+    throttled = courier.throttled_until()
+    if not throttled:
+        return "-"
+    return _moment(max((seconds for seconds in throttled.values() if seconds is not None), default=None)) or BACKOFF
+
+
+def _status(name: str, destination: ActiveDestination) -> dict[str, object]:
+    courier = destination.courier
+    out: dict[str, object] = {"destination": name, "state": destination.state or "new"}
+    if courier is None:
+        return out
+
+    counts = asdict(courier.counts)
+    throttled = courier.throttled_until()
+    known = [seconds for seconds in throttled.values() if seconds is not None]
+    return {
+        **out, "circuit": courier.circuit, "failures_in_a_row": courier.failures_in_a_row, "last_status": courier.last_status,
+        "last_error": courier.last_failure or None, "last_error_time": _moment(courier.last_failure_at),
+        "throttled_tenants": len(throttled), "throttled_until": _moment(max(known, default=None)),
+        "in_flight": courier.in_flight, "concurrency_max": courier.slots,
+        "failed": counts["retried"] + counts["throttled"] + counts["down"] + counts["rejected"], "spared": 0, **counts}

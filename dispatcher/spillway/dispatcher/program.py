@@ -1,0 +1,155 @@
+"""Runs the dispatcher as a program: `spillway dispatch`."""
+from __future__ import annotations
+
+import argparse
+import asyncio
+import logging
+import os
+import signal
+import socket
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from spillway.client.errors import InvalidArgument, SpillwayError
+from spillway.client.programs.connecting import Connection, add_arguments, connect, from_arguments
+from spillway.client.programs.contexts import ContextError
+from spillway.client.programs.servers import event_loop, serve_pages
+from spillway.client.tracing import tracing
+from spillway.contract.telemetry import logs
+from spillway.contract.telemetry.endpoint import is_http
+from spillway.contract.telemetry.metrics import Family
+from spillway.contract.telemetry.scrape import PATH, ScrapeServer
+from spillway.dispatcher.dispatcher import GRACE_SECONDS, Dispatcher
+from spillway.dispatcher.engine.broker import ClientBroker
+from spillway.dispatcher.http1.proxy import Proxy
+from spillway.dispatcher.monitor.metrics import collect
+from spillway.dispatcher.monitor.probes import HOST, LIVE, READY, ProbeServer, status_server
+
+if TYPE_CHECKING:
+    from opentelemetry.sdk.trace import TracerProvider
+    from spillway.contract.telemetry.otlp import MetricsPush
+
+log = logging.getLogger("spillway.dispatcher")
+
+EXIT_USAGE = 2  # as for all commands of `spillway`
+
+
+def parser() -> argparse.ArgumentParser:
+    """Returns the parser of `spillway dispatch`."""
+    out = argparse.ArgumentParser(
+        prog="spillway dispatch",
+        description="Deliver messages over HTTP: to all destinations that have a URL, or to those named. Any number of"
+                    " dispatchers may run; none gets what another has leased.")
+    add_arguments(out)
+    out.add_argument("--destination", metavar="NAME", action="append", default=[],
+                     help="only this destination; '*' stands for anything; may be repeated (default: all)")
+    out.add_argument("--name", default="", help="name of this dispatcher, for people")
+    out.add_argument("--grace-seconds", type=float, default=GRACE_SECONDS,
+                     help="on SIGTERM, how long to wait for requests under way (default: %(default)s)")
+    out.add_argument("--secrets-dir", type=Path, metavar="DIR", default=os.environ.get("SPILLWAY_SECRETS_DIR") or None,
+                     help='folder of the secrets that targets name as "file:PATH" (variable SPILLWAY_SECRETS_DIR)')
+    out.add_argument("--egress-proxy", type=_proxy, metavar="URL", default=os.environ.get("SPILLWAY_EGRESS_PROXY") or None,
+                     help="send all requests through this proxy, http://[user:password@]host:port (variable SPILLWAY_EGRESS_PROXY)")
+    out.add_argument("--status-port", type=int, metavar="PORT",
+                     help="serve GET /status as JSON on this port of 127.0.0.1; 0 takes a free one and logs it (default: do not)")
+    out.add_argument("--metrics-listen", metavar="HOST:PORT", default=os.environ.get("SPILLWAY_METRICS_LISTEN", ""),
+                     help="serve GET /metrics for Prometheus there (default: do not; variable SPILLWAY_METRICS_LISTEN)")
+    out.add_argument("--probe-listen", metavar="HOST:PORT", default="",
+                     help=f"serve GET {LIVE} and GET {READY} there, for Kubernetes and its like (default: do not)")
+    out.add_argument("--otlp-endpoint", metavar="URL", default=os.environ.get("SPILLWAY_OTLP_ENDPOINT", ""),
+                     help="collector for metrics and traces that takes OTLP over HTTP, such as http://host:4318 (default: none; variable"
+                          " SPILLWAY_OTLP_ENDPOINT)")
+    out.add_argument("--log-format", choices=logs.FORMATS, default=os.environ.get("SPILLWAY_LOG_FORMAT", "text"),
+                     help="json writes one object a line, with the ids of traces (default: %(default)s; variable SPILLWAY_LOG_FORMAT)")
+    out.add_argument("--log-level", choices=("debug", "info", "warning", "error"), default="info",
+                     help="(default: %(default)s)")
+    return out
+
+
+def _proxy(url: str) -> Proxy:
+    try:
+        return Proxy(url)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+
+
+async def dispatch(connection: Connection, patterns: Sequence[str], name: str, grace_seconds: float,
+                   status_port: int | None = None, metrics_listen: str = "", otlp_endpoint: str = "", probe_listen: str = "",
+                   proxy: Proxy | None = None, secrets_dir: Path | None = None) -> None:
+    """Dispatches until SIGTERM or SIGINT. Raises SpillwayError if the connection cannot be used, and OSError if it cannot listen on a
+    port."""
+    provider: TracerProvider | None = None
+    if otlp_endpoint:
+        if not is_http(otlp_endpoint):
+            raise InvalidArgument("otlp_endpoint", f"{otlp_endpoint!r} is not http://host:port or https://host:port")
+        from spillway.contract.telemetry import otlp
+
+        who = otlp.resource("spillway-dispatcher", name or f"{socket.gethostname()}-{os.getpid()}")
+        provider = otlp.tracer_provider(otlp_endpoint, who)
+
+    async with AsyncExitStack() as stack, connect(connection, tracer_provider=provider) as client:
+        dispatcher = Dispatcher(ClientBroker(client, name), patterns, grace_seconds,
+                                tracing=None if provider is None else tracing(provider), proxy=proxy, secrets_dir=secrets_dir)
+        loop = asyncio.get_running_loop()
+        for number in (signal.SIGTERM, signal.SIGINT):  # until the very end, so that a second signal cuts nothing short
+            loop.add_signal_handler(number, dispatcher.stop)
+            stack.callback(loop.remove_signal_handler, number)
+
+        async def collected() -> list[Family]:
+            return await collect(dispatcher.destinations, dispatcher.reachable)
+
+        if provider is not None:
+            push = otlp.MetricsPush(otlp_endpoint, who, collected)
+            pushing = asyncio.create_task(push.run())
+            stack.push_async_callback(_send_rest, provider, push, pushing)
+        if probe_listen:
+            await serve_pages(stack, "probes", probe_listen, ProbeServer(dispatcher), READY)
+        if metrics_listen:
+            await serve_pages(stack, "metrics", metrics_listen, ScrapeServer(collected), PATH)
+        if status_port is not None:
+            port = await stack.enter_async_context(status_server(dispatcher.status, status_port))
+            log.info("status on http://%s:%d/status", HOST, port)
+
+        log.info("delivers from %s to %s", ", ".join(connection.address),
+                 ", ".join(patterns) if any(one != "*" for one in patterns) else "every destination that has a URL")
+        await dispatcher.run()
+
+
+async def _send_rest(provider: TracerProvider, push: MetricsPush, pushing: asyncio.Task[None]) -> None:
+    """Sends the last metrics and spans, if that does not take long."""
+    from spillway.contract.telemetry import otlp
+
+    pushing.cancel()
+    await asyncio.gather(push.stop(), otlp.within(otlp.SHUTDOWN_SECONDS, provider.shutdown))
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Runs the dispatcher and returns the exit code: 0 after a signal, 2 for options that cannot be used and for ports that are taken.
+    Waits for a cluster that cannot be reached."""
+    options = parser().parse_args(argv)
+    logs.configure(options.log_level, options.log_format, text="%(asctime)s %(levelname)s %(name)s %(message)s")
+    if options.secrets_dir is not None and not options.secrets_dir.is_dir():
+        log.error("--secrets-dir: %s is not a folder", options.secrets_dir)
+        return EXIT_USAGE
+    if (ca_file := os.environ.get("SSL_CERT_FILE")) and not os.access(ca_file, os.R_OK):
+        log.warning("SSL_CERT_FILE: %s cannot be read, so its CAs are not trusted", ca_file)  # OpenSSL says nothing
+    try:
+        connection = from_arguments(options)
+    except ContextError as error:
+        log.error("%s", error)
+        return EXIT_USAGE
+    try:
+        with asyncio.Runner(loop_factory=event_loop) as runner:
+            runner.run(dispatch(connection, options.destination, options.name, options.grace_seconds, options.status_port,
+                                options.metrics_listen, options.otlp_endpoint, options.probe_listen, options.egress_proxy,
+                                options.secrets_dir))
+    except SpillwayError as e:
+        log.error("cannot dispatch from %s: %s", ", ".join(connection.address), e)
+        return EXIT_USAGE
+    except (OSError, OverflowError) as e:
+        log.error("cannot serve the status on port %s, metrics on %s, or probes on %s: %s", options.status_port,
+                  options.metrics_listen or "-", options.probe_listen or "-", e)
+        return EXIT_USAGE
+    return 0

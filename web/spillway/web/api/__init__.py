@@ -1,0 +1,1 @@
+"""Serves the calls of the protocol over HTTP and JSON."""

@@ -1,0 +1,81 @@
+"""Serves the calls of AdminService and ClusterService. They come from the protocol, so a new one needs nothing here."""
+from __future__ import annotations
+
+import hashlib
+import time
+from contextlib import aclosing
+from difflib import get_close_matches
+from typing import Any
+
+import msgspec
+from aiohttp import web
+from google.protobuf.message_factory import GetMessageClass
+from spillway.v1 import admin_service_pb2, cluster_service_pb2
+from spillway.web.api.json_form import parse, plain, wants_base64
+from spillway.web.api.response_cache import FRESH_SECONDS_MAX, Recent
+from spillway.web.errors import Refusal
+from spillway.web.guards.parse_time import Work
+from spillway.web.guards.requests import token_of
+from spillway.web.nodes import CALL_SECONDS, Nodes
+
+METHODS: dict[str, Any] = {
+    method.name: method for module in (admin_service_pb2, cluster_service_pb2) for service in module.DESCRIPTOR.services_by_name.values()
+    for method in service.methods if method.name not in ("Backup", "WatchTopology", "RecordAttempts")}
+# Calls whose answers are shared with `Cache-Control: max-stale`, and for how many seconds at most. They show neither payloads nor secrets.
+# The cluster's status is slow only while a node hangs, which is when it is needed.
+SHARED = {"GetClusterStatus": 5.0, **dict.fromkeys(("Explain", "GetDestinationStats", "ListDestinationStats", "ListGates", "ListQueues",
+                                                    "ListStuckQueues", "ListTopTenants"), FRESH_SECONDS_MAX)}
+CHANGE_SECONDS = 1800.0  # to purge or replay millions of messages takes minutes
+_READS = ("Get", "List", "Explain", "Peek", "Find")
+
+
+class Administration:
+    """Handles the requests."""
+
+    def __init__(self, nodes: Nodes) -> None:
+        self._nodes = nodes
+        self._recent = Recent(lambda token: nodes.call("AdminService/GetCaller", b"", token))
+
+    async def call(self, request: web.Request, body: bytes, work: Work) -> web.StreamResponse:
+        """Makes the call that the path names. Raises Refusal."""
+        name, token = request.match_info["method"], token_of(request)
+        if (method := METHODS.get(name)) is None:
+            alike = "".join(f"did you mean {one}? " for one in get_close_matches(name[:64], METHODS, 1))
+            raise Refusal("NOT_FOUND", f"there is no call {name!r}; {alike}/openapi.json lists all")
+        with work:
+            parse(body, wanted := GetMessageClass(method.input_type)())
+        path, data, reads = f"{method.containing_service.name}/{name}", wanted.SerializeToString(), name.startswith(_READS)
+
+        async def fetch() -> bytes:
+            answer = await self._nodes.call(path, data, token, CALL_SECONDS if reads else CHANGE_SECONDS)
+            return _line(method, answer, wants_base64(request.headers))
+
+        if name in SHARED and request.headers.get("Cache-Control") == "max-stale":
+            answer = await self._recent.get(token, name.encode() + hashlib.sha256(data).digest(), fetch, SHARED[name])
+            return web.Response(body=answer.body, content_type="application/json", headers={
+                "Spillway-Time": str(answer.unix_ms), "Age": str(max(0, int(time.time() - answer.unix_ms / 1000)))})
+        try:
+            if method.server_streaming:
+                return await self._stream(request, method, path, data)
+            return web.Response(body=await fetch(), content_type="application/json")
+        finally:
+            if not reads:
+                self._recent.forget(token)
+
+    async def _stream(self, request: web.Request, method: Any, path: str, data: bytes) -> web.StreamResponse:
+        """Writes a line for each response. An error after the first is the last line."""
+        response = web.StreamResponse(headers={"Content-Type": "application/x-ndjson"})
+        try:
+            async with aclosing(self._nodes.stream(path, data, token_of(request))) as parts:
+                async for part in parts:
+                    await response.prepare(request)
+                    await response.write(_line(method, part))
+        except Refusal as refusal:
+            if not response.prepared:
+                raise
+            await response.write(msgspec.json.encode(refusal.content()) + b"\n")
+        return response
+
+
+def _line(method: Any, data: bytes, base64: bool = False) -> bytes:
+    return msgspec.json.encode(plain(GetMessageClass(method.output_type).FromString(data), base64)) + b"\n"

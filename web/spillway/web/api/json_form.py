@@ -1,0 +1,193 @@
+"""Translates between JSON and the messages of the protocol. Pure.
+
+It follows protobuf's JSON mapping with the field names of the .proto files, but names the field in every error, and is kinder to people:
+enums may be short ("retry"), durations may be "5m" or a number of seconds, and a payload in UTF-8 is `text` instead of base64.
+"""
+from __future__ import annotations
+
+import re
+import time
+from base64 import b64encode
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import cache
+from typing import Any, TypeVar
+
+import msgspec
+from google.protobuf import json_format
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import Message
+from spillway.client.files.policy_file import parse_duration
+from spillway.web.api.shape_errors import misfit
+from spillway.web.errors import Refusal, invalid
+
+DURATION, TIMESTAMP, EVENT = "google.protobuf.Duration", "google.protobuf.Timestamp", "spillway.v1.Message"
+PROTOBUF_JSON = "application/protobuf+json"  # who accepts this gets every payload in base64, as protobuf's parsers need it
+CONCURRENCY = "spillway.v1.HttpTarget.concurrency_max"  # may be "auto", as in policy files
+ITEMS_MAX = 10_000  # of a list or a map; nodes take no more
+VALUES_MAX = 50_000  # of a request without events; each takes microseconds, and 1,000 tenants with all their settings have fewer
+FIELDS_MAX = 500_000  # of a request with events: one in eight bytes of the largest call
+_WANTED = {FieldDescriptor.CPPTYPE_STRING: "a string", FieldDescriptor.CPPTYPE_BOOL: "true or false",
+           FieldDescriptor.CPPTYPE_DOUBLE: "a number", FieldDescriptor.CPPTYPE_MESSAGE: 'a time such as "2030-01-31T08:00:00Z"'}
+_LONG = (FieldDescriptor.CPPTYPE_INT64, FieldDescriptor.CPPTYPE_UINT64)
+_SECONDS = re.compile(r"[0-9]{1,12}\.[0-9]{1,9}s")  # as protobuf writes a duration with nanoseconds
+_ANY = msgspec.json.Decoder()
+
+T = TypeVar("T")
+
+
+def check_marks(body: bytes, marks: bytes, most: int) -> None:
+    """Raises Refusal if a body has more than `most` of these characters. Counting them bounds what a parser builds, and is far quicker."""
+    if len(body) > most and sum(map(body.count, marks)) > most:
+        raise Refusal("TOO_LARGE", f"has more than {most} of the characters {' '.join(marks.decode())} and is too much to parse; split it",
+                      "body")
+
+
+def decoded(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
+    """Returns what a body says. An empty one counts as {}. Raises Refusal."""
+    try:
+        if not body.isascii():
+            body = body.removeprefix(b"\xef\xbb\xbf")
+            body.decode()
+        return decoder.decode(body or b"{}")
+    except msgspec.ValidationError as error:
+        field, why = misfit(error, decoder.type)
+        raise invalid(field or "body", why) from None
+    except (ValueError, RecursionError) as error:
+        raise invalid("body", f"is not JSON in UTF-8 ({error})") from None
+
+
+def parse(body: bytes, message: Message) -> None:
+    """Fills a message from a body. Raises Refusal."""
+    check_marks(body, b"[{,", VALUES_MAX)
+    _fill(message, decoded(body, _ANY), "")
+
+
+def _fill(message: Message, value: Any, path: str) -> None:
+    if not isinstance(value, dict):
+        raise invalid(path or "body", "must be a JSON object")
+    message.SetInParent()
+    for name, given in value.items():
+        set_field(message, name, given, f"{path}.{name}" if path else name)
+
+
+def set_field(message: Any, name: str, value: Any, path: str) -> None:
+    """Sets one field of a message from JSON. Raises Refusal naming `path`."""
+    fields = message.DESCRIPTOR.fields_by_name
+    field = fields.get(name) or message.DESCRIPTOR.fields_by_camelcase_name.get(name)
+    if field is None:
+        raise invalid(path, f"is not a field; there are: {', '.join(fields) or 'no fields'}")
+    if value is None:
+        return
+    if field.full_name == CONCURRENCY and value == "auto":
+        message.concurrency_auto = True
+    elif field.is_repeated:
+        _set_many(message, field, value, path)
+    elif field.message_type is not None and field.message_type.full_name not in (DURATION, TIMESTAMP):
+        _fill(getattr(message, field.name), value, path)
+    else:
+        _set_plain(message, field, _usual(field, value, path), path, _wanted(field))
+
+
+def _set_many(message: Any, field: Any, value: Any, path: str) -> None:
+    target, of_map = getattr(message, field.name), is_map(field)
+    if not isinstance(value, dict if of_map else list) or len(value) > ITEMS_MAX:
+        raise invalid(path, f"must be a JSON {'object' if of_map else 'array'} with at most {ITEMS_MAX} entries")
+    item = field.message_type.fields_by_name["value"] if of_map else field
+    if item.message_type is not None:
+        for key, one in value.items() if isinstance(value, dict) else enumerate(value):
+            _fill(target[key] if of_map else target.add(), one, f"{path}[{key!r:.300}]")  # each field inside copies the path
+    else:
+        usual = ({key: _usual(item, one, f"{path}[{key!r}]") for key, one in value.items()} if isinstance(value, dict)
+                 else [_usual(item, one, f"{path}[{i}]") for i, one in enumerate(value)])
+        _set_plain(message, field, usual, path, f"{_wanted(item)} in each entry")
+
+
+def _set_plain(message: Any, field: Any, value: Any, path: str, wanted: str) -> None:
+    try:
+        json_format.ParseDict({field.name: value}, message)
+    except (json_format.ParseError, OverflowError):
+        raise invalid(path, f"must be {wanted}") from None
+
+
+def _wanted(field: Any) -> str:
+    if field.message_type is not None and field.message_type.full_name == DURATION:
+        return "a shorter duration"
+    if field.full_name == CONCURRENCY:
+        return 'a whole number that is neither negative nor too large, or "auto"'
+    return _WANTED.get(field.cpp_type, "a whole number that is neither negative nor too large")
+
+
+def _usual(field: Any, value: Any, path: str) -> Any:
+    """Returns a short form as protobuf writes it."""
+    if (enum := field.enum_type) is not None:
+        prefix = enum.values[0].name.removesuffix("UNSPECIFIED")
+        if (name := prefix + str(value).upper().removeprefix(prefix)) in enum.values_by_name:
+            return name
+        if numbered := next((one for one in enum.values if value in (one.number, str(one.number)) and not isinstance(value, bool)), None):
+            return numbered.name
+        raise invalid(path, f"must be one of: {', '.join(one.name.removeprefix(prefix).lower() for one in enum.values if one.number)}")
+    if field.message_type is not None and field.message_type.full_name == DURATION:
+        if isinstance(value, str) and _SECONDS.fullmatch(value):
+            return value
+        try:
+            return f"{parse_duration(value):.6f}s"
+        except ValueError as error:
+            raise invalid(path, str(error)) from None
+    return value
+
+
+def is_map(field: Any) -> bool:
+    """Returns whether a field is a map."""
+    return field.is_repeated and field.message_type is not None and bool(field.message_type.GetOptions().map_entry)
+
+
+def plain(message: Any, base64: bool = False) -> dict[str, Any]:
+    """Returns a message as JSON values. Zeros and empty lists are there; only unset optional fields are left out. With `base64`, no
+    payload is `text`."""
+    return {name: write(getattr(message, name)) for name, optional, write in _writers(message.DESCRIPTOR, base64)
+            if not optional or message.HasField(name)}
+
+
+def wants_base64(headers: Mapping[str, str]) -> bool:
+    """Returns whether a request asks for protobuf's own JSON."""
+    return PROTOBUF_JSON in headers.get("Accept", "")
+
+
+@cache
+def _writers(descriptor: Any, base64: bool) -> list[tuple[str, bool, Callable[[Any], Any]]]:
+    return [(field.name, field.has_presence, _writer(field, base64)) for field in descriptor.fields]
+
+
+def _writer(field: Any, base64: bool) -> Callable[[Any], Any]:
+    if is_map(field):
+        write = _item_writer(field.message_type.fields_by_name["value"], base64)
+        return lambda entries: {key: write(one) for key, one in entries.items()}
+    write = _item_writer(field, base64)
+    return (lambda items: [write(one) for one in items]) if field.is_repeated else write
+
+
+def _item_writer(field: Any, base64: bool) -> Callable[[Any], Any]:
+    if field.message_type is not None:
+        special: dict[str, Callable[[Any], Any]] = {
+            DURATION: lambda one: one.ToJsonString(), TIMESTAMP: _time, EVENT: lambda one: _event(one, base64)}
+        return special.get(field.message_type.full_name, lambda one: plain(one, base64))
+    if field.enum_type is not None:
+        names = {one.number: one.name for one in field.enum_type.values}
+        return lambda number: names.get(number, number)
+    return str if field.cpp_type in _LONG else lambda value: value  # JavaScript would round a long number
+
+
+def _time(stamp: Any) -> str:
+    return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(stamp.seconds))}.{stamp.nanos // 1_000_000:03}Z"
+
+
+def _event(message: Any, base64: bool) -> dict[str, Any]:
+    return {"id": message.id, "headers": dict(message.headers), **_payload(message.payload, base64)}
+
+
+def _payload(payload: bytes, base64: bool) -> dict[str, str]:
+    if not base64:
+        with suppress(UnicodeDecodeError):
+            return {"text": payload.decode()}
+    return {"payload": b64encode(payload).decode()}

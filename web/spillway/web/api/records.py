@@ -1,0 +1,151 @@
+"""Makes the records of a Send call from a JSON body, or from a raw body with a query. Pure.
+
+These types repeat the protocol's fields, because they are read ten times faster than by `json_form`. A test compares the two.
+"""
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Mapping
+from typing import Annotated
+
+import msgspec
+from spillway.contract.limits import RECORDS_PER_REQUEST_MAX
+from spillway.v1.queue_service_pb2 import LANE_BULK
+from spillway.v1.simple_service_pb2 import SendRequest
+from spillway.web.api.json_form import FIELDS_MAX, check_marks, decoded, set_field
+from spillway.web.errors import Refusal, invalid
+
+OPTIONS = ("delay", "deliver_at", "ttl", "lane")
+QUERY = ("tenant", "key", "id", "dedup_id", *OPTIONS)
+HEADERS_MAX = 32 * RECORDS_PER_REQUEST_MAX  # of all messages of a request
+_KEPT_HEADERS = ("Content-Type", "traceparent", "tracestate")
+_FORM = "application/x-www-form-urlencoded"  # curl and urllib call every body so
+_FIRST_FIELD = re.compile(rb'[^\s"<{\[=][^\s"{=]{0,1000}=')  # of a real form
+_USUAL_ALPHABET = bytes.maketrans(b"-_", b"+/")
+
+_Option = str | int | float | None  # not Any, which would build whatever is nested in it
+
+
+class JsonMessage(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    """Is a Message, with two more ways to write its payload."""
+
+    id: str | None = None
+    headers: dict[str, str] | None = None
+    payload: msgspec.Raw = msgspec.Raw()
+    text: str | None = None
+    json: msgspec.Raw = msgspec.Raw()
+
+
+class JsonRecord(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    """Is a ProduceRecord."""
+
+    destination: str
+    message: JsonMessage
+    tenant: str | None = None
+    key: str | None = None
+    dedup_id: str | None = None
+    delay: _Option = None
+    deliver_at: _Option = None
+    ttl: _Option = None
+    lane: _Option = None
+    # Protobuf's JSON has two names for each field. Nodes number the records themselves.
+    dedupId: str | None = None
+    deliverAt: _Option = None
+    producer_sequence: _Option = None
+    producerSequence: _Option = None
+
+
+class JsonRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """Is a SendRequest."""
+
+    records: Annotated[list[JsonRecord], msgspec.Meta(min_length=1, max_length=RECORDS_PER_REQUEST_MAX)]
+    list_errors: bool | None = None
+    listErrors: bool | None = None
+
+
+_REQUEST = msgspec.json.Decoder(JsonRequest)
+_base64, _string = msgspec.json.Decoder(bytes | None).decode, msgspec.json.Decoder(str).decode
+
+
+def of_json(body: bytes, headers: Mapping[str, str]) -> SendRequest:
+    """Returns the request of a JSON body. Raises Refusal."""
+    check_marks(body, b":", FIELDS_MAX)
+    given = decoded(body, _REQUEST)
+    request, once = SendRequest(list_errors=bool(given.list_errors or given.listErrors)), _idempotency(headers)
+    add, header_count = request.records.add, 0
+    for i, one in enumerate(given.records):
+        if one.dedupId is not None or one.deliverAt is not None:
+            _rename(one, i)
+        record = add(destination=one.destination, tenant=one.tenant, key=one.key, dedup_id=one.dedup_id or (once and f"{once}-{i}"))
+        event, message = one.message, record.message
+        payload = _payload(event.payload, i) if event.payload else None
+        if (payload is not None) + (event.text is not None) + bool(event.json) > 1:
+            raise invalid(f"records[{i}].message", "must have only one of json, text and payload")
+        message.payload = bytes(event.json) or payload or (event.text or "").encode()
+        if event.id:
+            message.id = event.id
+        if event.headers:
+            if (header_count := header_count + len(event.headers)) > HEADERS_MAX:
+                raise Refusal("TOO_LARGE", f"have more than {HEADERS_MAX} headers in all; split them", "records")
+            message.headers.update(event.headers)
+        if one.lane in ("bulk", "LANE_BULK", LANE_BULK):  # imports are what large requests are for
+            record.lane, one.lane = LANE_BULK, None
+        if not one.delay is one.deliver_at is one.ttl is one.lane is None:
+            for name in OPTIONS:
+                set_field(record, name, getattr(one, name), f"records[{i}].{name}")
+    return request
+
+
+def _rename(record: JsonRecord, i: int) -> None:
+    for name, other in (("dedup_id", "dedupId"), ("deliver_at", "deliverAt")):
+        if (value := getattr(record, other)) is not None:
+            if getattr(record, name) is not None:
+                raise invalid(f"records[{i}].{other}", f"is another name for {name}; give only one of them")
+            setattr(record, name, value)
+
+
+def _payload(written: msgspec.Raw, i: int) -> bytes | None:
+    """Reads base64 of either alphabet, with or without padding. Raises Refusal."""
+    try:
+        payload: bytes | None = _base64(written)
+    except ValueError:
+        try:
+            digits = _string(written).encode().translate(_USUAL_ALPHABET).rstrip(b"=")
+            return msgspec.convert((digits + b"=" * (-len(digits) % 4)).decode(), bytes)
+        except ValueError:
+            raise invalid(f"records[{i}].message.payload", "must be base64; for other payloads, use text or json") from None
+    return payload
+
+
+def of_raw(destination: str, query: Mapping[str, str], headers: Mapping[str, str], body: bytes) -> SendRequest:
+    """Returns the request for one message whose payload is the body. Raises Refusal."""
+    request = SendRequest()
+    record = request.records.add(destination=destination, tenant=query.get("tenant"), key=query.get("key"),
+                                 dedup_id=query.get("dedup_id") or _idempotency(headers), message={"id": query.get("id"), "payload": body})
+    for name, value in query.items():
+        if value != query[name]:
+            raise invalid(name, "is given twice; give it once")
+        if name in OPTIONS:
+            set_field(record, name, value, name)
+        elif name.startswith("header."):
+            record.message.headers[name.removeprefix("header.")] = value
+        elif name not in QUERY:
+            raise invalid(name, f"is not a parameter; there are: {', '.join(QUERY)}, header.NAME")
+    for name in _KEPT_HEADERS:
+        if name in headers and (headers[name] != _FORM or _FIRST_FIELD.match(body)):
+            record.message.headers.setdefault(name, header_text(headers[name]))
+    return request
+
+
+def header_text(value: str) -> str:
+    """Returns the value of a header as text. Bytes that are not UTF-8 count as Latin-1."""
+    try:
+        return value.encode().decode()
+    except UnicodeEncodeError:
+        return value.encode(errors="surrogateescape").decode("latin-1")
+
+
+def _idempotency(headers: Mapping[str, str]) -> str | None:
+    key = headers.get("Idempotency-Key")
+    return hashlib.sha256(header_text(key).encode()).hexdigest()[:32] if key else None

@@ -1,0 +1,95 @@
+"""Puts the paths of the server together."""
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+
+from aiohttp import web
+from spillway.web import files
+from spillway.web.api.admin import Administration
+from spillway.web.api.coalescing import Joining
+from spillway.web.api.messages import Messages
+from spillway.web.api.receive_sharing import Receiving
+from spillway.web.errors import Refusal, invalid, json_response
+from spillway.web.guards.bodies import Bodies
+from spillway.web.guards.connections import note_head
+from spillway.web.guards.memory_shares import Customer
+from spillway.web.guards.parse_time import ParseTime, Work
+from spillway.web.guards.requests import CONSOLE_HEADER, check_origin, check_url, token_of
+from spillway.web.guards.tokens import Tokens
+from spillway.web.incoming.cors import Cors
+from spillway.web.incoming.hook_file import Hook
+from spillway.web.incoming.hooks import Hooks
+from spillway.web.incoming.segment_api import CALL_PATH, PREFIXES, SETTINGS_PATH, Segment, is_call
+from spillway.web.nodes import Nodes
+
+Handler = Callable[[web.Request, bytes, Work], Awaitable[web.StreamResponse]]
+STOP = web.AppKey[Callable[[], None]]("stop")  # ends the requests that only wait
+
+
+def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[], str], hosts: Sequence[str] | None,
+                origins: Sequence[str] = ()) -> web.Application:
+    """Makes the server. `hosts` are the names by which it may be called; None allows all, because callers need tokens. Pages of
+    `origins` may send events. Raises InvalidArgument."""
+    joining, tokens, parse_time = Joining(nodes), Tokens(nodes), ParseTime()
+    receiving, bodies = Receiving(nodes, joining), Bodies(parse_time)
+    messages, segment, cors = Messages(receiving, joining), Segment(joining, tokens, bodies, parse_time), Cors(origins)
+
+    def check(request: web.Request, for_pages: bool = False) -> None:
+        if hosts is not None:
+            check_origin(request, hosts, for_pages and cors.allows(request))
+
+    webhooks = Hooks(hooks, joining, parse_time, own_token, check)
+
+    async def admit(request: web.Request) -> tuple[bytes, Customer]:
+        """Returns the body of a request, and whose it is. A token in a header is checked before the body is read. Raises Refusal."""
+        if "call" in request.match_info:
+            return await segment.admit(request)
+        name = request.match_info.get("name")
+        if name is not None and hooks[name].secrets:
+            return await bodies.read_unchecked(request, webhooks.identify)
+        token = token_of(request, basic=name is not None)
+        if not tokens.knows(token):
+            await tokens.check(token)
+        customer = token, name or request.query.get("tenant", "")
+        return await bodies.read(request, customer), customer
+
+    def post(path: str, handler: Handler, takes_query: bool = False, checks_origin: bool = False, for_pages: bool = False) -> web.RouteDef:
+        async def serve(request: web.Request) -> web.StreamResponse:
+            body, customer = b"", ("", "")
+            try:
+                if request.method != "POST":
+                    raise Refusal("METHOD_NOT_ALLOWED", "use POST")
+                check_url(request)
+                if not takes_query and request.query:  # a "?tenant=acme" that was ignored could purge all tenants
+                    raise invalid(next(iter(request.query)), "belongs in the JSON body, not in the URL")
+                if not checks_origin:
+                    check(request, for_pages)
+                body, customer = await admit(request)
+                return await handler(request, body, Work(parse_time, customer))
+            except Refusal as refusal:
+                response = refusal.response(is_call(request.path))
+                if response.status == 401 and CONSOLE_HEADER in request.headers and "Authorization" in request.headers:
+                    response.set_status(403)  # after a 401, the browser would forget the password of the proxy
+                return response
+            finally:
+                bodies.release(body, customer)
+        return cors.opened(web.route("*", path, serve)) if for_pages else web.route("*", path, serve)
+
+    async def probe(request: web.Request) -> web.Response:
+        return Refusal("UNAVAILABLE", nodes.trouble).response() if nodes.trouble and request.path == "/readyz" else json_response({})
+
+    async def unknown(request: web.Request) -> web.Response:
+        return Refusal("NOT_FOUND", "there is no such path; /openapi.json lists all").response(is_call(request.path))
+
+    made = web.Application(middlewares=[note_head])
+    made[STOP] = receiving.stop
+    made.add_routes([
+        post("/v1/send", messages.send, for_pages=True),
+        post("/v1/send/{destination:(?s:.+)}", messages.send_one, takes_query=True, for_pages=True),
+        post("/v1/receive", messages.receive), post("/v1/settle", messages.settle), post("/v1/admin/{method}", Administration(nodes).call),
+        *(web.route("*", path, webhooks.around(post(path, webhooks.take, takes_query=True, checks_origin=True).handler))
+          for path in ("/hooks/{name}", "/hooks/{name}/")),
+        *(post(prefix + CALL_PATH, segment.take, for_pages=True) for prefix in PREFIXES),
+        *(cors.opened(web.get(prefix + SETTINGS_PATH, segment.settings)) for prefix in PREFIXES),
+        web.get("/livez", probe), web.get("/readyz", probe), *files.routes(), web.route("*", "/{rest:(?s:.*)}", unknown)])
+    return made

@@ -1,0 +1,85 @@
+"""Turns errors into HTTP answers. This is the only table of HTTP statuses."""
+from __future__ import annotations
+
+from typing import Any
+
+import grpc
+import msgspec
+from aiohttp import web
+from google.rpc import error_details_pb2, status_pb2
+from spillway.client.errors import SpillwayError
+from spillway.contract.item_errors import STATUS_OF_ITEM
+from spillway.contract.text import brief
+from spillway.v1.message_pb2 import ItemError
+
+REJECTED_HEADER = "Spillway-Rejected"  # how many events of an accepted batch were left out
+STATUSES = {
+    "INVALID_ARGUMENT": 400, "UNAUTHENTICATED": 401, "PERMISSION_DENIED": 403, "NOT_FOUND": 404, "METHOD_NOT_ALLOWED": 405,
+    "TOO_SLOW": 408, "ALREADY_EXISTS": 409, "ABORTED": 409, "FAILED_PRECONDITION": 409, "TOO_LARGE": 413, "RESOURCE_EXHAUSTED": 429,
+    "UNIMPLEMENTED": 501, "UNAVAILABLE": 503, "CANCELLED": 503, "DEADLINE_EXCEEDED": 504}
+_HEADERS = {401: {"WWW-Authenticate": "Bearer"}, 405: {"Allow": "POST"}, 429: {"Retry-After": "1"}, 503: {"Retry-After": "1"}}
+
+
+class Refusal(SpillwayError):
+    """A request fails. `code` is a key of STATUSES, or else the request failed by a bug."""
+
+    def __init__(self, code: str, description: str, field: str = "", retry_seconds: int = 0) -> None:
+        super().__init__(f"{field}: {description}" if field else description)
+        self.code = code
+        self.description = description
+        self.field = field
+        self.retry_seconds = retry_seconds  # 0: as usual for its status
+
+    def content(self) -> dict[str, Any]:
+        """Returns the body of the answer."""
+        return {"error": {"code": self.code, "field": _shown(self.field), "message": _shown(str(self))}}
+
+    def response(self, for_segment: bool = False) -> web.Response:
+        """Returns the answer. Segment's and RudderStack's libraries read `code` and `message` at its top."""
+        status, content = STATUSES.get(self.code, 500), self.content()
+        headers = {"Retry-After": str(self.retry_seconds)} if self.retry_seconds else _HEADERS.get(status)
+        if for_segment:
+            content |= {"success": False, "code": self.code, "message": content["error"]["message"]}
+        return json_response(content, status, headers)
+
+
+def invalid(field: str, description: str) -> Refusal:
+    """Returns the refusal of a wrong value."""
+    return Refusal("INVALID_ARGUMENT", description, field)
+
+
+def unanswered(why: str, code: str = "UNAVAILABLE") -> Refusal:
+    """Returns the refusal of a request that went to a node and got no answer."""
+    return Refusal(code, f"the node did not answer ({why}); the call may have been done")
+
+
+def of_item(error: ItemError) -> Refusal:
+    """Returns the refusal of a whole request because of one item."""
+    return Refusal(STATUS_OF_ITEM.get(error.code, "INTERNAL"), error.description, error.field)
+
+
+def of_call(error: grpc.aio.AioRpcError) -> Refusal:
+    """Returns the refusal for a node's error."""
+    code, details = error.code().name, error.details() or ""
+    if code == "UNIMPLEMENTED":
+        details = "the node is too old for this call; upgrade the cluster"
+    elif details.startswith("no token:"):
+        details = "this cluster asks for a token; send the header Authorization: Bearer TOKEN"
+    for key, value in error.trailing_metadata() or ():
+        if key == "grpc-status-details-bin":
+            bad = error_details_pb2.BadRequest()
+            if any(detail.Unpack(bad) for detail in status_pb2.Status.FromString(value).details):
+                return Refusal(code, bad.field_violations[0].description, bad.field_violations[0].field)
+            return Refusal(code, details)
+    if code in ("UNAVAILABLE", "CANCELLED", "DEADLINE_EXCEEDED"):  # these words are gRPC's, not a node's
+        return unanswered(details, code)
+    return Refusal(code, details)
+
+
+def json_response(content: Any, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
+    """Returns an answer with a line of JSON."""
+    return web.Response(body=msgspec.json.encode(content) + b"\n", status=status, headers=headers, content_type="application/json")
+
+
+def _shown(text: str) -> str:
+    return brief(text.encode(errors="replace").decode())

@@ -1,0 +1,83 @@
+"""Divides the time that the server's only thread spends on bodies, so that one who exceeds its part is refused, and not the others."""
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+
+from spillway.web.errors import Refusal
+from spillway.web.guards.memory_shares import Customer
+
+TOKEN_PART, TENANT_PART = 0.5, 0.25  # of each second
+BURST_SECONDS = 2.0  # for which an unused part is saved up
+COMPANY_SECONDS = 5.0  # who has been the only caller for so long is in nobody's way, and may take all
+STRANGERS: Customer = ("", "\0")  # all whose signature or write key is not checked yet; no tenant has this name
+
+
+class ParseTime:
+    """Counts CPU time by token, and by tenant of a token."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._paid_at: dict[str | Customer, float] = {}  # when its part will have paid for what it has used
+        self._last = STRANGERS
+        self._other_token_at = self._other_customer_at = self._swept_at = -math.inf
+
+    def owed(self, customer: Customer) -> float:
+        """Returns the seconds until a customer is within its part again; 0 or less if it is."""
+        return max(self._paid_at.get(customer, 0.0), self._paid_at.get(customer[0], 0.0)) - self._clock()
+
+    def check(self, customer: Customer) -> None:
+        """Raises Refusal if a customer has used up its part."""
+        if (seconds := self.owed(customer)) > 0:
+            raise used_up(seconds)
+
+    def charge(self, customer: Customer, seconds: float) -> None:
+        """Counts time that was used."""
+        now, (token, tenant) = self._clock(), customer
+        if customer != self._last and customer != STRANGERS:
+            if self._last != STRANGERS:
+                self._other_customer_at = now
+                if token != self._last[0]:
+                    self._other_token_at = now
+            self._last = customer
+        if customer == STRANGERS or now < self._other_customer_at + COMPANY_SECONDS:
+            self._add(customer, seconds / (TENANT_PART if tenant else TOKEN_PART), now)
+        if token and now < self._other_token_at + COMPANY_SECONDS:
+            self._add(token, seconds / TOKEN_PART, now)
+
+    def _add(self, key: str | Customer, seconds: float, now: float) -> None:
+        full = now - BURST_SECONDS
+        if self._swept_at < full:
+            self._paid_at, self._swept_at = {one: at for one, at in self._paid_at.items() if at > full}, now
+        self._paid_at[key] = max(self._paid_at.get(key, full), full) + seconds
+
+
+class Work:
+    """Charges a customer for each `with` block, which must not await. If `checked`, entering raises Refusal beyond its part."""
+
+    __slots__ = ("_began", "_checked", "_customer", "_time")
+
+    def __init__(self, parse_time: ParseTime, customer: Customer, checked: bool = True) -> None:
+        self._time = parse_time
+        self._customer = customer
+        self._checked = checked
+        self._began = 0.0
+
+    def continued(self) -> Work:
+        """Returns the same for a later step of a request that was let in, which is not refused halfway."""
+        return Work(self._time, self._customer, checked=False)
+
+    def __enter__(self) -> None:
+        if self._checked:
+            self._time.check(self._customer)
+        self._began = time.thread_time()
+
+    def __exit__(self, *_: object) -> None:
+        self._time.charge(self._customer, time.thread_time() - self._began)
+
+
+def used_up(seconds: float) -> Refusal:
+    """Returns the refusal of a caller that must wait for so long."""
+    return Refusal("RESOURCE_EXHAUSTED", "this token or tenant has used up its share of the time for parsing; send it again later",
+                   retry_seconds=math.ceil(seconds))

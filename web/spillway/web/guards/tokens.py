@@ -1,0 +1,54 @@
+"""Checks a token before the server works for it. Nodes still check it in every call, so remembering one delays no revocation."""
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from spillway.v1.token_pb2 import TOKEN_ACTION_PRODUCE, GetCallerResponse, TokenScope
+from spillway.web.nodes import Nodes
+
+VALID_SECONDS = 300.0  # so that thousands of tokens need only a few checks a second
+TOKENS_MAX = 10_000  # as many as a cluster has
+
+
+class Place(NamedTuple):
+    """Says where the events of a request go."""
+
+    destination: str
+    tenant: str
+
+
+class Tokens:
+    """Remembers the tokens that a node took lately; "" too, if it asks for none."""
+
+    def __init__(self, nodes: Nodes) -> None:
+        self._nodes = nodes
+        self._known: dict[str, tuple[float, Place | None]] = {}  # each with the time until which it counts as valid
+
+    def knows(self, token: str) -> bool:
+        """Returns whether a token was valid lately."""
+        return token in self._known and self._known[token][0] > time.monotonic()
+
+    async def check(self, token: str) -> Place | None:
+        """Returns the place that a token stands for, if there is exactly one. Raises Refusal unless the token is valid."""
+        if not self.knows(token):
+            caller = GetCallerResponse.FromString(await self._nodes.call("AdminService/GetCaller", b"", token))
+            self._known.pop(token, None)
+            if len(self._known) >= TOKENS_MAX:
+                del self._known[next(iter(self._known))]
+            self._known[token] = time.monotonic() + VALID_SECONDS, _only_place(caller.scopes) if caller.scopes else _named_place(token)
+        return self._known[token][1]
+
+
+def _only_place(scopes: Sequence[TokenScope]) -> Place | None:
+    """A scope for all tenants stands for the tenant without a name."""
+    places = {Place(one.destinations, "" if one.tenants == "*" else one.tenants) for one in scopes if one.action == TOKEN_ACTION_PRODUCE}
+    place = places.pop() if len(places) == 1 else None
+    return place if place and place.destination and "*" not in place.destination + place.tenant else None
+
+
+def _named_place(token: str) -> Place | None:
+    """A cluster that asks for no tokens takes any text as one. A real token must not become a name, which everybody can read."""
+    destination, _, tenant = token.partition("/")
+    return Place(destination, tenant) if destination and not token.startswith(("spw_", "eyJ")) else None

@@ -1,0 +1,1 @@
+"""Takes in webhooks of other services, and Segment's HTTP API."""

@@ -1,0 +1,153 @@
+"""Takes in the webhooks of other services, with their bodies as they came."""
+from __future__ import annotations
+
+import logging
+import time
+from codecs import BOM_UTF8
+from collections.abc import Callable, Mapping
+from functools import partial
+from urllib.parse import unquote_to_bytes
+
+import msgspec
+from aiohttp import web
+from aiohttp.typedefs import Handler
+from spillway.contract.limits import FRAME_BYTES_MAX
+from spillway.v1.simple_service_pb2 import SendRequest
+from spillway.web.api.coalescing import Joining
+from spillway.web.api.messages import answer_for_one
+from spillway.web.api.records import header_text
+from spillway.web.errors import Refusal, json_response
+from spillway.web.guards.memory_shares import Customer
+from spillway.web.guards.parse_time import STRANGERS, ParseTime, Work
+from spillway.web.guards.requests import token_of
+from spillway.web.incoming.hook_file import Hook
+from spillway.web.incoming.hook_headers import is_kept
+from spillway.web.incoming.names import as_name, text_in
+from spillway.web.incoming.signatures import fault, sender_of
+from spillway.web.monitor.traces import carry_trace
+
+log = logging.getLogger("spillway.web")
+
+_Fields = dict[str, msgspec.Raw]  # what is nested stays unparsed
+_object, _array = msgspec.json.Decoder(_Fields).decode, msgspec.json.Decoder(list[msgspec.Raw]).decode
+
+
+class Hooks:
+    """Handles the requests."""
+
+    def __init__(self, hooks: Mapping[str, Hook], joining: Joining, parse_time: ParseTime, own_token: Callable[[], str],
+                 check_origin: Callable[[web.Request], None]) -> None:
+        self._hooks = hooks
+        self._joining = joining
+        self._unchecked = Work(parse_time, STRANGERS, checked=False)
+        self._own_token = own_token
+        self._check_origin = check_origin
+        self._logged: set[str] = set()  # the hooks whose last webhook failed for lack of a token
+
+    def around(self, post: Handler) -> Handler:
+        """Adds to the handler of POST what senders expect of a hook's URL."""
+        async def serve(request: web.Request) -> web.StreamResponse:
+            if (hook := self._hooks.get(request.match_info["name"])) is None:
+                return Refusal("NOT_FOUND", "there is no such hook; add it to the file of --hooks").response()
+            if request.method in ("GET", "HEAD"):  # Mailchimp and Trello check a URL before they save it
+                return json_response({})
+            response = await post(request)
+            if response.status == 405:
+                response.headers["Allow"] = "GET, HEAD, POST"
+            elif response.status == 401 and not hook.secrets:  # Twilio and SNS send the password of a URL only when asked for it
+                response.headers["WWW-Authenticate"] = 'Basic realm="spillway"'
+                response.headers.add("WWW-Authenticate", 'Bearer realm="spillway"')
+            return response
+        return serve
+
+    async def identify(self, request: web.Request, body: bytes) -> Customer:
+        """Checks the signature of a request to a hook that has secrets. Raises Refusal."""
+        hook = self._hooks[request.match_info["name"]]
+        with self._unchecked:
+            headers = _headers(request)
+            if why := fault(sender := sender_of(hook.sender or "", headers), hook.secrets, headers, body, time.time()):
+                raise Refusal("UNAUTHENTICATED", why, sender.header)
+        return "", f"/hooks/{hook.name}"
+
+    async def take(self, request: web.Request, body: bytes, work: Work) -> web.Response:
+        """Stores one webhook, which has passed `identify` if its hook has secrets. Otherwise its sender needs a token like any other
+        caller. Raises Refusal."""
+        hook = self._hooks[request.match_info["name"]]
+        if not hook.secrets:
+            self._check_origin(request)
+        with work:
+            event = _event(body) if hook.sender or hook.key_field else b""
+            field = partial(_text, event, _fields(event) if event else {})
+            if hook.sender == "slack" and field("type") == "url_verification":
+                return json_response({"challenge": field("challenge")})
+            wanted = _request(hook, _headers(request), body, field)
+            carry_trace(request, wanted)
+        if hook.secrets:
+            response = await self._store_signed(hook, wanted)
+        else:
+            response = answer_for_one(await self._joining.send(wanted, token_of(request, basic=True)))
+        # Slack sends commands and clicks as forms, and shows the response to its user.
+        return web.Response() if hook.sender == "slack" and not body.startswith(b"{") else response
+
+    async def _store_signed(self, hook: Hook, wanted: SendRequest) -> web.Response:
+        """If the nodes refuse this program's token, that is the operator's to mend, and the sender should try again."""
+        try:
+            response = answer_for_one(await self._joining.send(wanted, self._own_token()))
+        except Refusal as refusal:
+            if refusal.code not in ("UNAUTHENTICATED", "PERMISSION_DENIED"):
+                raise
+            why = "spillway web may not store it; give it a valid token with a produce scope for this hook, with --token-file"
+            if hook.name not in self._logged:
+                self._logged.add(hook.name)
+                log.error("hook %s got a signed webhook, but %s", hook.name, why)
+            raise Refusal("UNAVAILABLE", f"the signature is right, but {why}") from None
+        self._logged.discard(hook.name)
+        return response
+
+
+def _headers(request: web.Request) -> dict[str, str]:
+    names = dict.fromkeys(map(str.lower, request.headers))
+    return {name: header_text(", ".join(request.headers.getall(name))) for name in names if is_kept(name)}
+
+
+def _event(body: bytes) -> bytes:
+    """Returns the JSON in a body. Unless told otherwise, GitHub sends it as a field of a form."""
+    if len(body) > FRAME_BYTES_MAX // 2:  # no node takes such a payload
+        return b""
+    if body.startswith(b"payload="):
+        return unquote_to_bytes(body.removeprefix(b"payload=").partition(b"&")[0].replace(b"+", b" "))
+    return body.removeprefix(BOM_UTF8)
+
+
+def _fields(value: bytes | msgspec.Raw) -> _Fields:
+    try:
+        return _object(value)
+    except (ValueError, RecursionError):
+        return {}
+
+
+def _text(value: bytes | msgspec.Raw, fields: _Fields, path: str) -> str:
+    """Returns the text or number at a path such as "items.0.id", or "". `fields` are those of `value`, which is parsed only once."""
+    step, _, rest = path.partition(".")
+    try:
+        if not fields and step.isdecimal():
+            fields = {step: _array(value)[int(step)]}
+        return _text(fields[step], _fields(fields[step]), rest) if rest else text_in(fields, step)
+    except (ValueError, LookupError, RecursionError):
+        return ""
+
+
+def _request(hook: Hook, headers: dict[str, str], body: bytes, field: Callable[[str], str]) -> SendRequest:
+    def find(places: tuple[str, ...]) -> str:
+        return as_name(next(filter(None, (field(one[1:]) if one.startswith(".") else headers.get(one) for one in places)), ""))
+
+    event_id = dedup_id = ""
+    if hook.sender is not None:
+        sender = sender_of(hook.sender, headers)
+        event_id, headers["event-type"] = find(sender.id), find(sender.type)
+        # GitHub gives all apps the same id for an event, and Shopify gives it to all topics.
+        dedup_id = event_id and as_name(f"{hook.name}/{headers['event-type']}/{event_id}")
+    request = SendRequest()
+    request.records.add(destination=hook.destination, tenant=hook.tenant, key=hook.key_field and as_name(field(hook.key_field)),
+                        dedup_id=dedup_id, message={"id": event_id, "headers": headers, "payload": body})
+    return request

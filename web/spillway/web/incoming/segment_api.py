@@ -1,0 +1,144 @@
+"""Serves Segment's HTTP API, so that its libraries can send here. The write key is a token."""
+from __future__ import annotations
+
+import logging
+import math
+import re
+import time
+from datetime import UTC, datetime
+
+from aiohttp import web
+from spillway.client.net.addresses import is_loopback
+from spillway.contract.item_errors import deciding
+from spillway.contract.text import printable
+from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT
+from spillway.web.api.coalescing import Joining
+from spillway.web.errors import REJECTED_HEADER, Refusal, invalid, json_response, of_item
+from spillway.web.guards.bodies import Bodies
+from spillway.web.guards.memory_shares import Customer
+from spillway.web.guards.parse_time import STRANGERS, ParseTime, Work
+from spillway.web.guards.requests import checked_token, token_of
+from spillway.web.guards.tokens import Place, Tokens
+from spillway.web.incoming import segment_events
+from spillway.web.monitor.traces import carry_trace
+
+log = logging.getLogger("spillway.web")
+
+TYPES = ("track", "identify", "page", "screen", "group", "alias")
+# The type of event that each call takes, or "" for a batch. Browsers and apps write only the first letter.
+CALLS = {"batch": "", "b": "", "import": "", **{call: one for one in TYPES for call in (one, one[0])}}
+PREFIXES = ("", "/segment/{destination:[^/]+}/{tenant:[^/]+}")
+CALL_PATH, SETTINGS_PATH = f"/v1/{{call:(?:{'|'.join(CALLS)})/?}}", "/v1/projects/{key:.+}/settings"
+LOG_SECONDS = 10.0  # between warnings about rejected events
+
+_WRITE_KEY = re.compile(rb'"writeKey"\s*+:\s*+"([!#-~]{0,7000})"')
+
+
+def is_call(path: str) -> bool:
+    """Returns whether a path ends like one of Segment's, so that its caller reads errors as those libraries do."""
+    return path.rpartition("/v1/")[2].removesuffix("/") in CALLS
+
+
+class Segment:
+    """Handles the requests. `admit` and `take` raise Refusal."""
+
+    def __init__(self, joining: Joining, tokens: Tokens, bodies: Bodies, parse_time: ParseTime) -> None:
+        self._joining = joining
+        self._tokens = tokens
+        self._bodies = bodies
+        self._unchecked = Work(parse_time, STRANGERS)
+        self._logged_at, self._unlogged = -math.inf, 0
+
+    async def admit(self, request: web.Request) -> tuple[bytes, Customer]:
+        """Returns the body of a request, and whose it is. A write key in the header is checked before the body is read."""
+        key = token_of(request, basic=True)
+        if not key and not self._tokens.knows(""):
+            return await self._bodies.read_unchecked(request, self._identify)
+        customer = await self._customer(request, key)
+        return await self._bodies.read(request, customer), customer
+
+    async def _identify(self, request: web.Request, body: bytes) -> Customer:
+        """Checks the write key in a body. A guess saves parsing it; who knows a valid key may be charged for it."""
+        found = _WRITE_KEY.match(body, max(0, body.rfind(b'"writeKey"')))
+        key = found[1].decode() if found else ""
+        try:
+            return await self._customer(request, key)
+        except Refusal as refusal:
+            if refusal.code != "UNAUTHENTICATED" or (body.count(b'"writeKey"') < 2 and "\\" not in key):
+                raise
+        with self._unchecked:
+            key = checked_token(_read(request, body).write_key or "")
+        return await self._customer(request, key)
+
+    async def _customer(self, request: web.Request, key: str) -> Customer:
+        place = await self._tokens.check(key)
+        return key, request.match_info.get("tenant") or (place.tenant if place else "")
+
+    async def take(self, request: web.Request, body: bytes, work: Work) -> web.Response:
+        """Stores each event as a message. An event that can never be stored is left out and listed, unless all are."""
+        with work:
+            given = _read(request, body)
+        key = token_of(request, basic=True) or checked_token(given.write_key or "")
+        place, count = await self._place(request, key), len(given.batch)
+        with work.continued():
+            wanted, positions, rejected = segment_events.records(given, *place, datetime.now(UTC))
+            carry_trace(request, wanted)
+        del given  # it is larger than the body, and counts towards no share
+
+        errors = (await self._joining.send(wanted, key)).errors if positions else []
+        for error in errors:
+            error.index = positions[error.index]
+            if error.code == ERROR_CODE_INVALID_ARGUMENT:
+                rejected[error.index] = f"{error.field.rpartition('.')[2]} {error.description}"
+        if others := [one for one in errors if one.code != ERROR_CODE_INVALID_ARGUMENT]:
+            refused = deciding(others, count - len(rejected))
+            refused.field = _field(request, refused.index)
+            raise of_item(refused)
+        if not rejected:
+            return json_response({"success": True})
+
+        self._warn(place, len(rejected), why := rejected[first := min(rejected)])
+        if len(rejected) == count:
+            raise invalid(_field(request, first), why)
+        return json_response({"success": True, "rejected": [{"index": i, "message": rejected[i]} for i in sorted(rejected)]},
+                             headers={REJECTED_HEADER: str(len(rejected))})
+
+    async def settings(self, request: web.Request) -> web.Response:
+        """Answers what the libraries for browsers and apps ask Segment's CDN before they start: where to send."""
+        try:
+            await self._place(request, key := checked_token(request.match_info["key"]))
+        except Refusal as refusal:
+            return refusal.response(for_segment=True)
+        host = request.headers.get("X-Forwarded-Host", request.host).partition(",")[0]
+        own = {"apiKey": key, "apiHost": f"{host}{request.rel_url.raw_path.partition('/v1/projects/')[0]}/v1",
+               "protocol": "http" if not request.secure and is_loopback(host) else "https"}
+        return json_response({"integrations": {"Segment.io": own}, "metrics": {"sampleRate": 0}}, headers={"Cache-Control": "no-store"})
+
+    async def _place(self, request: web.Request, key: str) -> Place:
+        if "tenant" in request.match_info:
+            return Place(request.match_info["destination"], request.match_info["tenant"])
+        if (place := await self._tokens.check(key)) is None:
+            raise invalid("writeKey", "does not say where events go. Use a token that may produce to one destination as one tenant "
+                                      "(spillway token create NAME --produce DESTINATION --tenant TENANT), or DESTINATION/TENANT if the "
+                                      "cluster asks for no tokens; or send to /segment/DESTINATION/TENANT/v1/batch")
+        return place
+
+    def _warn(self, place: Place, count: int, why: str) -> None:
+        """Libraries do not read the body of a success, so the operator must hear of it."""
+        self._unlogged += count
+        if (now := time.monotonic()) >= self._logged_at + LOG_SECONDS:
+            log.warning("Segment events rejected since the last such line: %d; the latest for destination %.300r, tenant %.300r: %s",
+                        self._unlogged, *place, printable(why))
+            self._logged_at, self._unlogged = now, 0
+
+
+def _event_type(request: web.Request) -> str:
+    return CALLS[request.match_info["call"].removesuffix("/")]
+
+
+def _read(request: web.Request, body: bytes) -> segment_events.Batch:
+    return segment_events.read(body, _event_type(request))
+
+
+def _field(request: web.Request, index: int) -> str:
+    return "body" if _event_type(request) else f"batch[{index}]"

@@ -1,0 +1,175 @@
+"""Makes the records of a Send call from a body of Segment's HTTP API, with the fields that Segment's spec has the server fill in.
+
+Values stay exactly as they were written. Libraries drop a batch that is refused, so what is wrong with one event concerns only that one.
+"""
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Annotated, Any, NamedTuple
+from uuid import uuid4
+
+import msgspec
+from spillway.contract.limits import FRAME_BYTES_MAX, RECORDS_PER_REQUEST_MAX
+from spillway.v1.simple_service_pb2 import SendRequest
+from spillway.web.api.json_form import FIELDS_MAX, check_marks, decoded
+from spillway.web.errors import Refusal, invalid
+from spillway.web.incoming.json_repair import mended
+from spillway.web.incoming.names import as_name, name_in, text_in
+
+EVENT_BYTES_MAX = FRAME_BYTES_MAX // 2  # no node takes a larger payload
+HEADER_BYTES_MAX = 2048  # of an event's name; even percent-encoded, it then fits into the 8 KiB of headers that receivers take
+
+_Object = dict[str, msgspec.Raw]
+_FEW = msgspec.Meta(max_length=RECORDS_PER_REQUEST_MAX)
+
+
+class Batch(msgspec.Struct, rename="camel"):
+    """Is the body of a batch call."""
+
+    batch: Annotated[list[_Object], _FEW]
+    context: msgspec.Raw = msgspec.Raw()
+    integrations: msgspec.Raw = msgspec.Raw()
+    sent_at: msgspec.Raw = msgspec.Raw()
+    write_key: str | None = None
+
+
+class _OddBatch(Batch):
+    batch: Annotated[list[msgspec.Raw], _FEW]  # type: ignore[assignment]
+
+
+class Records(NamedTuple):
+    """Holds what became of a batch."""
+
+    request: SendRequest
+    positions: list[int]  # of each record in the batch
+    rejected: dict[int, str]  # by position: why an event has no record
+
+
+_BATCH, _ODD_BATCH, _OBJECT = msgspec.json.Decoder(Batch), msgspec.json.Decoder(_OddBatch), msgspec.json.Decoder(_Object)
+_encode, _string = msgspec.json.Encoder().encode, msgspec.json.Decoder(str).decode
+_NO_OBJECT: _Object = {}  # stands in a batch for any other value
+_NOTHING = (b"", b"null", b'""', b"[]")  # PHP writes an empty object as []
+
+
+def read(body: bytes, event_type: str) -> Batch:
+    """Reads a batch, or with `event_type` a single event as a batch of one. Raises Refusal."""
+    check_marks(body, b"{:", FIELDS_MAX)
+    if event_type:
+        return _single(body, event_type)
+    try:
+        return decoded(body, _BATCH)
+    except Refusal:
+        check_marks(body, b",", FIELDS_MAX)
+    odd = decoded(mended(body), _ODD_BATCH)
+    events = [_NO_OBJECT if (event := _fields(one)) is None else event for one in odd.batch]
+    return Batch(events, odd.context, odd.integrations, odd.sent_at, odd.write_key)
+
+
+def _single(body: bytes, event_type: str) -> Batch:
+    try:
+        event = decoded(body, _OBJECT)
+    except Refusal:
+        event = decoded(mended(body), _OBJECT)
+    if not event:
+        raise invalid("body", "is empty; send the event as a JSON object")
+    return Batch([event | {"type": msgspec.Raw(_encode(event_type))}], write_key=text_in(event, "writeKey"))
+
+
+def records(given: Batch, destination: str, tenant: str, now: datetime) -> Records:
+    """Returns a record for each event, in the queue of its user. `now` is in UTC. Raises Refusal."""
+    made, size = Records(SendRequest(), [], {}), 0
+    add, clock = made.request.records.add, _Clock(now, given.sent_at)
+    shared = [(name, value, _fields(value)) for name, value in (("context", given.context), ("integrations", given.integrations))
+              if bytes(value) not in _NOTHING]
+    shared_bytes = len(given.context) + len(given.integrations) + len(given.sent_at)  # copied also for an event that is then rejected
+    events: list[dict[str, Any]] = given.batch  # they get values that are not Raw
+    for i, event in enumerate(events):
+        if event is _NO_OBJECT:
+            made.rejected[i] = "is not a JSON object"
+            continue
+        event.pop("writeKey", None)  # consumers must not get the token
+        for name, value, fields in shared:
+            if bytes(own := event.get(name, b"")) in _NOTHING:
+                event[name] = value
+            elif fields and (own_fields := _fields(own)) is not None:
+                event[name] = fields | own_fields
+        clock.stamp(event)
+        event_id = dedup_id = name_in(event, "messageId")
+        if not event_id:
+            event_id = event["messageId"] = str(uuid4())  # no dedup_id: a repetition gets another
+
+        payload = _encode(event)
+        if len(payload) > EVENT_BYTES_MAX:
+            made.rejected[i] = f"has {len(payload)} bytes, which is more than nodes take (payload_bytes_max)"
+        if (size := size + (shared_bytes if i in made.rejected else len(payload))) > FRAME_BYTES_MAX:
+            raise Refusal("TOO_LARGE", f"has more than {FRAME_BYTES_MAX} bytes with the context in each event; split it", "batch")
+        if i in made.rejected:
+            continue
+
+        made.positions.append(i)
+        record = add(destination=destination, tenant=tenant, key=name_in(event, "userId") or name_in(event, "anonymousId"),
+                     dedup_id=dedup_id)
+        message = record.message
+        message.id, message.payload, headers = event_id, payload, message.headers
+        headers["type"], headers["event"] = _header(event, "type"), _header(event, "event")
+    return made
+
+
+def _fields(value: msgspec.Raw) -> _Object | None:
+    try:
+        return _OBJECT.decode(value)
+    except (ValueError, RecursionError):
+        return None
+
+
+def _header(event: _Object, field: str) -> str:
+    text = text_in(event, field)
+    return text if len(text.encode()) <= HEADER_BYTES_MAX else as_name(text)
+
+
+class _Clock:
+    """Dates the events of a batch: timestamp = receivedAt - (sentAt - originalTimestamp), in which the sender's clock skew cancels out."""
+
+    def __init__(self, now: datetime, sent_at: msgspec.Raw) -> None:
+        self._now = now.replace(microsecond=now.microsecond // 1000 * 1000)
+        self._received_at = _written(now)
+        self._sent_at, self._sent = sent_at, _time(sent_at)
+
+    def stamp(self, event: dict[str, Any]) -> None:
+        """A timestamp stays if it cannot be read, or if the event has an originalTimestamp, too, and so was corrected before."""
+        event["receivedAt"], sent = self._received_at, self._sent
+        if (own := _given(event, "sentAt")) is not None:
+            sent = _time(own)
+        elif self._sent_at:
+            event["sentAt"] = self._sent_at
+
+        timestamp, original = _given(event, "timestamp"), _given(event, "originalTimestamp")
+        if original is None:
+            if timestamp is None:
+                event["timestamp"] = self._received_at
+                return
+            original = event["originalTimestamp"] = timestamp
+        elif timestamp is not None:
+            return
+        try:
+            event["timestamp"] = _written(self._now - (sent - began)) if sent and (began := _time(original)) else original
+        except OverflowError:
+            event["timestamp"] = original
+
+
+def _given(event: _Object, field: str) -> msgspec.Raw | None:
+    value = event.get(field)
+    return None if value is None or bytes(value) in _NOTHING else value
+
+
+def _time(value: msgspec.Raw) -> datetime | None:
+    """Reads ISO 8601. A time without a zone counts as UTC."""
+    try:
+        time = datetime.fromisoformat(_string(value))
+    except ValueError:
+        return None
+    return time if time.tzinfo else time.replace(tzinfo=UTC)
+
+
+def _written(time: datetime) -> str:
+    return time.isoformat(timespec="milliseconds")[:-6] + "Z"

@@ -1,0 +1,169 @@
+"""Makes calls at one node that answers, and moves on to another when it stops, hangs or reaches no leader."""
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import random
+from collections.abc import AsyncGenerator, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import grpc
+from spillway.client.net.connection import Channels
+from spillway.contract.limits import FRAME_BYTES_MAX
+from spillway.web.errors import Refusal, of_call, unanswered
+
+log = logging.getLogger("spillway.web")
+
+CALL_SECONDS = 30.0
+PATIENCE_SECONDS = 5.0  # for which a request waits while no node answers
+PROBE_SECONDS = 2.0  # between probes of the node in use, and for its answer
+SILENT_SECONDS = 3.0  # for which a node that was left may be silent; then its calls fail, well before webhook senders give up
+AGAIN_SECONDS = 0.1
+_HEALTH = "/grpc.health.v1.Health/Check"
+_SERVING = b"\x08\x01"
+
+
+class Node:
+    """Holds the calls under way at one node, from when it is chosen."""
+
+    def __init__(self, address: str, channel: Any) -> None:
+        self.address = address
+        self.channel = channel
+        self.calls: set[Any] = set()
+        self.doubted = False  # it could not do a call, perhaps because it is cut off from the other nodes
+
+    @contextmanager
+    def making(self, call: Any) -> Iterator[None]:
+        """Keeps track of a call while it is awaited. Raises Refusal."""
+        self.calls.add(call)
+        try:
+            yield
+        except grpc.aio.AioRpcError as error:
+            self.doubted |= error.code() is grpc.StatusCode.UNAVAILABLE
+            raise of_call(error) from None
+        except asyncio.CancelledError:
+            raise unanswered("it hangs, or cannot be reached") from None  # unless the task was cancelled, too
+        finally:
+            self.calls.discard(call)
+            call.cancel()
+            _pass_on_cancellation()
+
+    async def see_out(self) -> None:
+        """Lets the calls under way finish, unless the node is silent. One that is stopping refuses probes, but does finish its calls."""
+        while self.calls:
+            if await _probe(self.channel, _HEALTH, SILENT_SECONDS) is grpc.StatusCode.DEADLINE_EXCEEDED:
+                for call in list(self.calls):
+                    call.cancel()
+            await asyncio.sleep(PROBE_SECONDS)
+
+
+class Nodes:
+    """Passes serialized requests on. It never repeats one, as only its caller knows whether that is safe."""
+
+    def __init__(self, addresses: Sequence[str], channels: Channels, needs_tokens: bool) -> None:
+        """With `needs_tokens`, it does not use a node that lets callers in without a token."""
+        self._addresses = random.sample(addresses, len(addresses))  # so that several programs spread over the nodes
+        self._channels = channels
+        self._needs_tokens = needs_tokens
+        self.node = Node("", None)  # the one that was chosen last
+        self._found = asyncio.Event()
+        self._trouble = self._no_answer = f"no node answers at {', '.join(addresses)}"
+
+    @property
+    def trouble(self) -> str:
+        """Why no call can be made now, or ""."""
+        return "" if self._found.is_set() else self._trouble
+
+    async def watch(self) -> None:
+        """Chooses a node, for ever. A doubted one is used until the next is found, which may be the same."""
+        async with asyncio.TaskGroup() as former:
+            for address in itertools.cycle(self._addresses):
+                channel = self._channels.get(address, "control")
+                if await self._serves(channel) and await self._is_safe(address, channel):
+                    if address != self.node.address or not self._found.is_set():
+                        log.info("passes calls on to %s", address)
+                    if channel is not self.node.channel:
+                        former.create_task(self.node.see_out())
+                        self.node = Node(address, channel)
+                    self.node.doubted, self._trouble = False, self._no_answer
+                    self._found.set()
+                    if await self._serves_until_doubted(self.node):
+                        continue
+                if address == self.node.address and self._found.is_set():
+                    self._found.clear()
+                    log.warning("%s no longer answers", address)
+                await asyncio.sleep(AGAIN_SECONDS)
+
+    async def _serves_until_doubted(self, node: Node) -> bool:
+        """Returns False as soon as a node no longer serves."""
+        while not node.doubted:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(PROBE_SECONDS):  # the wait_for of Python 3.11 can swallow a cancellation
+                    await node.channel.wait_for_state_change(grpc.ChannelConnectivity.READY)
+                return False
+            if not await self._serves(node.channel):
+                return False
+        return True
+
+    async def _serves(self, channel: Any) -> bool:
+        return await _probe(channel, _HEALTH, PROBE_SECONDS) == _SERVING
+
+    async def _is_safe(self, address: str, channel: Any) -> bool:
+        if not self._needs_tokens:
+            return True
+        if isinstance(code := await _probe(channel, "/spillway.v1.ClusterService/GetTopology", PROBE_SECONDS), grpc.StatusCode):
+            return code is grpc.StatusCode.UNAUTHENTICATED
+        trouble = "the nodes ask for no tokens, so anybody could do anything here; start them with --auth tokens, or say --allow-insecure"
+        if trouble != self._trouble:
+            self._trouble = trouble
+            log.error("%s: %s", address, trouble)
+        return False
+
+    async def _ready(self, request: bytes) -> Node:
+        if len(request) > FRAME_BYTES_MAX:
+            raise Refusal("TOO_LARGE", f"the request takes {len(request)} bytes, and at most {FRAME_BYTES_MAX} fit; split it")
+        if not self._found.is_set():
+            try:
+                async with asyncio.timeout(PATIENCE_SECONDS):
+                    await self._found.wait()
+            except TimeoutError:
+                raise Refusal("UNAVAILABLE", self._trouble) from None
+        return self.node
+
+    async def call(self, method: str, request: bytes, token: str, seconds: float = CALL_SECONDS) -> bytes:
+        """Returns the response of a method such as "AdminService/Explain". Raises Refusal."""
+        node = await self._ready(request)
+        call = node.channel.unary_unary(f"/spillway.v1.{method}")(request, metadata=_metadata(token), timeout=seconds)
+        with node.making(call):
+            response: bytes = await call
+        return response
+
+    async def stream(self, method: str, request: bytes, token: str) -> AsyncGenerator[bytes, None]:
+        """Yields the responses of a method that has many. Raises Refusal."""
+        node = await self._ready(request)
+        call = node.channel.unary_stream(f"/spillway.v1.{method}")(request, metadata=_metadata(token))
+        with node.making(call):
+            async for response in call:
+                yield response
+
+
+async def _probe(channel: Any, method: str, seconds: float) -> bytes | grpc.StatusCode:
+    """Returns the response to an empty request, or the code of its error."""
+    try:
+        return bytes(await channel.unary_unary(method)(b"", timeout=seconds))
+    except grpc.aio.AioRpcError as error:
+        return error.code()
+    finally:
+        _pass_on_cancellation()
+
+
+def _pass_on_cancellation() -> None:
+    """If a task is cancelled just as its call ends, gRPC gives it the call's result instead."""
+    if (task := asyncio.current_task()) is not None and task.cancelling():
+        raise asyncio.CancelledError
+
+
+def _metadata(token: str) -> tuple[tuple[str, str], ...]:
+    return (("authorization", f"Bearer {token}"),) if token else ()

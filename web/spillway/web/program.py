@@ -1,0 +1,163 @@
+"""Runs the server as a program: `spillway web`."""
+from __future__ import annotations
+
+import argparse
+import asyncio
+import gc
+import logging
+import os
+import resource
+import signal
+import ssl
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from aiohttp import web
+from aiohttp.http import HttpProcessingError
+from spillway.client.errors import InvalidArgument
+from spillway.client.net.addresses import is_loopback
+from spillway.client.net.connection import Channels
+from spillway.client.net.security import Security
+from spillway.client.programs.connecting import add_arguments, from_arguments
+from spillway.client.programs.contexts import ContextError
+from spillway.client.programs.exit_codes import EXIT_USAGE
+from spillway.client.programs.servers import event_loop, host_and_port
+from spillway.contract.listening import bound_host
+from spillway.contract.telemetry import logs
+from spillway.web.application import STOP, application
+from spillway.web.guards.connections import Connection, close_late, drain
+from spillway.web.incoming.hook_file import load_hooks
+from spillway.web.monitor.telemetry import Telemetry
+from spillway.web.nodes import Nodes
+
+log = logging.getLogger("spillway.web")
+
+LISTEN = "127.0.0.1:8070"
+GRACE_SECONDS = 10.0  # for requests under way at the end
+CLOSE_SECONDS = 0.25  # after that; aiohttp waits up to twice as long
+
+
+def parser() -> argparse.ArgumentParser:
+    """Returns the parser of `spillway web`."""
+    out = argparse.ArgumentParser(prog="spillway web", description=(
+        "Serve the console, and the calls of a cluster over HTTP and JSON. Callers bring their own tokens; the one given here is used "
+        "only for signed webhooks."))
+    add_arguments(out)
+    out.add_argument("--listen", metavar="HOST:PORT", default=os.environ.get("SPILLWAY_WEB_LISTEN") or LISTEN,
+                     help="where to serve (default: %(default)s; variable SPILLWAY_WEB_LISTEN)")
+    out.add_argument("--hooks", type=Path, metavar="FILE", help="take in the webhooks of other services that this TOML file lists")
+    out.add_argument("--https-cert", metavar="FILE", help="serve https with this certificate (PEM)")
+    out.add_argument("--https-key", metavar="FILE", help="the key of that certificate (PEM)")
+    out.add_argument("--behind-proxy", action="store_true", help="a proxy in front of it serves https; callers still need tokens")
+    out.add_argument("--allow-insecure", action="store_true", help="listen beyond loopback even without https, or without tokens")
+    out.add_argument("--allow-origin", metavar="ORIGIN", action="append", default=[],
+                     help="let pages of this site send events (CORS): https://shop.example, https://*.shop.example or *; may be repeated")
+    out.add_argument("--host", metavar="NAME", action="append", default=[], type=str.lower,
+                     help="a DNS name by which it is called, on loopback or with --allow-insecure; may be repeated")
+    out.add_argument("--grace-seconds", type=_up_to(3600), default=GRACE_SECONDS,
+                     help="on SIGTERM, how long to wait for requests under way (default: %(default)s)")
+    out.add_argument("--metrics-listen", metavar="HOST:PORT", default=os.environ.get("SPILLWAY_WEB_METRICS_LISTEN", ""),
+                     help="serve GET /metrics for Prometheus there (default: do not; variable SPILLWAY_WEB_METRICS_LISTEN)")
+    out.add_argument("--otlp-endpoint", metavar="URL", default=os.environ.get("SPILLWAY_OTLP_ENDPOINT", ""),
+                     help="collector for metrics and traces that takes OTLP over HTTP, such as http://host:4318 (default: none; variable"
+                          " SPILLWAY_OTLP_ENDPOINT)")
+    out.add_argument("--trace-sample-ratio", type=_up_to(1), metavar="RATIO", default=0.0,
+                     help="for how many of the requests without a trace it begins one, 0 to 1 (default: none)")
+    out.add_argument("--log-format", choices=logs.FORMATS, default=os.environ.get("SPILLWAY_LOG_FORMAT", "text"),
+                     help="json writes one object a line (default: %(default)s; variable SPILLWAY_LOG_FORMAT)")
+    out.add_argument("--log-level", choices=("debug", "info", "warning", "error"), default="info", help="(default: %(default)s)")
+    return out
+
+
+def _up_to(most: float) -> Callable[[str], float]:
+    def number(text: str) -> float:
+        if not 0 <= float(text) <= most:
+            raise argparse.ArgumentTypeError(f"must be 0 to {most:g}")
+        return float(text)
+    return number
+
+
+async def serve(options: argparse.Namespace) -> None:
+    """Serves until SIGTERM or SIGINT. Raises InvalidArgument, ContextError, and OSError if it cannot listen."""
+    stopped = asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, stopped.set)
+
+    host, port = host_and_port(options.listen)
+    tls, connection = _tls(options), from_arguments(options)
+    public = (options.behind_proxy or not is_loopback(options.listen)) and not options.allow_insecure
+    if public and tls is None and not options.behind_proxy:
+        raise InvalidArgument("--listen", "other machines reach it, and tokens would travel unencrypted; give --https-cert and "
+                                          "--https-key, --behind-proxy, or --allow-insecure")
+    channels = Channels(Security(tls_ca=connection.tls_ca or "", tls_cert=connection.tls_cert or "", tls_key=connection.tls_key or "",
+                                 tls_server_name=connection.tls_server_name or ""))
+    own = Security(token=connection.token or "", token_file=connection.token_file or "")
+    nodes = Nodes(connection.address, channels, needs_tokens=public)
+
+    hooks = load_hooks(options.hooks) if options.hooks else {}
+    made = application(nodes, hooks, own.token, None if public else options.host, options.allow_origin)
+    telemetry = Telemetry(nodes, hooks)
+    if options.metrics_listen or options.otlp_endpoint:
+        made.middlewares.append(telemetry.measure)
+    runner = web.AppRunner(made, handler_cancellation=True, shutdown_timeout=CLOSE_SECONDS)
+    await runner.setup()
+    assert runner.server is not None
+
+    watching, closing = asyncio.create_task(nodes.watch()), asyncio.create_task(close_late(runner.server))
+    try:
+        async with telemetry.publishing(runner.server, options.metrics_listen, options.otlp_endpoint, options.trace_sample_ratio):
+            listener = await asyncio.get_running_loop().create_server(partial(Connection, runner.server), bound_host(host, port), port,
+                                                                      ssl=tls, backlog=4096)
+            where = f"http{'s' if tls else ''}://{options.listen.rpartition(':')[0]}:{listener.sockets[0].getsockname()[1]}"
+            print(f"spillway: the console and the HTTP calls are at {where}", file=sys.stderr, flush=True)
+            await stopped.wait()
+            listener.close()
+            made[STOP]()
+            if cut := await drain(runner.server, options.grace_seconds):
+                log.warning("%d requests did not finish within --grace-seconds, and are cut off", cut)
+    finally:
+        await runner.cleanup()
+        watching.cancel()
+        closing.cancel()
+        await asyncio.wait((watching, closing))
+        await channels.close()
+
+
+def _tls(options: argparse.Namespace) -> ssl.SSLContext | None:
+    if not options.https_cert and not options.https_key:
+        return None
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    try:
+        context.load_cert_chain(options.https_cert or "", options.https_key, password="")
+    except OSError as error:
+        raise InvalidArgument("--https-cert", f"it and --https-key must be PEM files that belong together: {error.strerror}") from None
+    return context
+
+
+def _is_our_fault(record: logging.LogRecord) -> bool:
+    """aiohttp logs a traceback for each request that is not HTTP, with its first bytes. Its caller gets a 400, and that is enough."""
+    return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError | web.RequestPayloadError))
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Runs the server, and returns the exit code. Waits for a cluster that cannot be reached."""
+    options = parser().parse_args(argv)
+    logs.configure(options.log_level, options.log_format, text="%(asctime)s %(levelname)s %(name)s %(message)s")
+    logging.getLogger("aiohttp.server").addFilter(_is_our_fault)
+    with suppress(ValueError, OSError):  # each connection is a file
+        most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    gc.set_threshold(20_000)  # requests leave few cycles
+    try:
+        with asyncio.Runner(loop_factory=event_loop) as runner:
+            runner.run(serve(options))
+    except (InvalidArgument, ContextError) as error:
+        print(f"spillway web: {error}", file=sys.stderr)
+        return EXIT_USAGE
+    except OSError as error:
+        print(f"spillway web: cannot listen: {error.strerror or error}; set --listen or SPILLWAY_WEB_LISTEN", file=sys.stderr)
+        return EXIT_USAGE
+    return 0
