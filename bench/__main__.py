@@ -13,7 +13,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from bench import (
+from bench.harness import limits, machine
+from bench.harness.medians import medians
+from bench.peers import comparison
+from bench.peers.results import errors, with_ratios
+from bench.report import render
+from bench.workloads import (
     backlog,
     changes,
     dispatch,
@@ -23,8 +28,6 @@ from bench import (
     isolation,
     job,
     large,
-    limits,
-    machine,
     memory,
     neighbour,
     pick,
@@ -36,10 +39,6 @@ from bench import (
     transfer,
     web,
 )
-from bench.medians import medians
-from bench.peers import comparison
-from bench.peers.results import errors, with_ratios
-from bench.report import render
 
 DISK_TYPES_REFUSED = ("tmpfs", "ramfs")
 

@@ -12,21 +12,21 @@ from pathlib import Path
 
 import uvloop
 
-from bench.counters import Counters
+from bench.harness.counters import Counters
 
 ROLES = {
-    "produce": "bench.load", "consume": "bench.load",
-    "echo": "bench.limits", "stream": "bench.limits",
-    "quiet": "bench.neighbour_load", "burst": "bench.neighbour_load", "handle": "bench.neighbour_load",
-    "rounds": "bench.round_trip_load",
-    "paced": "bench.failover_load", "record": "bench.failover_load",
-    "endpoint": "bench.isolation_load", "events": "bench.isolation_load",
-    "fill": "bench.transfer_load", "filtered": "bench.filters_load",
-    **dict.fromkeys(("slow_receiver", "quick_receiver", "flood", "backlog", "destination"), "bench.webhook_load"),
-    **dict.fromkeys(("configure", "store", "count_events"), "bench.integrations_load"),
-    **dict.fromkeys(("make_calls", "fill_tenants", "look_once", "keep_looking"), "bench.web_load"),
-    "real_job": "bench.job_load", "slow_urls": "bench.job_load", "come_and_go": "bench.soak_load",
-    "traced": "bench.tracing_load", "collector": "bench.tracing_load",
+    "produce": "bench.roles.throughput", "consume": "bench.roles.throughput",
+    "echo": "bench.harness.limits", "stream": "bench.harness.limits",
+    "quiet": "bench.roles.neighbour", "burst": "bench.roles.neighbour", "handle": "bench.roles.neighbour",
+    "rounds": "bench.roles.round_trip",
+    "paced": "bench.roles.failover", "record": "bench.roles.failover",
+    "endpoint": "bench.roles.isolation", "events": "bench.roles.isolation",
+    "fill": "bench.roles.transfer", "filtered": "bench.roles.filters",
+    **dict.fromkeys(("slow_receiver", "quick_receiver", "flood", "backlog", "destination"), "bench.roles.webhooks"),
+    **dict.fromkeys(("configure", "store", "count_events"), "bench.roles.integrations"),
+    **dict.fromkeys(("make_calls", "fill_tenants", "look_once", "keep_looking"), "bench.roles.web"),
+    "real_job": "bench.roles.job", "slow_urls": "bench.roles.job", "come_and_go": "bench.roles.soak",
+    "traced": "bench.roles.tracing", "collector": "bench.roles.tracing",
     **dict.fromkeys(("peer_produce", "peer_consume", "peer_rounds"), "bench.peers.load"),
 }
 

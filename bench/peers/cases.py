@@ -5,14 +5,14 @@ import time
 from pathlib import Path
 from typing import Any
 
-from bench.children import Children, Worker, poll
-from bench.counters import FINISH, PRODUCED, READY_CONSUMER, SETTLED, STOP, Counters
+from bench.harness.children import Children, Worker, poll
+from bench.harness.counters import FINISH, PRODUCED, READY_CONSUMER, SETTLED, STOP, Counters
+from bench.harness.usage import machine_seconds, tree_cpu_seconds
 from bench.peers.spillway_server import SPILLWAY
 from bench.peers.system import START_SECONDS, System
-from bench.round_trip import SECONDS_MAX, WARM_UP
-from bench.round_trip_load import QUEUES
-from bench.throughput import CREDIT, DRAIN_SECONDS, OUTSTANDING, PAYLOAD_BYTES, RAMP_SECONDS
-from bench.usage import machine_seconds, tree_cpu_seconds
+from bench.roles.round_trip import QUEUES
+from bench.workloads.round_trip import SECONDS_MAX, WARM_UP
+from bench.workloads.throughput import CREDIT, DRAIN_SECONDS, OUTSTANDING, PAYLOAD_BYTES, RAMP_SECONDS
 
 
 def throughput(directory: Path, system: System, nodes: int, queues: int, seconds: float) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Does with a peer what `bench.load` and `bench.round_trip_load` do with Spillway."""
+"""Does with a peer what `bench.roles.throughput` and `bench.roles.round_trip` do with Spillway."""
 from __future__ import annotations
 
 import asyncio
@@ -8,10 +8,10 @@ import time
 from collections import deque
 from typing import Any
 
-from bench.counters import FINISH, PRODUCED, READY_CONSUMER, SETTLED, STOP, Counters
-from bench.load import BATCH, BATCHES_MAX, TICK_SECONDS
+from bench.harness.counters import FINISH, PRODUCED, READY_CONSUMER, SETTLED, STOP, Counters
+from bench.harness.stats import summary
 from bench.peers.client import PeerClient
-from bench.stats import summary
+from bench.roles.throughput import BATCH, BATCHES_MAX, TICK_SECONDS
 
 
 async def peer_produce(counters: Counters, peer: str, addresses: list[str], queues: int, payload_bytes: int,

@@ -12,7 +12,7 @@ from nats.js.api import AckPolicy, ClusterInfo, ConsumerConfig, RetentionPolicy,
 from nats.js.errors import APIError
 
 from bench.peers.client import LEASE_SECONDS, PeerClient, take_arrived
-from bench.throughput import CREDIT
+from bench.workloads.throughput import CREDIT
 
 STREAM = CONSUMER = "bench"
 DELIVERIES = "deliveries"

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from bench.children import Child, Children
+from bench.harness.children import Child, Children
 from bench.peers.system import NotInstalled, Servers, System, find_program, version_of, wait_listening
 from demo.ports import free_ports
 

@@ -11,7 +11,7 @@ from pika.adapters.asyncio_connection import AsyncioConnection
 from pika.spec import Basic
 
 from bench.peers.client import PeerClient, take_arrived
-from bench.throughput import CREDIT
+from bench.workloads.throughput import CREDIT
 
 QUEUE = "bench"
 PERSISTENT = pika.BasicProperties(delivery_mode=2)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from bench.children import Child, Children
+from bench.harness.children import Child, Children
 from bench.peers.system import NotInstalled, Servers, System, find_program, wait_listening
 from demo.ports import free_ports
 

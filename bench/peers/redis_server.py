@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from bench.children import Child, Children
+from bench.harness.children import Child, Children
 from bench.peers.system import Servers, System, find_program, version_of, wait_listening
 from demo.ports import free_ports
 

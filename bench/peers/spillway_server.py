@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from bench.children import Children
-from bench.nodes import Nodes
+from bench.harness.children import Children
+from bench.harness.nodes import Nodes
 from bench.peers.client import TAKE_MAX
 from bench.peers.system import Servers, System
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.children import Child, poll
+from bench.harness.children import Child, poll
 
 START_SECONDS = 60.0
 

@@ -7,8 +7,8 @@ from itertools import pairwise
 from math import inf
 from typing import NamedTuple
 
+from bench.harness.stats import summary
 from bench.report import table
-from bench.stats import summary
 from demo.events import Event
 from demo.history import ACCEPTED, History
 from demo.verify import verify

@@ -25,7 +25,7 @@ AT_WORK = ("leader", "follower")
 
 def end_with_me() -> list[str]:
     """Returns a command prefix with which a process is killed when this one ends."""
-    return [sys.executable, "-m", "bench.children", str(os.getpid())]
+    return [sys.executable, "-m", "bench.harness.children", str(os.getpid())]
 
 
 def until(what: str, condition: Callable[[], bool], seconds: float = WAIT_SECONDS) -> None:

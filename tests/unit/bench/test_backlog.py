@@ -1,7 +1,7 @@
 """The arithmetic of the backlog in workload a."""
 from __future__ import annotations
 
-from bench.backlog import Phase, figures
+from bench.workloads.backlog import Phase, figures
 
 
 def test_a_message_costs_both_phases_on_all_brokers() -> None:

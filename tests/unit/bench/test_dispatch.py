@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import pytest
 
-from bench.dispatch import Sample, window
+from bench.workloads.dispatch import Sample, window
 
 
 def samples(*counts: int) -> list[Sample]:

@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import pytest
 
-from bench.history import Delivery, Verdict, judge
+from bench.harness.history import Delivery, Verdict, judge
 
 QUEUES = 3
 SENT = [(number, number % QUEUES) for number in range(30)]

@@ -5,8 +5,8 @@ from collections import Counter
 
 import pytest
 
-from bench.ledger import TROUBLES, Ledger, trouble_of
-from bench.stats import levelling
+from bench.harness.ledger import TROUBLES, Ledger, trouble_of
+from bench.harness.stats import levelling
 
 
 @pytest.mark.parametrize(("arrivals", "outstanding", "doubled", "reordered"), [

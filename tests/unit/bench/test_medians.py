@@ -1,7 +1,7 @@
 """Medians of rounds whose answers are known."""
 from __future__ import annotations
 
-from bench.medians import medians
+from bench.harness.medians import medians
 
 
 def test_each_number_has_its_own_median() -> None:

@@ -1,7 +1,7 @@
 """What a fault cost is read off traces whose answer is known."""
 from __future__ import annotations
 
-from bench.outage import Trace, outage, timeline
+from bench.harness.outage import Trace, outage, timeline
 
 
 def traces(stalled: range, queues: int = 2) -> list[Trace]:

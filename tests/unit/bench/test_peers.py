@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from bench.medians import medians
+from bench.harness.medians import medians
 from bench.peers import nats_server, rabbitmq_server
 from bench.peers.comparison import PEERS, describe
 from bench.peers.report import render_peers

@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import pytest
 
-from bench.stats import longest_gap, percentile, series, summary
+from bench.harness.stats import longest_gap, percentile, series, summary
 
 
 def test_percentile_is_nearest_rank() -> None:

@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 from bench.report import render
-from bench.tracing import BARS, PARTNERS, VARIANTS, compared
+from bench.workloads.tracing import BARS, PARTNERS, VARIANTS, compared
 
 
 def test_pairs_are_compared_one_by_one() -> None:

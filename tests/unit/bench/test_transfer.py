@@ -8,7 +8,7 @@ from spillway.cluster.snapshots import Installer
 from spillway.cluster.state_store import StateStore
 
 from bench.report import render
-from bench.transfer import GROUP, digest, generations, tree_bytes
+from bench.workloads.transfer import GROUP, digest, generations, tree_bytes
 
 ROWS = [(b"m%03d" % n, b"body %d" % n) for n in range(50)] + [(b"qa", b"1"), (b"qb", b"2"), (b"x", b"clock")]
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from bench.usage import TICKS, tree_cpu_seconds
+from bench.harness.usage import TICKS, tree_cpu_seconds
 
 
 def test_descendants_count_and_strangers_do_not(tmp_path: Path) -> None:

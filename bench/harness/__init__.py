@@ -1,0 +1,1 @@
+"""What all workloads use: processes, counters, checks and statistics."""

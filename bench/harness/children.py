@@ -1,0 +1,166 @@
+"""Starts processes that cannot outlive their parent.
+
+As a program, this module asks the kernel to kill it (SIGKILL) when the parent dies, and then becomes the given command:
+
+    python -m bench.harness.children PARENT-PID COMMAND...
+"""
+from __future__ import annotations
+
+import ctypes
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Self
+
+from bench.harness.counters import Counters
+
+ROOT = Path(__file__).resolve().parents[2]
+END_SECONDS = 10.0
+PR_SET_PDEATHSIG = 1
+
+
+class Child:
+    """Runs one process, and writes its output to a log."""
+
+    def __init__(self, name: str, command: list[str], directory: Path, fds: tuple[int, ...] = ()) -> None:
+        self.name = name
+        self.command = command
+        self.log = directory / f"{name}.log"
+        self._fds = fds
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def start(self) -> None:
+        """Starts the process. Its output is appended to the log."""
+        with self.log.open("ab") as log:
+            self._process = subprocess.Popen(
+                [sys.executable, "-m", "bench.harness.children", str(os.getpid()), *self.command],
+                cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log, pass_fds=self._fds)
+
+    @property
+    def pid(self) -> int:
+        """Returns the process id."""
+        assert self._process is not None
+        return self._process.pid
+
+    @property
+    def running(self) -> bool:
+        """Returns whether the process has started and not ended."""
+        return self._process is not None and self._process.poll() is None
+
+    def wait(self, seconds: float) -> int:
+        """Waits until the process ends, and returns its exit code. Raises TimeoutError."""
+        assert self._process is not None
+        try:
+            return self._process.wait(seconds)
+        except subprocess.TimeoutExpired:
+            raise TimeoutError(f"{self.name} did not end within {seconds} s:\n{self.tail()}") from None
+
+    def kill(self) -> None:
+        """Kills the process (SIGKILL), and waits until it has ended."""
+        if self._process is not None and self.running:
+            self._process.kill()
+            self._process.wait()
+
+    def end(self) -> None:
+        """Asks the process to end (SIGTERM), and kills it if it does not."""
+        if self._process is not None and self.running:
+            self._process.terminate()
+            try:
+                self._process.wait(END_SECONDS)
+            except subprocess.TimeoutExpired:
+                self.kill()
+
+    def tail(self, lines: int = 15) -> str:
+        """Returns the last lines of the log."""
+        return "\n".join(self.log.read_text(errors="replace").splitlines()[-lines:])
+
+
+class Worker(Child):
+    """Runs one role of `bench.worker` in a process, which leaves a result."""
+
+    def __init__(self, role: str, directory: Path, counters: Counters, **options: Any) -> None:
+        self.result_file = directory / f"{role}.result.json"
+        self.result_file.unlink(missing_ok=True)
+        command = [sys.executable, "-m", "bench.worker", role, str(counters.fd), str(self.result_file), json.dumps(options)]
+        super().__init__(role, command, directory, (counters.fd,))
+
+    def result(self, seconds: float) -> dict[str, Any]:
+        """Waits until the process ends, and returns its result. Raises TimeoutError, or RuntimeError if it failed."""
+        code = self.wait(seconds)
+        if code or not self.result_file.exists():
+            raise RuntimeError(f"{self.name} ended with {code}:\n{self.tail()}")
+        found: dict[str, Any] = json.loads(self.result_file.read_text())
+        return found
+
+
+def dispatcher(directory: Path, addresses: Sequence[str]) -> Child:
+    """Returns an HTTP dispatcher that has not been started yet."""
+    command = [sys.executable, "-m", "spillway.cli.main", "dispatch", "--address", ",".join(addresses)]
+    return Child("dispatcher", command, directory)
+
+
+def web_server(directory: Path, addresses: Sequence[str], port: int, children: Children) -> Child:
+    """Starts `spillway web`, and returns it once it takes calls."""
+    command = [sys.executable, "-m", "spillway.cli.main", "web", "--listen", f"127.0.0.1:{port}", "--address", ",".join(addresses)]
+    web = Child("web", command, directory)
+    children.start(web)
+    poll(lambda: "passes calls on" in web.tail(), 60, "the HTTP server", children)
+    return web
+
+
+class Children:
+    """Kills every process that was started in its `with` block when the block ends."""
+
+    def __init__(self) -> None:
+        self._all: list[Child] = []
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        for child in reversed(self._all):
+            child.kill()
+
+    def add(self, child: Child) -> None:
+        """Kills this child, too, at the end. It may be started later, or again."""
+        self._all.append(child)
+
+    def start(self, child: Child) -> None:
+        """Starts a child, and kills it at the end."""
+        self.add(child)
+        child.start()
+
+    def check(self) -> None:
+        """Raises RuntimeError if a worker failed."""
+        for child in self._all:
+            if isinstance(child, Worker) and not child.running and child.wait(0):
+                raise RuntimeError(f"{child.name} failed:\n{child.tail()}")
+
+
+def poll(condition: Any, seconds: float, what: str, children: Children | None = None, step: float = 0.02) -> None:
+    """Waits until the condition holds. Raises TimeoutError, or RuntimeError if a worker failed meanwhile."""
+    deadline = time.monotonic() + seconds
+    while not condition():
+        if children is not None:
+            children.check()
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"{what}: not within {seconds} s")
+        time.sleep(step)
+
+
+def _become(argv: list[str]) -> None:
+    if sys.platform == "linux":
+        ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != int(argv[0]):
+        sys.exit("the parent is gone")
+    os.execv(argv[1], argv[1:])
+
+
+if __name__ == "__main__":
+    _become(sys.argv[1:])

@@ -1,0 +1,1 @@
+"""The producers, consumers and receivers that workloads run in processes of their own."""

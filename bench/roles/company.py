@@ -1,0 +1,107 @@
+"""Plays a customer-data company: sets up its route and tools, and sends its customers' events to `spillway web`."""
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from typing import Any
+from weakref import WeakValueDictionary
+
+from spillway.client import Batch, Client, DeliveryPolicy, Destination, HttpTarget, ResourceExhausted, Route, RouteTarget
+
+from bench.harness.ledger import Customer
+from bench.roles.receivers import Tool, Tools, event
+
+SOURCE = "events"
+ANALYTICS = Tool("analytics", 0.02, 0.06)  # the one that keeps what it has delivered, for replays
+HOOKS = Tool("hooks", 0.02, 2.0, own_urls=True)
+TOOLS = (ANALYTICS, Tool("crm", 0.1, 0.3), Tool("email", 0.5, 2.0), Tool("warehouse", 0.2, 1.0, batches=True), HOOKS)
+RETRY_SECONDS = 0.5
+_OTHER_USERS = 1 << 40  # users of imports and histories begin here: order holds within a lane only
+
+
+class Company:
+    """Sends as Segment's libraries do: a customer has one request under way, and repeats it until it is taken."""
+
+    def __init__(self, client: Client, tools: Tools, web_port: int, tasks: asyncio.TaskGroup) -> None:
+        self.imported = self.replayed = 0  # events
+        self._client, self._tools, self._port, self._tasks = client, tools, web_port, tasks
+        self._idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
+        self._turns: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
+        self._users = itertools.count(_OTHER_USERS)
+
+    async def set_up(self, timeout: float | None, keep_seconds: float, dedup_seconds: float | None = None) -> None:
+        """Creates the tools' destinations and the route."""
+        await self._client.wait_ready(30)
+        for tool in TOOLS:
+            batch = Batch() if tool.batches else None
+            http = (HttpTarget(url_per_tenant=True, timeout=timeout, allow_private_addresses=True) if tool.own_urls else
+                    HttpTarget(self._tools.url(tool), timeout, "auto", allow_private_addresses=True, batch=batch))
+            policy = DeliveryPolicy(keep_delivered=keep_seconds if tool is ANALYTICS else None, dedup_window=dedup_seconds)
+            await self._client.admin.create_destination(Destination(tool.name, policy, http))
+        await self._client.admin.create_route(Route(SOURCE, tuple(RouteTarget(tool.name) for tool in TOOLS)))
+
+    async def send(self, customer: Customer, users: Sequence[int], due: float = 0.0) -> None:
+        """Sends a batch with an event for each item of `users`."""
+        events = [event(customer, user, customer.send(user, len(TOOLS)), due, user in users[:i]) for i, user in enumerate(users)]
+        await self._post(customer, f"/segment/{SOURCE}/{customer.name}/v1/batch", b'{"batch":[%b]}' % b",".join(events))
+
+    async def send_history(self, customer: Customer, count: int) -> None:
+        """Sends events to the one tool that can replay them."""
+        events = [event(customer, next(self._users), 0) for _ in range(count)]
+        await self._post(customer, f"/segment/{ANALYTICS.name}/{customer.name}/v1/batch", b'{"batch":[%b]}' % b",".join(events))
+
+    async def send_import(self, customer: Customer, count: int) -> None:
+        """Sends events in the bulk lane, two for each of some new users."""
+        records = []
+        for user in itertools.islice(self._users, count // 2):
+            for _ in range(2):
+                position = customer.send(user, len(TOOLS))
+                records.append(b'{"destination":"%b","tenant":"%b","key":"u%d","dedup_id":"%d","lane":"bulk","message":{"json":%b}}'
+                               % (SOURCE.encode(), customer.name.encode(), user, position, event(customer, user, position)))
+        await self._post(customer, "/v1/send", b'{"records":[%b]}' % b",".join(records))
+        self.imported += len(records)
+
+    async def replay(self, customer: Customer) -> None:
+        """Replays all that is kept of a customer."""
+        try:
+            count = await self._client.admin.replay(ANALYTICS.name, customer.name)
+        except ResourceExhausted:
+            customer.tally.refusals += 1
+        else:
+            self.replayed += count
+
+    async def pace(self, per_second: float, jobs: Iterable[Callable[[float], Coroutine[Any, Any, None]]]) -> None:
+        """Starts the jobs at a fixed rate, however long they take (an open loop). Each is told when it was due."""
+        start = time.monotonic()
+        for number, job in enumerate(jobs):
+            due = start + number / per_second
+            await asyncio.sleep(due - time.monotonic())
+            self._tasks.create_task(job(due))
+
+    async def _post(self, customer: Customer, path: str, body: bytes) -> None:
+        request = (f"POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
+                   f"Content-Length: {len(body)}\r\n\r\n").encode() + body
+        async with self._turns.setdefault(customer.number, asyncio.Lock()):
+            while not await self._ask(request):
+                customer.tally.refusals += 1
+                await asyncio.sleep(RETRY_SECONDS)
+
+    async def _ask(self, request: bytes) -> bool:
+        """Returns whether the request was taken. Raises RuntimeError if repeating it cannot help."""
+        while self._idle and self._idle[-1][0].at_eof():
+            self._idle.pop()[1].close()
+        reader, writer = self._idle.pop() if self._idle else await asyncio.open_connection("127.0.0.1", self._port)
+        try:
+            writer.write(request)
+            head = await reader.readuntil(b"\r\n\r\n")
+            answer = await reader.readexactly(int(head.partition(b"Content-Length: ")[2].partition(b"\r")[0]))
+        except (OSError, asyncio.IncompleteReadError):
+            writer.close()
+            return False
+        self._idle.append((reader, writer))
+        status = int(head.split(b" ", 2)[1])
+        if status not in (200, 429) and status < 500:
+            raise RuntimeError(f"spillway web responded with {status}: {answer!r}")
+        return status == 200 and b'"errors":[{' not in answer

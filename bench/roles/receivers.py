@@ -1,0 +1,111 @@
+"""Plays the tools that a customer-data company delivers to: receivers that take their time, and fail for some customers.
+
+They share the cores with what is measured, so they read only a request's path, its length, and a mark in each event.
+"""
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import re
+import resource
+import time
+from collections.abc import Sequence
+from typing import NamedTuple, cast
+
+from bench.harness.ledger import BAD_GATEWAY, BAD_REQUEST, THROTTLED, Customer, Ledger
+from demo.http_server import BACKLOG, response
+
+_MARK = re.compile(rb'"mark":"(\d+) (\d+) (\d+) ([\d.]+) (\d)"')
+_LENGTH = re.compile(rb"\ncontent-length: *(\d+)", re.IGNORECASE)
+_TAKEN = response(204)
+_REFUSALS = {THROTTLED: response(429, b"Retry-After: 2\r\n"), BAD_GATEWAY: response(502), BAD_REQUEST: response(400)}
+_NOISE = os.urandom(1 << 20).hex().encode()
+_NOISE_BYTES = 860  # brings an event to about 1 KiB
+
+
+class Tool(NamedTuple):
+    """A destination, and how many seconds its receivers take."""
+
+    name: str
+    fastest: float
+    slowest: float
+    own_urls: bool = False
+    batches: bool = False
+
+
+def event(customer: Customer, user: int, position: int, due: float = 0.0, follows: bool = False) -> bytes:
+    """Returns an event as Segment's libraries write it. With position 0 it is not checked, and without `due` it is not timed.
+
+    `follows` says that it has to wait for the response to an event of the same user that was sent with it."""
+    at = random.randrange(len(_NOISE) - _NOISE_BYTES)
+    return (b'{"type":"track","event":"Viewed","userId":"u%d","messageId":"%d-%d","properties":{"mark":"%d %d %d %.4f %d","text":"%b"}}'
+            % (user, user, position, customer.number, user, position, due, follows, _NOISE[at:at + _NOISE_BYTES]))
+
+
+class Tools:
+    """Receives for all tools, and enters what they take in the ledger. Each customer's own URL has an address of its own on loopback."""
+
+    def __init__(self, tools: Sequence[Tool], ledger: Ledger, port: int, hosts: int) -> None:
+        self.all = tools
+        self.under_way = 0  # requests that will get a response
+        self.unchecked = 0  # copies that were replayed, or have position 0
+        self.waits: list[tuple[float, float, bool]] = []  # of healthy customers' copies: when due, seconds until arrival, `follows`
+        self._ledger, self._port, self._hosts = ledger, port, hosts
+        self._loop = asyncio.get_running_loop()
+
+    async def open(self) -> None:
+        """Accepts connections until the process ends."""
+        most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        hosts = ["127.0.0.1", *map(self._host, range(self._hosts))]
+        self._server = await self._loop.create_server(lambda: _Connection(self), hosts, self._port, backlog=BACKLOG)
+
+    def url(self, tool: Tool, customer: Customer | None = None) -> str:
+        """Returns a tool's shared URL, or a customer's own."""
+        return f"http://{self._host(customer.number) if customer else '127.0.0.1'}:{self._port}/{self.all.index(tool)}"
+
+    def _host(self, number: int) -> str:
+        high, low = divmod(number % self._hosts, 250)
+        return f"127.1.{high}.{low + 1}"
+
+    def take(self, head: bytes, body: bytes, transport: asyncio.Transport) -> None:
+        """Handles a request. A copy counts as arrived now, if its response will be a success."""
+        index = int(head[len(b"POST /"):head.index(b" HTTP/")])
+        marks = _MARK.findall(body)
+        customer = self._ledger.customers.get(int(marks[0][0]))
+        answer: bytes | None = _TAKEN
+        if customer is not None and customer.failing:
+            answer = _REFUSALS.get(customer.trouble)
+        elif customer is None or marks[0][2] == b"0" or b"\nSpillway-Replay:" in head:
+            self.unchecked += len(marks)
+        else:
+            now = time.monotonic()
+            for _, user, position, due, follows in marks:
+                if customer.arrive(index, int(user), int(position)) and not customer.trouble and (since := float(due)):
+                    self.waits.append((since, now - since, follows == b"1"))
+        if answer is not None:
+            tool = self.all[index]
+            self.under_way += 1
+            self._loop.call_later(random.uniform(tool.fastest, tool.slowest), self._answer, transport, answer)
+
+    def _answer(self, transport: asyncio.Transport, answer: bytes) -> None:
+        self.under_way -= 1
+        if not transport.is_closing():
+            transport.write(answer)
+
+
+class _Connection(asyncio.Protocol):
+    def __init__(self, tools: Tools) -> None:
+        self._tools = tools
+        self._buffer = b""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+
+    def data_received(self, received: bytes) -> None:
+        self._buffer = buffer = self._buffer + received
+        end = buffer.find(b"\r\n\r\n") + 4
+        if end >= 4 and (length := _LENGTH.search(buffer, 0, end)) and len(buffer) >= end + int(length[1]):
+            self._buffer = b""  # a dispatcher sends nothing more before it has the response
+            self._tools.take(buffer[:end], buffer[end:], self._transport)

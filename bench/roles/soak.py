@@ -1,0 +1,86 @@
+"""Runs the real job at a modest rate, with customers that come and go."""
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import time
+from collections import Counter
+from typing import Any
+
+from spillway.client import Client, Endpoint, Limit, Retention, Tenant, TenantPolicy
+
+from bench.harness.counters import DELIVERED, PRODUCED, STOP, Counters
+from bench.harness.ledger import FAILING, IMPORTING, REPLAYING, Customer, Ledger, trouble_of
+from bench.roles.company import ANALYTICS, HOOKS, TOOLS, Company
+from bench.roles.receivers import Tools
+
+CUSTOMERS_PER_SECOND = 0.5
+BATCHES = 2  # that a customer sends before it leaves
+USERS = 6  # in a batch: new ones, of which two have two events, and two users of the batch before
+IMPORT_EVENTS = 100
+KEEP_SECONDS = 120.0  # for delivered messages and dedup ids, so that both reach their steady size early
+HOSTS = 5_000
+DRAIN_SECONDS_MAX = 300.0
+_POLICY = TenantPolicy(2.0, Limit(50, leases_max=8), Retention(10 << 20))
+
+
+async def come_and_go(counters: Counters, addresses: list[str], web_port: int, port: int, stay_seconds: float) -> dict[str, Any]:
+    """Lets customers come until STOP, and waits until all have left. Counts them as PRODUCED, and copies as DELIVERED."""
+    ledger = Ledger()
+    tools = Tools(TOOLS, ledger, port, HOSTS)
+    await tools.open()
+    ends = Counter(lost=0, purged=0, dead_letters=0)
+
+    async def live(number: int) -> None:
+        customer = ledger.add(number, trouble_of(number))
+        customer.failing = customer.trouble in FAILING
+        passes_all = f'key != "hidden-{number}"'
+        own = Endpoint(tools.url(HOOKS, customer))
+        await client.admin.update_tenants(HOOKS.name, [Tenant(customer.name, own, _POLICY, filter=passes_all)])
+        await client.admin.update_tenants(ANALYTICS.name, [Tenant(customer.name, policy=_POLICY, filter=passes_all)])
+        await _work(company, customer, stay_seconds)
+        ends.update(await _leave(client, customer))
+        del ledger.customers[number]
+        counters[PRODUCED] += 1
+        counters[DELIVERED] = ledger.arrived
+
+    async with Client(addresses) as client, asyncio.TaskGroup() as tasks:
+        company = Company(client, tools, web_port, tasks)
+        await company.set_up(None, KEEP_SECONDS, KEEP_SECONDS)
+        numbers = itertools.takewhile(lambda _: not counters[STOP], itertools.count())
+        await company.pace(CUSTOMERS_PER_SECOND, (lambda _, number=number: live(number) for number in numbers))
+    tallies = (ledger.healthy, ledger.troubled)
+    return {"customers": counters[PRODUCED], "arrived": ledger.arrived, **ends, "doubled": sum(one.doubled for one in tallies),
+            "reordered": sum(one.reordered for one in tallies)}
+
+
+async def _work(company: Company, customer: Customer, seconds: float) -> None:
+    for batch in range(BATCHES):
+        first = (customer.number * BATCHES + batch) * (USERS - 2)
+        await company.send(customer, (*range(first, first + USERS), first, first + 1))
+        if customer.trouble == IMPORTING:
+            await company.send_import(customer, IMPORT_EVENTS)
+        await asyncio.sleep(seconds / BATCHES)
+        if customer.trouble == REPLAYING:
+            await company.replay(customer)
+
+
+async def _leave(client: Client, customer: Customer) -> dict[str, int]:
+    """Removes a customer, and says what became of the copies that did not arrive. Half of the failing receivers are mended before."""
+    customer.failing = customer.failing and random.random() < 0.5
+    dead = 0
+    deadline = time.monotonic() + DRAIN_SECONDS_MAX
+    while not customer.failing and customer.outstanding > dead and time.monotonic() < deadline:
+        await asyncio.sleep(5)
+        if customer.trouble:
+            dead = sum([await client.admin.purge_dead_letters(tool.name, customer.name, dry_run=True) for tool in TOOLS])
+    purged = dead = 0
+    for tool in TOOLS if customer.trouble else (HOOKS,):
+        purged += (await client.admin.purge(tool.name, customer.name)).messages
+        dead += await client.admin.purge_dead_letters(tool.name, customer.name)
+    for tool in (HOOKS, ANALYTICS):
+        await client.admin.delete_tenants(tool.name, [customer.name])
+    if not customer.failing:  # what a working receiver has not got by now counts as lost, even if it was still stored
+        purged = 0
+    return {"purged": purged, "dead_letters": dead, "lost": max(customer.outstanding - purged - dead, 0)}

@@ -1,0 +1,1 @@
+"""One file for each workload: what it starts, and what it measures."""
