@@ -8,8 +8,8 @@ unexport PYTHONDONTWRITEBYTECODE
 LONG := $(addprefix tests/,pods upgrade torture delivery hostile web integration simulation properties)
 TESTS := $(LONG) $(filter-out $(LONG) tests/__pycache__,$(patsubst %/,%,$(wildcard tests/*/)))
 # What `make test-native` runs: the compiled modules against their models and in simulations, and the real nodes that move most messages.
-COMPILED := $(addprefix tests/,torture/test_torture.py delivery $(patsubst %,integration/test_%.py,snapshots policies metrics tracing wrong_input) \
-  simulation $(patsubst %,properties/test_%.py,shard order scheduler_model) fuzz scenarios unit/core unit/broker unit/cluster/raft tidy/test_tidy.py)
+COMPILED := $(addprefix tests/,torture/test_torture.py delivery $(patsubst %,integration/broker/test_%.py,snapshots policies metrics tracing wrong_input) \
+  simulation $(patsubst %,properties/test_%.py,shard order scheduler_model) fuzz scenarios unit/broker unit/cluster/raft tidy/test_tidy.py)
 
 .PHONY: help kube run native wheel demo test test-native test-newest lock sim sim-raft seeds torture delivery fuzz lint released protos cli-page settings-page policies screenshots bench plots clean venv dev
 

@@ -1,6 +1,6 @@
 """Fixtures of tests in several folders, and profiles of the random tests: the default is deterministic and quick, `long` searches anew.
 
-    HYPOTHESIS_PROFILE=long pytest tests/properties tests/unit/core
+    HYPOTHESIS_PROFILE=long pytest tests/properties tests/unit/broker/core
 """
 from __future__ import annotations
 

@@ -61,7 +61,7 @@ from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import LeaseResponse
 
 from tests.fuzz.decoder import Decoder, expect, join, pairs, plain
-from tests.unit.core.shard_log import NOW, OTHER, QUEUE, Log
+from tests.unit.broker.core.shard_log import NOW, OTHER, QUEUE, Log
 
 INDEX = 100  # for the entries that are applied; above the index of the state
 DUE = NOW + 60_000

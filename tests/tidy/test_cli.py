@@ -50,7 +50,7 @@ def literals(tree: ast.AST) -> Iterator[tuple[str, ...]]:
 
 def test_every_command_has_a_test_with_real_nodes(script: ModuleType) -> None:
     """Some test in tests/integration runs each command."""
-    called = {texts for file in (ROOT / "tests" / "integration").glob("test_*.py") for texts in literals(ast.parse(file.read_text()))}
+    called = {texts for file in (ROOT / "tests" / "integration").rglob("test_*.py") for texts in literals(ast.parse(file.read_text()))}
     lacking = [leaf.name for leaf in script.leaves() if not any(texts[:len(leaf.path)] == leaf.path for texts in called)]
     assert not lacking, f"no test of tests/integration runs: {', '.join(lacking)}"
 
@@ -64,7 +64,7 @@ def test_the_check_for_tests_can_fail() -> None:
 
 
 def test_every_command_has_help_with_examples(script: ModuleType) -> None:
-    """Each example runs its own command. tests/integration/test_cli_examples.py runs them all."""
+    """Each example runs its own command. tests/integration/cli/test_cli_examples.py runs them all."""
     found = list(script.leaves())
     assert len(found) > 45 and len({leaf.path for leaf in found}) == len(found)
     for leaf in found:

@@ -7,7 +7,6 @@ import socket
 import ssl
 import zlib
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import jsonschema
 import pytest
@@ -17,11 +16,12 @@ from spillway.v1.admin_service_pb2 import PeekMessagesResponse
 from spillway.v1.simple_service_pb2 import ReceiveResponse
 from spillway.web.api import records
 
+from tests.checkout import ROOT
 from tests.web.server import serving
 
 pytestmark = pytest.mark.xdist_group("web-calls")
 
-OPENAPI = json.loads(Path(records.__file__).with_name("openapi.json").read_text())
+OPENAPI = json.loads((ROOT / "web/spillway/web/openapi.json").read_text())
 
 
 def check_against_openapi(path, answer):

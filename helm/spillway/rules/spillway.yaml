@@ -3,7 +3,7 @@
 # Without the chart, the rules expect that all programs are scraped by jobs with `spillway` in their names. The chart replaces
 # `job=~".*spillway.*"` by the release's namespace and pods, and `docs/runbook.md` by the value metrics.prometheusRule.runbookUrl.
 #
-# `promtool check rules` checks this file; tests/unit/telemetry/rules.yaml and tests/helm/test_alerts.py test it. Another test compares the
+# `promtool check rules` checks this file; tests/helm/rules.yaml and tests/helm/test_alerts.py test it. Another test compares the
 # metrics named here with those of a running node.
 groups:
   - name: spillway-cluster

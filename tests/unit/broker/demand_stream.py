@@ -4,8 +4,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 
-from node_world import Context, World
 from spillway.v1 import queue_service_pb2 as pb
+
+from tests.unit.broker.node_world import Context, World
 
 
 class Stream(Context):

@@ -4,7 +4,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from node_world import World
 from spillway.broker.config import NodeConfig
 from spillway.broker.runtime.node import Node
 from spillway.broker.serving import queue_service
@@ -15,6 +14,7 @@ from spillway.cluster.state_store import StateStore
 from spillway.cluster.transport.memory import MemoryNetwork, MemoryTransport
 
 from tests.simulation.raft.disk import SimDisk
+from tests.unit.broker.node_world import World
 
 SHARD = 1  # the only shard
 KEEP_BYTES = 1 << 20

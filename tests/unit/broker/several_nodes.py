@@ -6,10 +6,11 @@ from collections.abc import Coroutine
 from types import SimpleNamespace
 from typing import Any
 
-from node_world import Context, World
 from spillway.broker.services.admin.service import AdminService
 from spillway.broker.serving import admin_service
 from spillway.v1 import admin_service_pb2 as pb
+
+from tests.unit.broker.node_world import Context, World
 
 
 class Asked:

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
-from node_world import World
 from spillway.broker import main, restore
 from spillway.broker.config import NodeConfig, load
 from spillway.broker.core.directory import Home, Member, PlaceShards, encode_command
@@ -27,6 +26,8 @@ from spillway.cluster.raft.journal import JournalStore
 from spillway.cluster.state_store import StateStore
 from spillway.contract import backup as format_
 from spillway.v1 import cluster_service_pb2 as pb
+
+from tests.unit.broker.node_world import World
 
 DAYS = 3
 

@@ -1,19 +1,12 @@
-"""Makes the demo importable, however pytest was started (it belongs to the repository, not to the package), and keeps tests on this
-machine."""
+"""Keeps the tests of the dispatcher on this machine."""
 from __future__ import annotations
 
 import errno
 import socket
-import sys
 from ipaddress import IPv6Address, ip_address
-from pathlib import Path
 from typing import Any
 
 import pytest
-
-ROOT = str(Path(__file__).resolve().parents[3])
-if ROOT not in sys.path:
-    sys.path.append(ROOT)
 
 
 @pytest.fixture(autouse=True)

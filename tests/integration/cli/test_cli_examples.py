@@ -1,0 +1,169 @@
+"""Runs every example in the help of the commands, exactly as written, against real nodes. A line that needs a shell runs in one. The others
+run in this process, which takes a tenth of the time."""
+from __future__ import annotations
+
+import io
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import redirect_stderr, redirect_stdout
+from pathlib import Path
+
+import pytest
+from cluster_process import ClusterProcesses
+from spillway.cli import main
+from spillway.client import AlreadyExists, Record, sync
+
+from demo.ports import free_ports
+from tests.scripts import load
+
+pytestmark = pytest.mark.xdist_group("cli-examples")  # one process runs all tests that share the cluster
+
+ROOT = Path(__file__).parents[3]
+PAGE = (ROOT / "docs" / "policies.md").read_text()
+SECONDS_MAX = 90.0
+# These commands have examples that need messages.
+FILLED = {"consume", "dead-letter", "explain", "find", "gates", "park", "pause", "peek", "purge", "queues", "resume", "retry", "stuck",
+          "tenant", "top", "unpark", "attempts", "replay"}
+GOES_ON = re.compile(r"spillway (serve|dev|dispatch|web)\b|--watch")  # these run until they are ended
+SAYS = {"web": "the console",
+        "serve": "serves ", "dev": "serves ", "dispatch": "destinations=", "cluster": "cluster 'spillway'"}  # printed once it works
+
+
+LEAVES = list(load("cli_page").leaves())
+# Commands that park destinations or take nodes away run after the others.
+GROUPS = sorted(dict.fromkeys(leaf.path[0] for leaf in LEAVES), key=lambda name: ("dispatch", "cluster").index(name) if name in (
+    "dispatch", "cluster") else -1)
+
+
+class World:
+    """Provides a cluster, a directory with the files that the examples name, and a home."""
+
+    def __init__(self, directory: Path) -> None:
+        # Each shard has one replica, so that one of the nodes can leave.
+        self.cluster = ClusterProcesses(directory, 3, ["--replicas", "1", "--shards", "2"])
+        self.cluster.start()
+        self.address = self.cluster.addresses[0]
+        self.directory = directory / "work"
+        self.directory.mkdir()
+        for name, text in {"policy.toml": re.findall(r"^```toml\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)[0],
+                           "events.jsonl": '{"payload": "from a file", "tenant": "acme", "key": "user-1"}\n', "invoice.pdf": "%PDF",
+                           "tenants.jsonl": '{"name": "beta", "http": {"url": "https://beta.example/events"}}\n',
+                           "hooks.toml": '[[hook]]\nname = "shop"\ndestination = "billing"\n',
+                           "orders.csv": "customer,total\nZoë,3\n",
+                           "node.toml": 'data_dir = "node-data"\nshards = 2\n'}.items():
+            (self.directory / name).write_text(text)
+        self.env = {name: value for name, value in os.environ.items() if not name.startswith(("SPILLWAY_", "XDG_"))} | {
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "HOME": str(self.directory), "SPILLWAY_ADDRESS": self.address,
+            "SHELL": "/bin/bash", "PYTHONUNBUFFERED": "1", "SPILLWAY_WEB_LISTEN": "127.0.0.1:0"}
+
+    def fill(self, dead_letter: bool = False) -> None:
+        """Creates what examples need: destinations, messages of two tenants, and, if asked, a dead letter of acme."""
+        with sync.Client(self.address) as client:
+            for name in ("billing", "crm"):
+                try:
+                    client.admin.create_destination(name)
+                except AlreadyExists:
+                    pass
+            with client.producer() as producer:
+                producer.send_many([Record("billing", b"%d" % number, tenant, "user-1") for number in range(3)
+                                    for tenant in ("acme", "beta")])
+            if dead_letter:
+                with client.consumer("billing", run_messages_max=1) as consumer:
+                    while (message := consumer.next_message(SECONDS_MAX)) is not None and message.tenant != "acme":
+                        message.ack()
+                    assert message is not None
+                    message.reject("as an example")
+
+    def token_id(self) -> str:
+        """Returns the id of one of the cluster's tokens."""
+        with sync.Client(self.address) as client:
+            return next(iter(client.admin.list_tokens())).token_id
+
+    def type(self, line: str) -> None:
+        """Runs a line exactly as written. It must succeed."""
+        line = line.replace("127.0.0.1:7070", self.address)
+        if "token revoke" in line:  # replaces the id in the help by one that exists in this cluster
+            line = re.sub(r"\b[0-9a-f]{12}\b", self.token_id(), line)
+        ports = free_ports(2)
+        env = self.env | {"SPILLWAY_LISTEN": f"127.0.0.1:{ports[0]}", "SPILLWAY_PEER_LISTEN": f"127.0.0.1:{ports[1]}"}
+        if GOES_ON.search(line):
+            return self._start(line, env)
+        if line.startswith("spillway ") and not set(line) & set("|<>&;$`\\"):
+            return self._run(line, env)
+        done = subprocess.run(["bash", "-o", "pipefail", "-c", line], cwd=self.directory, env=env, capture_output=True, text=True,
+                              timeout=SECONDS_MAX, check=False, stdin=subprocess.DEVNULL)
+        assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
+        return None
+
+    def _run(self, line: str, env: dict[str, str]) -> None:
+        """Runs a line in this process, as a shell would."""
+        out = io.TextIOWrapper(io.BytesIO(), write_through=True)  # `consume` writes bytes
+        with pytest.MonkeyPatch.context() as patch, redirect_stdout(out), redirect_stderr(out):
+            for name in [*os.environ]:
+                if name not in env:
+                    patch.delenv(name)
+            for name, value in env.items():
+                patch.setenv(name, value)
+            patch.chdir(self.directory)
+            patch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO()))
+            code = main.main(shlex.split(line)[1:])
+        assert code == 0, f"{line}\n{out.buffer.getvalue().decode()}"  # type: ignore[attr-defined]
+
+    def _start(self, line: str, env: dict[str, str]) -> None:
+        """Starts a line that runs until it is ended, waits until it works, and ends it."""
+        log = self.directory / "log"
+        with log.open("wb") as out:
+            process = subprocess.Popen(["bash", "-c", f"exec {line}"], cwd=self.directory, env=env, stdout=out, stderr=out)
+        try:
+            deadline = time.monotonic() + SECONDS_MAX
+            while SAYS[line.split()[1]] not in log.read_text():
+                assert process.poll() is None and time.monotonic() < deadline, f"{line}\n{log.read_text()}"
+                time.sleep(0.05)  # polls another process; no outcome depends on how long it takes
+            process.send_signal(signal.SIGINT)
+            assert process.wait(SECONDS_MAX) in (0, 130), f"{line}\n{log.read_text()}"
+        finally:
+            process.kill()
+            process.wait()
+
+
+@pytest.fixture(scope="module")
+def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+    """Provides one world for all examples."""
+    world = World(tmp_path_factory.mktemp("examples"))
+    try:
+        yield world
+    finally:
+        world.cluster.end()
+
+
+@pytest.mark.parametrize("group", GROUPS)
+def test_examples_of_help_work(world: World, group: str) -> None:
+    """All examples in the help of a command or group work, one after the other."""
+    if group == "destination":
+        world.type("spillway destination apply -f policy.toml && spillway destination apply crm")
+    if group == "route":
+        world.fill()
+        world.type("spillway destination apply -f policy.toml && spillway route apply -f policy.toml")
+    if group == "tenant":
+        world.type("spillway destination apply hooks --url-per-tenant")
+    if group == "replay":
+        world.type("spillway destination apply billing --keep-delivered 3d")
+    if group == "cluster":
+        world.type("spillway cluster status --until-healthy --timeout 60s")
+    if group == "backup":
+        shutil.rmtree(world.directory / "backup-1", ignore_errors=True)
+    if group == "restore" and not (world.directory / "backup-1").exists():
+        world.type("spillway backup ./backup-1")
+    for leaf in LEAVES:
+        if leaf.path[0] == group:
+            for example in leaf.examples:
+                if group in FILLED:
+                    world.fill(dead_letter=group == "dead-letter")
+                world.type(example)

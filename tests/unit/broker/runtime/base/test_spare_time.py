@@ -1,0 +1,175 @@
+"""Tests that expensive work for one client is done in short steps, so that others can go on."""
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from spillway.broker.core.directory import Target
+from spillway.broker.runtime.base.calls import Batch, Call
+from spillway.broker.runtime.base.spare_time import AT_ONCE_SECONDS, SpareTime
+from spillway.broker.runtime.peers import reroute
+from spillway.broker.services.traffic.fanout import FILTERS_MICROSECONDS_MAX, Fanout
+from spillway.broker.serving import intake_of
+from spillway.peer.v1.queue_view_pb2 import ProduceRequestView
+from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1.message_pb2 import Message
+from spillway.v1.queue_service_pb2 import ProduceRecord, ProduceRequest
+
+from tests.unit.broker.node_world import World
+
+
+class Clock:
+    """A clock on which each step of work takes half of the time that may be spent at once."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+
+    def __call__(self) -> float:
+        return self.now
+
+    def work(self, steps: int, done: list[str], name: str) -> Iterator[None]:
+        """Yields `steps` steps of work."""
+        for _ in range(steps):
+            self.now += AT_ONCE_SECONDS / 2
+            yield
+        done.append(name)
+
+
+async def test_what_takes_long_lets_others_go_first() -> None:
+    """Expensive work lets others go first. Cheap work is done at once, whatever waits."""
+    clock, done = Clock(), list[str]()
+    spare = SpareTime(clock)
+    work = clock.work(50, done, "large")
+    assert not spare.begin(work)
+    large = asyncio.create_task(spare.finish(work))
+    await asyncio.sleep(0)
+    assert spare.begin(clock.work(1, done, "small")) and done == ["small"]
+    await large
+    assert done == ["small", "large"]
+
+
+async def test_filters_hold_up_no_other_producer(tmp_path: Path) -> None:
+    """A request that needs expensive filters is stored after requests that come meanwhile. Its filters give the same result."""
+    world = World(tmp_path)
+    world.service._intake._spare_time = SpareTime(clock := Clock())
+    world.know("d", "a", "b")
+    world.route("route", Target("a", "headers.kind == 'a'"), Target("b", "headers.kind != 'a'"))
+    world.host.lead()
+    asked = 0
+
+    def kind(i: int) -> str:
+        return "ab"[i % 2]
+
+    class Slow:
+        """A filter that takes long."""
+
+        def __init__(self, real: object) -> None:
+            self.real = real
+
+        def matches(self, *message: object) -> bool:
+            nonlocal asked
+            asked += 1
+            clock.now += AT_ONCE_SECONDS
+            return self.real.matches(*message)  # type: ignore[attr-defined,no-any-return]
+
+    rule = world.service._intake._rule("route")
+    assert rule.fanout is not None
+    for targets in rule.fanout._routes.values():
+        targets[:] = [(target, Slow(test)) for target, test in targets]  # type: ignore[misc]
+    world.service._intake._known["route"] = rule
+    world.service._intake._known_revision = (world.node.meta.revision, world.node.crowding.changes)
+    world.service._intake._filtered = {"route"}
+    request = ProduceRequest(records=[ProduceRecord(destination="route", tenant="t", key=str(i), message=Message(
+        payload=str(i).encode(), headers={"kind": kind(i)})) for i in range(20)])
+    task = asyncio.ensure_future(world.service._intake.ingest(1, request.SerializeToString()))
+    await asyncio.sleep(0)
+    assert 0 < asked < 40 and not task.done()
+    await world.put("d", b"meanwhile")
+    assert not task.done()
+    call = await task
+    while not call.done.done():
+        world.host.turn()
+        await asyncio.sleep(0)
+    assert not call.errors and asked == 40
+    assert [world.totals(name).enqueued for name in "ab"] == [10, 10]
+
+
+async def test_filters_behind_another_route_hold_up_nobody(tmp_path: Path) -> None:
+    """A route without filters that leads to a route with expensive ones counts as expensive, too."""
+    world = World(tmp_path)
+    clock = Clock()
+
+    def slow() -> float:
+        clock.now += AT_ONCE_SECONDS
+        return clock.now
+
+    world.service._intake._spare_time = SpareTime(slow)
+    world.know("a", "b")
+    world.route("inner", Target("a", "headers.kind == 'a'"), Target("b"))
+    world.route("middle", Target("inner"))
+    world.route("outer", Target("middle"))
+    world.route("plain", Target("a"))
+    world.host.lead()
+
+    def ingest(name: str) -> object:
+        records = [ProduceRecord(destination=name, tenant="t", key=str(i), message=Message(payload=b"x")) for i in range(20)]
+        return world.service._intake.ingest(1, ProduceRequest(records=records).SerializeToString())
+
+    assert isinstance(ingest("plain"), Call)
+    waiting = ingest("outer")
+    assert not isinstance(waiting, Call)
+    call = await waiting  # type: ignore[misc]
+    while not call.done.done():
+        world.host.turn()
+        await asyncio.sleep(0)
+    assert not call.errors and [world.totals(name).enqueued for name in "ab"] == [20, 20]
+
+
+async def test_the_first_node_asks_the_filters(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node that gets a message evaluates the filters, even if another node leads its shard. There the work would hold up everything
+    else that this node sends."""
+    world = World(tmp_path)
+    world.know("a", "b")
+    world.route("route", Target("a", "headers.kind == 'a'"), Target("b", "headers.kind != 'x'", True), Target("a2", "headers.none == ''"))
+    passed: list[Batch] = []
+    monkeypatch.setattr(world.node.reroute, "produce", lambda shard, batch: passed.append(batch))
+    world.ingest(*(ProduceRecord(destination="route", tenant="t", key=str(i), message=Message(payload=b"x", headers={"kind": "ab"[i % 2]}))
+                   for i in range(20)))
+    assert sum(len(batch.names) for batch in passed) == 20
+    world.host.lead()
+    monkeypatch.setattr(Fanout, "choose", None)
+    leader = intake_of(world.node, peer=True)
+    for batch in passed:
+        sent = reroute._encode(batch)
+        assert len(ProduceRequestView.FromString(sent).choices) <= 2
+        assert isinstance(leader.ingest(1, sent), Call)
+    for _ in range(20):
+        world.host.turn()
+        await asyncio.sleep(0)
+    assert [world.totals(name).enqueued for name in ("a", "b")] == [10, 20]
+
+
+@pytest.mark.parametrize(("filters", "nested", "taken"), [(5, 0, True), (6, 0, False), (1, 4, True), (1, 5, False)])
+async def test_a_routes_filters_cost_what_others_can_bear(tmp_path: Path, filters: int, nested: int, taken: bool) -> None:
+    """A route's filters may only cost so much, together with those of the routes that it leads to. The most expensive one that is accepted
+    alone counts as about 3.6 ms."""
+    world = World(tmp_path)
+    names = [f"t{i}" for i in range(8)]
+    world.know(*names)
+    world.host.lead()
+    text = r'headers.a.matches(r"\w\w\w")'
+
+    def route(source: str, count: int, *more: str) -> pb.CreateRouteRequest:
+        targets = [pb.RouteTarget(destination=name, filter=text) for name in names[:count]]
+        return pb.CreateRouteRequest(route=pb.Route(source=source, targets=[*targets, *(pb.RouteTarget(destination=n) for n in more)]))
+
+    if nested:
+        await world.admin("CreateRoute", route("inner", nested))
+    call = world.admin("CreateRoute", route("outer", filters, *(["inner"] if nested else [])))
+    if taken:
+        await call
+    else:
+        with pytest.raises(Exception, match=f"may take 22 ms for one message.*at most {FILTERS_MICROSECONDS_MAX // 1000}"):
+            await call

@@ -1,0 +1,261 @@
+"""Tests what nodes tell each other about a shared destination: its limits are divided, its gates close everywhere, and its budget counts
+the messages of all nodes."""
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from spillway.broker.core.limit_parts import DEMAND_MIN, part_of_limit
+from spillway.broker.core.policy import Limit, Policy, Retention
+from spillway.broker.runtime.limits import peer_reports
+from spillway.broker.runtime.replica import gates
+from spillway.peer.v1.share_service_pb2 import SharedScope, ShareRequest
+from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_DOWN
+
+from tests.unit.broker.node_world import Problem, World, payloads
+
+SECOND = 1000
+
+
+@pytest.fixture
+async def world(tmp_path: Path) -> AsyncIterator[World]:
+    """Provides a node that leads everything, in a cluster of three."""
+    made = World(tmp_path)
+    made.node.members.replace(dict.fromkeys(("n1", "n2", "n3"), made.node.members.own))
+    made.know("d")
+    made.host.lead()
+    yield made
+    await made.node.links.close()
+    made.store.close()
+
+
+def tell(world: World, number: int, *scopes: SharedScope, node: str = "n2", asked: tuple[bytes, ...] = ()) -> Any:
+    """Delivers the report of another node. Returns the answer."""
+    return world.node.reports.told(ShareRequest(node_id=node, number=number, scopes=scopes, asked=asked))
+
+
+@given(st.lists(st.floats(0, 1e6), min_size=2, max_size=9))
+def test_parts_of_a_limit_add_up_to_no_more_than_it(demands: list[float]) -> None:
+    """The parts of the nodes that have work add up to the whole limit. A node without work keeps a small part, so that it can start."""
+    parts = [part_of_limit(own, [d for j, d in enumerate(demands) if j != i and d > 0], len(demands)) for i, own in enumerate(demands)]
+    working = [part for part, own in zip(parts, demands, strict=True) if own > 0]
+    assert sum(working) <= 1 + 1e-9 and all(0 < part <= 1 for part in parts)
+    if working:
+        assert sum(working) == pytest.approx(1)
+        assert min(working) >= DEMAND_MIN / (1 + DEMAND_MIN * len(working)) - 1e-9
+
+
+async def test_a_gate_that_another_node_keeps_closed_is_closed_here(world: World) -> None:
+    """A gate that another node closed is closed here, too, until that node reports it open, or has reported nothing for a while."""
+    consumer = world.consumer(100)
+    tell(world, 1, SharedScope(scope=b"d", parked_until_unix_ms=world.now + 60 * SECOND))
+    await world.put("d", b"x")
+    assert not await world.take(consumer)
+    tell(world, 2)
+    assert not await world.take(consumer)
+    tell(world, 3, SharedScope(scope=b"d", opened=True))
+    assert payloads(await world.take(consumer)) == [b"x"]
+    tell(world, 4, SharedScope(scope=b"d\0t", parked_until_unix_ms=world.now + 60 * SECOND))
+    await world.put("d", b"y", key="other")
+    assert not await world.take(consumer)
+    world.now += gates.LINGER_MS + 1
+    tell(world, 5)
+    assert payloads(await world.take(consumer)) == [b"y"]
+
+
+async def test_a_node_that_closed_a_gate_itself_probes_though_another_has_closed_it_too(world: World) -> None:
+    """If two nodes have closed the same gate themselves, each still sends its probe. Otherwise each would wait for the other."""
+    consumer = world.consumer(100)
+    await world.put("d", b"x")
+    run, = await world.take(consumer)
+    world.settle(run, OUTCOME_DOWN)
+    until, _ = world.node.gates.failed[b"d"]
+    tell(world, 1, SharedScope(scope=b"d", parked_until_unix_ms=world.now + 60 * SECOND))
+    world.tick(until - world.now)
+    run, = await world.take(consumer)
+    world.settle(run, OUTCOME_ACK)
+    request = await world.node.reports.report()
+    assert [(s.scope, s.opened) for s in request.scopes] == [(b"d", True)]
+
+
+async def test_a_half_open_gate_without_a_probe_holds_up_no_other_node(world: World) -> None:
+    """The node that closed a gate may have no message left to send as a probe. Once the gate is half-open, the other nodes go on, and find
+    out for themselves."""
+    consumer = world.consumer(100)
+    await world.put("d", b"x")
+    run, = await world.take(consumer)
+    world.settle(run, OUTCOME_DOWN)
+    world.node.scheduler.unsubscribe(consumer)
+
+    async def closed() -> bool:
+        report = await world.node.reports.report()
+        return any(scope.scope == b"d" and scope.parked_until_unix_ms > world.now for scope in report.scopes)
+
+    assert await closed()
+    until, _ = world.node.gates.failed[b"d"]
+    world.tick(until - world.now + 1)
+    assert await closed(), "a probe may come in a moment"
+    world.tick(gates.PROBE_MS)
+    assert not await closed()
+
+
+async def test_a_gate_handed_over_stays_closed_until_the_new_keeper_speaks(world: World) -> None:
+    """When another node takes over the shard that keeps a gate, the gate stays closed here until the new leader reports on it."""
+    consumer = world.consumer(100)
+    for key in range(20):
+        await world.put("d", b"x", key=str(key))
+    run, *others = await world.take(consumer)
+    for other in others:
+        world.settle(other)
+    world.settle(run, OUTCOME_DOWN)
+    shard = world.node.shards[run.shard]
+    shard.leading = False
+    world.node.gates.hand_over([b"d"])
+    await world.put("d", b"y", key="0")
+    await world.put("d", b"y", key="1")
+    assert not await world.take(consumer)
+    shard.leading = True
+
+
+async def test_old_news_is_no_news(world: World) -> None:
+    """A report is ignored if a newer one was faster, or if it comes from an unknown node or from this node itself."""
+    closed = SharedScope(scope=b"d", parked_until_unix_ms=world.now + 60 * SECOND)
+    tell(world, 5)
+    tell(world, 4, closed)
+    tell(world, 9, closed, node="stranger")
+    tell(world, 9, closed, node="n1")
+    await world.put("d", b"x")
+    assert payloads(await world.take(world.consumer(1))) == [b"x"]
+
+
+async def test_a_budget_counts_what_others_have_until_they_fall_silent(world: World) -> None:
+    """A destination's budget counts what the other nodes hold, until they have reported nothing for a while. Nodes ask each other for the
+    bytes of a tenant when they need them."""
+    world.know("d", policy=Policy(retention=Retention(bytes_max=1000), tenant_retention=Retention(bytes_max=500)))
+    tell(world, 1, SharedScope(scope=b"d", message_bytes=950))
+    with pytest.raises(Problem):
+        await world.put("d", bytes(98))
+    world.now += peer_reports.FORGET_MS + 1
+    await world.put("d", bytes(98))
+    request = await world.node.reports.report()
+    assert list(request.asked) == [b"d\0t"]
+    assert [(s.scope, s.message_bytes) for s in request.scopes] == [(b"d", 100)]
+    answer = tell(world, 2, asked=(b"d\0t", b"d\0nobody", b"d"))
+    assert [(s.scope, s.message_bytes) for s in answer.scopes] == [(b"d\0t", 100)]
+
+
+async def test_an_old_message_stops_producers_of_its_destination_or_tenant(world: World) -> None:
+    """With a budget of age, an old message stops the producers of its tenant, or of its whole destination."""
+    world.know("d", policy=Policy(retention=Retention(age_ms_max=60 * SECOND), tenant_retention=Retention(age_ms_max=10 * SECOND)))
+    await world.put("d", b"x")
+    world.now += 11 * SECOND
+    await world.node.holdings.look_at_ages()
+    with pytest.raises(Problem) as refused:
+        await world.put("d", b"y")
+    assert "tenant 't'" in refused.value.description and "longer than 10 s (retention.age_max)" in refused.value.description
+    await world.put("d", b"y", tenant="other")
+    world.now += 50 * SECOND
+    await world.node.holdings.look_at_ages()
+    with pytest.raises(Problem) as refused:
+        await world.put("d", b"y", tenant="third")
+    assert "destination 'd'" in refused.value.description
+
+
+async def test_a_limit_is_divided_as_others_tell_their_demand(world: World) -> None:
+    """A limit is divided again as soon as other nodes report how much work they have."""
+    world.know("d", policy=Policy(limit=Limit(leases_max=10)))
+    for key in range(30):
+        await world.put("d", b"x", key=str(key))
+    world.consumer(0)
+    tell(world, 1, SharedScope(scope=b"d", demand=30.0))
+    await world.node.reports.divide_limits()
+    assert world.node.scheduler.leases_limit(b"d") == 5
+    tell(world, 2, SharedScope(scope=b"d", demand=270.0))
+    await world.node.reports.divide_limits()
+    assert world.node.scheduler.leases_limit(b"d") == 1
+
+
+async def test_a_node_without_news_says_so_once_a_second(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node without news reports once a second, so an idle cluster costs little. News is sent at once, and so is the first report that
+    there is none any more."""
+    monkeypatch.setattr(peer_reports, "SHARE_SECONDS", 0.001)
+    told: list[int] = []
+    rounds = asyncio.Semaphore(0)
+    report = world.node.reports.report
+
+    async def reported() -> ShareRequest:
+        rounds.release()
+        return await report()
+
+    async def tell_it(peer: str, request: ShareRequest) -> None:
+        told.append(len(request.scopes))
+
+    monkeypatch.setattr(world.node.reports, "report", reported)
+    monkeypatch.setattr(world.node.reports, "_tell", tell_it)
+    running = asyncio.create_task(world.node.reports.run())
+
+    async def some_rounds() -> list[int]:
+        for _ in range(5):
+            await rounds.acquire()
+        seen, told[:] = told[:], []
+        return seen
+
+    assert await some_rounds() == [0, 0]  # to each of two nodes
+    world.now += 500
+    assert await some_rounds() == []
+    world.now += 600
+    assert await some_rounds() == [0, 0]
+    world.node.gates._opened_ms = {b"d": world.now}
+    assert len(await some_rounds()) > 2
+    world.node.gates._opened_ms = {}
+    await some_rounds()
+    assert await some_rounds() == []
+    running.cancel()
+
+
+async def test_leases_that_were_out_together_are_one_step_of_the_backoff(world: World) -> None:
+    """That holds even if each ends after the pause that the one before began."""
+    consumer = world.consumer(100)
+    for key in range(20):
+        await world.put("d", b"x", key=str(key))
+    runs = await world.take(consumer)
+    world.node.scheduler.unsubscribe(consumer)
+    for run in runs:
+        world.settle(run, OUTCOME_DOWN)
+        world.tick(SECOND)
+    assert len(runs) == 20 and world.node.gates.failed[b"d"][1] == 1
+
+
+async def test_a_probe_is_the_latest_message_of_a_tenant_that_has_not_failed(world: World) -> None:
+    """What closed the gate may never succeed, and there may be thousands like it."""
+    consumer = world.consumer(100)
+    for tenant in "abc":
+        await world.put("d", b"bad", tenant=tenant)
+    for run in await world.take(consumer):
+        world.settle(run, OUTCOME_DOWN)
+    for tenant, key in (("x", "1"), ("y", "2"), ("y", "3")):
+        await world.put("d", b"good", tenant=tenant, key=key)
+    world.tick(SECOND)
+    probe, = await world.take(consumer)
+    assert (probe.tenant, probe.key) == ("y", "3")
+
+
+async def test_a_node_probes_for_itself_if_the_probes_of_another_keep_failing(world: World) -> None:
+    """The other node may have only messages that are always refused. After a success, its gate no longer holds this node."""
+    consumer, closed = world.consumer(100), SharedScope(scope=b"d\0t")
+    for number in range(1, 7):
+        closed.parked_until_unix_ms = world.now + SECOND + gates.GRACE_MS
+        tell(world, number, closed)
+        await world.put("d", b"x", key=str(number))
+        assert not await world.take(consumer)
+        world.tick(SECOND)
+    probe, = await world.take(consumer)
+    world.settle(probe, OUTCOME_ACK)
+    closed.parked_until_unix_ms += 60 * SECOND
+    tell(world, 7, closed)
+    assert len(await world.take(consumer)) == 5

@@ -1,0 +1,315 @@
+"""Tests how `find` says what became of a message, from its receipt: on one node, and on one of several."""
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from google.protobuf.duration_pb2 import Duration
+from spillway.broker.core.access import ADMIN, Grants, Scope
+from spillway.broker.core.directory import Target
+from spillway.broker.core.policy import Policy, Retention
+from spillway.broker.runtime.base.spare_time import SpareTime
+from spillway.broker.services.diagnosis import find as find_module
+from spillway.broker.services.rpc.principal import Principal, enter
+from spillway.broker.serving import admin_service
+from spillway.cluster.machine import Role
+from spillway.contract.hashing import queue_key, shard_of
+from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1.message_pb2 import Message
+from spillway.v1.queue_service_pb2 import OUTCOME_REJECT, OUTCOME_RETRY, LeasedRun, ProduceRecord
+
+from tests.unit.broker.node_world import Context, Refused, World
+from tests.unit.broker.several_nodes import Peer, PeersContext, finish, service
+
+BEYOND = 1 << 50
+
+
+@pytest.fixture
+async def world(tmp_path: Path) -> AsyncIterator[World]:
+    """Provides a node that leads everything."""
+    made = World(tmp_path)
+    made.know("d", "other")
+    made.host.lead()
+    yield made
+    for runtime in made.node.shards.values():
+        runtime.copier.stop()
+    await made.node.links.close()
+    made.store.close()
+
+
+def home(destination: str = "d", tenant: str = "t", key: str = "k") -> int:
+    """Returns the shard of a queue."""
+    return shard_of(queue_key(destination, tenant, key), 2)
+
+
+def receipt(sequence: int, destination: str = "d", **fields: Any) -> pb.FindMessageRequest:
+    """Returns a question about a message of tenant t and key k. It names neither, unless `fields` do."""
+    return pb.FindMessageRequest(**{"destination": destination, "shard": home(destination), "sequence": sequence} | fields)
+
+
+async def find(world: World, sequence: int, destination: str = "d", **fields: Any) -> pb.FindMessageResponse:
+    """Returns the answer, which must be the same whether tenant and key are given or not."""
+    answer: pb.FindMessageResponse = await world.admin("FindMessage", receipt(sequence, destination, **fields))
+    if not fields:
+        named = await world.admin("FindMessage", receipt(sequence, destination, tenant="t", key="k"))
+        assert (named.fate, named.ahead, named.sentence) == (answer.fate, answer.ahead, answer.sentence)
+    return answer
+
+
+async def copied(world: World) -> None:
+    """Runs turns until routes have nothing left to copy."""
+    for _ in range(50):
+        world.host.turn()
+        await asyncio.sleep(0)
+
+
+async def lease(world: World, messages: int = 1) -> LeasedRun:
+    """Leases the head of a queue to consumer c."""
+    return (await world.take(world.consumer(messages)))[0]
+
+
+async def test_a_message_that_waits(world: World) -> None:
+    """For a message that waits, the answer gives its place in the queue, and says with the words of `explain` why the queue does not
+    move."""
+    first, *_, last = await world.put("d", *[b"x"] * 4)
+    found = await find(world, first)
+    why = "no consumer subscribes to the destination; 4 messages wait; it is not known for how much longer."
+    assert found.fate == pb.MESSAGE_FATE_WAITING and (found.tenant, found.key, found.ahead) == ("t", "k", 0)
+    assert found.sentence == f"Message {home()}/{first} waits in its queue. Queue d/t/k: {why}"
+    assert found.explanation.cause == pb.STALL_CAUSE_NO_CONSUMER and found.remedy == found.explanation.remedy != ""
+    assert found.explanation == await world.admin("Explain", pb.ExplainRequest(destination="d", tenant="t", key="k"))
+    found = await find(world, last)
+    assert found.sentence == f"Message {home()}/{last} waits in its queue, behind 3 others. Queue d/t/k: {why}"
+    assert found.enqueue_time.ToMilliseconds() == world.now and not found.HasField("deliver_time")
+
+    late, = await world.put("d", b"x", delay=Duration(seconds=60))
+    found = await find(world, late)
+    assert "behind 4 others. It is not to be delivered before 2001-09-09 01:47:40 UTC. Queue d/t/k: " in found.sentence
+
+
+async def test_a_message_that_is_leased(world: World) -> None:
+    """For a leased message, the answer says who has leased it, until when, and what was tried before. Messages behind the lease wait."""
+    first, second, third = await world.put("d", b"x", b"x", b"x")
+    run = await lease(world)
+    world.settle(run, OUTCOME_RETRY, reason="HTTP 500")
+    found = await find(world, first)
+    assert found.fate == pb.MESSAGE_FATE_WAITING and found.attempts == 1
+    assert f"its head (sequence {first}) failed 1 time (HTTP 500) and is tried again at" in found.sentence
+
+    world.tick(10_000)
+    await lease(world, 2)
+    found = await find(world, first)
+    assert found.fate == pb.MESSAGE_FATE_LEASED and (found.consumer, found.attempts, found.reason) == ("c", 1, "HTTP 500")
+    assert found.sentence == (f"Message {home()}/{first} is being delivered: 'c' has leased it until 2001-09-09 01:47:20 UTC, unless the "
+                              "lease is extended. It has failed 1 time before (HTTP 500).")
+    assert found.lease_end_time.ToMilliseconds() == world.now + 30_000 and "restart it" in found.remedy
+    found = await find(world, second)
+    assert found.fate == pb.MESSAGE_FATE_LEASED and not found.attempts and "is being delivered, behind 1 other: 'c'" in found.sentence
+    assert (await find(world, third)).fate == pb.MESSAGE_FATE_WAITING
+
+
+async def test_a_dead_letter(world: World) -> None:
+    """For a dead letter, the answer says since when it is one, why, and how to put it back."""
+    sequence, = await world.put("d", b"x")
+    world.settle(await lease(world), OUTCOME_REJECT, reason="HTTP 404")
+    found = await find(world, sequence)
+    assert found.fate == pb.MESSAGE_FATE_DEAD_LETTER and (found.tenant, found.key, found.reason) == ("t", "k", "HTTP 404")
+    assert found.sentence == (f"Message {home()}/{sequence} could not be delivered (HTTP 404). It has been a dead letter since "
+                              "2001-09-09 01:46:40 UTC, after 1 attempt.")
+    assert found.remedy.endswith("spillway dead-letter redrive d t k")
+    await world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d"))
+    assert (await find(world, sequence)).fate == pb.MESSAGE_FATE_WAITING
+
+
+async def test_a_message_of_an_unordered_destination(world: World) -> None:
+    """A message of an unordered destination waits only for itself. Failures of others with the same key are not given as its reason."""
+    world.know("d", policy=Policy(ordered=False))
+    first, second = await world.put("d", b"x", b"x")
+    world.settle(await lease(world), OUTCOME_RETRY, reason="no", delay=Duration(seconds=60))
+    found = await find(world, first)
+    assert (found.key, found.ahead, found.explanation.cause, found.explanation.messages) == ("k", 0, pb.STALL_CAUSE_BACKOFF, 1)
+    assert (await find(world, second)).explanation.cause != pb.STALL_CAUSE_BACKOFF
+
+
+async def test_a_message_that_was_delivered(world: World) -> None:
+    """As long as every message has left the destination by an acknowledgement, the answer says for certain that this one was delivered."""
+    sequence, = await world.put("d", b"x")
+    world.settle(await lease(world))
+    found = await find(world, sequence)
+    assert (found.fate, found.sentence) == (
+        pb.MESSAGE_FATE_GONE, f"Message {home()}/{sequence} was delivered: a consumer has acknowledged it.")
+    assert found.remedy == f"look for sequence {sequence} in the log of its consumer"
+    world.know("d", url="https://example.com/")
+    assert (await find(world, sequence)).remedy == f"look for the header Spillway-Sequence: {sequence} in the log of its receiver"
+    found = await find(world, sequence, tenant="t", key="k")
+    assert found.remedy.endswith(f"if tenant or key may be wrong, leave that out: spillway find d --receipt {home()}/{sequence}")
+
+
+async def test_a_message_that_is_gone_somehow(world: World) -> None:
+    """If messages have left the destination in several ways, the answer lists these ways with their numbers."""
+    sequence, *_ = await world.put("d", b"x", b"x")
+    await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d"))
+    for again in range(2):
+        await world.put("d", b"x", dedup_id="1")
+        assert bool(again) == bool(world.totals("d").deduplicated)
+    world.settle(await lease(world))
+    found = await find(world, sequence)
+    assert [(way.kind, way.messages) for way in found.ways_out] == [
+        (pb.WAY_OUT_KIND_PURGED, 2), (pb.WAY_OUT_KIND_ACKNOWLEDGED, 1), (pb.WAY_OUT_KIND_DEDUPLICATED, 1)]
+    assert found.sentence == (f"Message {home()}/{sequence} is no longer there. It is one of the messages that have left d in shard "
+                              f"{home()}: 2 purged by an operator, 1 acknowledged by a consumer, 1 not stored, as its dedup_id was known.")
+    assert "audit log" in found.remedy
+
+
+async def test_a_duplicate(world: World) -> None:
+    """The receipt of a duplicate leads to the message that was stored first. If the receipt does not say where that is, the answer says how
+    to look for it."""
+    sequence, = await world.put("d", b"x", dedup_id="1")
+    assert await world.put("d", b"x", dedup_id="1") == [sequence]
+    found = await find(world, sequence, duplicate=True)
+    assert found.fate == pb.MESSAGE_FATE_WAITING and found.sentence.startswith(
+        "This message was not stored, as one with its dedup_id was there before. The receipt is for the earlier one. Message ")
+    for repeated in 0, 1:
+        found = await find(world, repeated, duplicate=True)
+        assert found.fate == pb.MESSAGE_FATE_REPETITION and found.sentence.startswith("The producer had sent this message before")
+        assert found.remedy.endswith("spillway peek d TENANT KEY; spillway dead-letter list d")
+    assert (await find(world, 0, tenant="t")).remedy.endswith("spillway peek d t KEY; spillway dead-letter list d t")
+
+
+async def test_a_wrong_receipt(world: World) -> None:
+    """The answer says when a receipt belongs to another cluster, another destination or another queue."""
+    await world.put("d", b"x")
+    here, elsewhere = home(), 3 - home()
+    for fields, why, remedy in (
+            ({"shard": 17}, f"The receipt 17/{BEYOND} is for another cluster: this one has 2 shards.", "--address"),
+            ({}, f"Shard {here} has never had this message of d. The receipt {here}/{BEYOND} is for another destination or cluster.", "--"),
+            ({"destination": "other", "sequence": 1 << 20}, f"Shard {here} has never had this message of other.", "--address"),
+            ({"shard": elsewhere, "tenant": "t", "key": "k"}, f"is for another message: queue d/t/k belongs to shard {here}.",
+             f"if tenant or key may be wrong, leave that out: spillway find d --receipt {elsewhere}/{BEYOND}")):
+        found = await find(world, **{"sequence": BEYOND, "shard": here} | fields)
+        assert found.fate == pb.MESSAGE_FATE_NEVER_STORED and why in found.sentence and remedy in found.remedy
+
+
+async def test_a_message_that_a_route_copies(world: World) -> None:
+    """For a message that a route copies, the answer names the targets that get a copy, and those that may lack one because they had no
+    room."""
+    world.know("small", policy=Policy(retention=Retention(bytes_max=1)))
+    world.route("s", "d", "inner")
+    world.route("inner", "other", Target("small", "", True))
+    shard = home("s")
+    call = world.ingest(ProduceRecord(destination="s", tenant="t", key="k", message=Message(payload=b"x")))
+    world.host.turn()  # stored at the route, and not copied yet
+    sequence, = call.results
+    found = await find(world, sequence, "s")
+    assert found.fate == pb.MESSAGE_FATE_COPYING and [*found.targets] == ["d", "other", "small"] and [*found.targets_left_out] == ["small"]
+    assert found.sentence.startswith(f"Message {shard}/{sequence} is still being copied to the targets of the route of 's': d, other. ")
+
+    await copied(world)
+    found = await find(world, sequence, "s")
+    assert found.fate == pb.MESSAGE_FATE_COPIED and {*found.targets} == {"d", "other", "small"} and [*found.targets_left_out] == ["small"]
+    assert "has copied message" in found.sentence and "no copy for small, where messages were left out" in found.sentence
+    assert found.remedy.startswith("look for the copy: spillway peek d TENANT KEY; spillway dead-letter list d; spillway peek other ")
+    found = await find(world, BEYOND, "other", shard=home("other"))
+    assert found.remedy.endswith(f"by a route, the receipt is from there: spillway find inner --receipt {home('other')}/{BEYOND}")
+
+
+async def test_a_search_that_takes_too_long(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A search that takes too long ends, and says how to shorten it. So does counting the messages before one."""
+    keys = [f"k{i}" for i in range(20) if home(key=f"k{i}") == home()]
+    sequence = max([(await world.put("d", b"x", key=key))[0] for key in keys])
+    monkeypatch.setattr(find_module, "SEARCH_SECONDS", -1.0)
+    found = await world.admin("FindMessage", receipt(sequence))
+    assert found.fate == pb.MESSAGE_FATE_NOT_FOUND_IN_TIME
+    assert found.remedy == f"say whose it is: spillway find d TENANT KEY --receipt {home()}/{sequence}"
+    monkeypatch.undo()
+    assert (await world.admin("FindMessage", receipt(sequence))).fate == pb.MESSAGE_FATE_WAITING
+
+    *_, sequence = await world.put("d", *[b"x"] * 40)
+    runtime = world.node.shards[home()]
+    for name, value, ahead, incomplete in (("AHEAD_MAX", 30, 30, True), ("AHEAD_MAX", 39, 39, False), ("COUNT_SECONDS", -1.0, 16, True)):
+        runtime.checkpoint()
+        runtime.state.reload()  # after much traffic, waiting messages are only in the store
+        monkeypatch.setattr(find_module, name, value)
+        found = await world.admin("FindMessage", receipt(sequence, tenant="t", key="k"))
+        assert (found.ahead, found.ahead_incomplete) == (ahead, incomplete)
+        assert f"waits in its queue, behind {'more than ' * incomplete}{ahead} others." in found.sentence
+        monkeypatch.undo()
+
+
+async def test_others_go_on_during_a_search(world: World) -> None:
+    """A search pauses so that others can go on. If another node leads the shard meanwhile, the caller must ask again."""
+    for i in range(20):
+        await world.put("d", b"x", key=f"k{i}")
+    clock = count()
+    world.node.spare_time = SpareTime(lambda: next(clock) / 2000)  # two steps, and it is time to pause
+    search = asyncio.ensure_future(admin_service(world.node).FindMessage(receipt(1 << 20 | 99), Context()))
+    for _ in range(3):
+        await asyncio.sleep(0)
+    assert not search.done()
+    world.host.machines[home()].role_changed(Role.FOLLOWER, 2, "n2")
+    with pytest.raises(Refused, match="the leader changed; ask again"):
+        await search
+
+
+async def test_what_a_token_does_not_cover(world: World) -> None:
+    """The admin of one tenant learns what became of that tenant's message, but nothing about other tenants or the whole destination."""
+    world.route("hidden", "d")
+    delivered, = await world.put("d", b"x")
+    world.settle(await lease(world))
+    await world.put("d", b"x", b"x", tenant="rival", key="k")
+    await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d"))
+    leased, = await world.put("d", b"x")
+    await lease(world)
+    enter(Principal("token", Grants((Scope(ADMIN, "d", "t"),))))
+    found = await find(world, delivered, tenant="t")
+    assert found.fate == pb.MESSAGE_FATE_GONE and not found.ways_out and "hidden" not in found.remedy
+    assert found.sentence == f"Message {home()}/{delivered} is no longer there: a consumer has acknowledged it, or it was removed."
+    assert "the key may be wrong" in (await find(world, delivered, tenant="t", key="k")).remedy
+    found = await find(world, leased, tenant="t", key="k")
+    assert found.fate == pb.MESSAGE_FATE_LEASED and not found.consumer and ": a consumer has leased it until" in found.sentence
+    enter(Principal("token", Grants((Scope(ADMIN, "hidden"),))))
+    sequence, = await world.put("hidden", b"x")
+    await copied(world)
+    found = await world.admin("FindMessage", receipt(sequence, "hidden"))
+    assert found.fate == pb.MESSAGE_FATE_COPIED and not found.targets and not found.remedy
+
+
+async def test_another_node_leads_the_shard(world: World) -> None:
+    """The leader of the shard is asked, and this node writes the sentence. Without a leader the answer is that nobody knows. If the leader
+    runs an older version without this call, its error is passed on."""
+    facts = pb.FindMessageResponse(fate=pb.MESSAGE_FATE_GONE, ways_out=[pb.WayOut(kind=pb.WAY_OUT_KIND_ACKNOWLEDGED, messages=3)])
+    peer = Peer({"FindMessage": facts})
+    asked = service(world, {1: "n2", 2: "n2"}, {"n2": peer})
+    found = await finish(world, asked.FindMessage(receipt(BEYOND), Context()))
+    assert peer.calls[0][:2] == ("FindMessage", receipt(BEYOND))
+    assert found.sentence == f"Message {home()}/{BEYOND} was delivered: a consumer has acknowledged it."
+    peer.answers["FindMessage"] = grpc.aio.AioRpcError(grpc.StatusCode.UNIMPLEMENTED, grpc.aio.Metadata(), grpc.aio.Metadata(), "unknown")
+    with pytest.raises(Refused, match="UNIMPLEMENTED"):
+        await finish(world, asked.FindMessage(receipt(BEYOND), Context()))
+    asked = service(world, {1: None, 2: None}, {})
+    found = await finish(world, asked.FindMessage(receipt(BEYOND), Context()))
+    assert found.fate == pb.MESSAGE_FATE_NO_QUORUM and found.remedy.endswith("spillway cluster status")
+
+
+async def test_for_another_node(world: World) -> None:
+    """Another node gets the facts without a sentence, and only from the leader."""
+    sequence, = await world.put("d", b"x")
+    asked = admin_service(world.node, peer=True)
+    found = await finish(world, asked.FindMessage(receipt(sequence), PeersContext()))
+    assert found.fate == pb.MESSAGE_FATE_WAITING and found.explanation.why and not found.sentence
+    world.node.leaders.in_touch = lambda shard: "n2"  # type: ignore[method-assign]
+    with pytest.raises(Refused, match="UNAVAILABLE: this node does not lead shard"):
+        await finish(world, asked.FindMessage(receipt(sequence), PeersContext()))
+
+
+async def test_wrong_questions(world: World) -> None:
+    """Each wrong question is refused, and the error names the field."""
+    for request, named in ((receipt(1, "none"), "NOT_FOUND: destination"), (receipt(1, shard=0), "INVALID_ARGUMENT: shard"),
+                           (receipt(1, key="k"), "INVALID_ARGUMENT: tenant"), (receipt(1, tenant="a\n"), "INVALID_ARGUMENT: tenant")):
+        with pytest.raises(Refused, match=named):
+            await world.admin("FindMessage", request)
