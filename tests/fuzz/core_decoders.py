@@ -50,7 +50,7 @@ from spillway.broker.core.policy import (
     park_ms,
 )
 from spillway.broker.core.shard import Shard
-from spillway.broker.core.tenant_settings import Settings
+from spillway.broker.core.tenant_settings import TenantSettings
 from spillway.broker.core.view import Checkpoint, MemoryView
 from spillway.broker.runtime.base.lease_frames import run_parts
 from spillway.broker.services.admin.convert.destination import destination_proto
@@ -85,7 +85,8 @@ def _told() -> Log:
     log.enqueue(BODY, name=QUEUE + BULK)
     token = log.grant(1, QUEUE + BULK)
     log.apply(settles=[Settle(token, 1, log.shard.leases[token].floor, ACK, 0, "")], notes=Notes(
-        [PutSettings(b"d\0t", rows.encode_row(Settings(1, weight=2.0)))], [Attempted(b"d\0t", [b"1"], [b"2"])], [Keep(b"d", 1000, 1000)]))
+        [PutSettings(b"d\0t", rows.encode_row(TenantSettings(1, weight=2.0)))], [Attempted(b"d\0t", [b"1"], [b"2"])],
+        [Keep(b"d", 1000, 1000)]))
     log.grant(2)
     log.checkpoint()
     log.grant(1, b"d\0t2\0")

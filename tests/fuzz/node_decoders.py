@@ -21,8 +21,8 @@ from spillway.broker.core.policy import Limit, Policy, Retention, TenantPolicy
 from spillway.broker.core.scheduler import Consumer
 from spillway.broker.datadir import claim
 from spillway.broker.errors import ConfigError, DataDirError, RequestError, Unavailable
-from spillway.broker.runtime.base.calls import Batch, Call
-from spillway.broker.runtime.base.lease_buffers import Sink
+from spillway.broker.runtime.base.calls import Call, RecordBatch
+from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.broker.runtime.leasing.pacing import TURN_BYTES
 from spillway.broker.runtime.peers.lease_proxy import LeaseProxy
 from spillway.broker.runtime.peers.reroute import _Acks, _Records
@@ -38,8 +38,8 @@ from spillway.broker.services.traffic.streams import QueueService, _ack_response
 from spillway.broker.serving import queue_service
 from spillway.cluster.errors import WireInvalid
 from spillway.contract.limits import LEASE_MS_MAX, LEASE_MS_MIN
-from spillway.peer.v1.queue_view_pb2 import AckScope, ProduceRecordView, ProduceRequestView
-from spillway.peer.v1.share_service_pb2 import SharedScope, ShareRequest
+from spillway.peer.v1.queue_view_pb2 import AckSubject, ProduceRecordView, ProduceRequestView
+from spillway.peer.v1.share_service_pb2 import SharedSubject, ShareRequest
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE, ItemError, Message
 from spillway.v1.queue_service_pb2 import (
@@ -221,7 +221,7 @@ def _settle_samples() -> tuple[bytes, ...]:
                                              outcome=outcome, reason="why")  # type: ignore[arg-type]
             settlement.delay.FromMilliseconds(1_000)
         made.append(one.SerializeToString())
-    return (*made, AckScope(destinations=["d", "x*"]).SerializeToString() + made[0])
+    return (*made, AckSubject(destinations=["d", "x*"]).SerializeToString() + made[0])
 
 
 def _lease(data: bytes) -> None:
@@ -265,18 +265,18 @@ def _share(made: Node) -> Callable[[bytes], Awaitable[object]]:
             node.budgets.refusal(node.context.policy(name), name, name + b"\0t", 10)
         await world.admin("ListGates", pb.ListGatesRequest(destination="d"))
         await world.admin("Explain", pb.ExplainRequest(destination="l", tenant="t"))
-        for scope in list(node.gates._heard_ms):
-            node.gates._hold_elsewhere(scope, 0)
+        for subject in list(node.gates._heard_ms):
+            node.gates._hold_elsewhere(subject, 0)
         node.gates._heard_ms.clear()
 
     return one
 
 
 def _share_samples() -> tuple[bytes, ...]:
-    scopes = [SharedScope(scope=b"l", message_bytes=400, oldest_unix_ms=NOW - 5_000, demand=2.5),
-              SharedScope(scope=b"l\0t", message_bytes=80, oldest_unix_ms=NOW - 5), SharedScope(scope=b"u", demand=1.0),
-              SharedScope(scope=b"d", parked_until_unix_ms=NOW + 5_000), SharedScope(scope=b"d\0t", opened=True)]
-    return (ShareRequest(node_id="n2", number=1, scopes=scopes, asked=[b"l\0t", b"d\0t"]).SerializeToString(),)
+    subjects = [SharedSubject(subject=b"l", message_bytes=400, oldest_unix_ms=NOW - 5_000, demand=2.5),
+              SharedSubject(subject=b"l\0t", message_bytes=80, oldest_unix_ms=NOW - 5), SharedSubject(subject=b"u", demand=1.0),
+              SharedSubject(subject=b"d", parked_until_unix_ms=NOW + 5_000), SharedSubject(subject=b"d\0t", opened=True)]
+    return (ShareRequest(node_id="n2", number=1, subjects=subjects, asked=[b"l\0t", b"d\0t"]).SerializeToString(),)
 
 
 def _answers(kind: str) -> Callable[[], Any]:
@@ -289,7 +289,7 @@ def _answers(kind: str) -> Callable[[], Any]:
             call = Call(TOLD + 2, 10, loop, lambda call: None, False)
             call.waiting = 2
             if kind == "produce":
-                batch = Batch(call, "", 0)
+                batch = RecordBatch(call, "", 0)
                 batch.names, batch.bodies = [b"d\0t\0k"] * TOLD, [b""] * TOLD
                 batch.positions = [0, 2, 3, 5]
                 work: _Records | _Acks = _Records(reroute, 1, batch)
@@ -320,7 +320,7 @@ def _frames(made: Node) -> Callable[[bytes], Awaitable[object]]:
 
     async def one(data: bytes) -> None:
         consumer = Consumer("c")
-        sink = consumer.sink = Sink(consumer)
+        sink = consumer.sink = LeaseBuffer(consumer)
         proxy = LeaseProxy(made.world.node.network, Subscribe(credit=Credit(messages=9, bytes=9_000)), False, consumer, sink,
                            lambda consumer, messages, size: None)
         proxy.credit(9, 9_000)

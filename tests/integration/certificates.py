@@ -7,9 +7,10 @@ from typing import Any
 
 import grpc
 import trustme
-from cluster_process import ClusterProcesses, NodeProcess
 from spillway.v1 import cluster_service_pb2 as pb
 from spillway.v1.cluster_service_pb2_grpc import ClusterServiceStub
+
+from tests.integration.cluster_process import ClusterProcesses, NodeProcess
 
 
 class Authority:

@@ -1,23 +1,12 @@
 """Provides real nodes as fixtures."""
 from __future__ import annotations
 
-import importlib.util
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-# importlib mode puts no folder on sys.path, so the helpers beside the tests are loaded by name, once.
-for _name in ("cluster_process", "certificates", "doc_page", "otlp_receiver", "plain_client", "terminal", "traffic"):
-    if _name not in sys.modules:
-        _spec = importlib.util.spec_from_file_location(_name, Path(__file__).parent / f"{_name}.py")
-        assert _spec is not None and _spec.loader is not None
-        _module = importlib.util.module_from_spec(_spec)
-        sys.modules[_name] = _module
-        _spec.loader.exec_module(_module)
-
-from cluster_process import ClusterProcesses  # noqa: E402
+from tests.integration.cluster_process import ClusterProcesses
 
 
 @pytest.fixture

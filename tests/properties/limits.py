@@ -240,7 +240,7 @@ def poison_does_not_slow_a_healthy_destination(make: Make) -> None:
     assert served(Adaptive()) >= 0.97 * served(Adaptive(disabled=True))
 
 
-def a_hold_ends_by_itself(make: Make, scope: bytes) -> None:
+def a_hold_ends_by_itself(make: Make, subject: bytes) -> None:
     """Checks an operator's gate for a destination or a tenant. It works independently of the gate that failures close, before there is any
     queue, and after sweeps. It ends when its time is up, or by hand if it has no end."""
     scheduler = make(lambda name: Policy())
@@ -259,26 +259,26 @@ def a_hold_ends_by_itself(make: Make, scope: bytes) -> None:
             scheduler.add(found.queue)
         return found is not None
 
-    scheduler.hold(scope, 5_000)
+    scheduler.hold(subject, 5_000)
     scheduler.sweep(0)
     scheduler.add(b"d\0t\0")
     scheduler.sweep(0)
-    assert not pick(10) and scheduler.next_wake_ms() == 5_000 and scheduler.waiting(scope).hold_until == 5_000
-    assert not pick(4_999) and pick(5_000) and scheduler.waiting(scope).hold_until == 0
-    scheduler.hold(scope, -1)
-    assert not pick(6_000) and scheduler.waiting(scope).hold_until == -1
+    assert not pick(10) and scheduler.next_wake_ms() == 5_000 and scheduler.waiting(subject).hold_until == 5_000
+    assert not pick(4_999) and pick(5_000) and scheduler.waiting(subject).hold_until == 0
+    scheduler.hold(subject, -1)
+    assert not pick(6_000) and scheduler.waiting(subject).hold_until == -1
     scheduler.sweep(10_000)
-    scheduler.set_gate(scope, CLOSED)
-    scheduler.hold(scope, 0)
+    scheduler.set_gate(subject, CLOSED)
+    scheduler.hold(subject, 0)
     assert not pick(10_001)
-    scheduler.hold(scope, -1)
-    scheduler.set_gate(scope, OPEN)
+    scheduler.hold(subject, -1)
+    scheduler.set_gate(subject, OPEN)
     assert not pick(10_002)
-    scheduler.hold(scope, 0)
+    scheduler.hold(subject, 0)
     assert pick(10_003)
-    scheduler.hold(scope, 20_000)
+    scheduler.hold(subject, 20_000)
     assert not pick(10_004)
-    scheduler.hold(scope, 12_000)  # ends before the timer that was set for it
+    scheduler.hold(subject, 12_000)  # ends before the timer that was set for it
     assert not pick(11_999) and pick(12_000)
 
 

@@ -144,7 +144,7 @@ class NaiveShard:
                     queue.not_before = expire.not_before_ms
                 self._end(lease, EXPIRED, out)
         for gate in entry.gates:
-            self._gate(gate.scope, gate.until_ms, gate.step, out)
+            self._gate(gate.subject, gate.until_ms, gate.step, out)
         for trim in entry.trims:
             out.trimmed.append(self._trim(trim))
         for head in entry.heads if isinstance(entry, HeadsEntry) else ():
@@ -251,12 +251,12 @@ class NaiveShard:
                 queue.not_before = argument
                 self._count(lease.queue, "retried")
             elif outcome in (THROTTLED, DOWN):
-                scope = destination if outcome == DOWN else destination + b"\0" + tenant
-                until, step = self.gates.get(scope, (0, 0))
+                subject = destination if outcome == DOWN else destination + b"\0" + tenant
+                until, step = self.gates.get(subject, (0, 0))
                 if until > self.now:  # it is already closed, so another lease reports the same trouble
-                    self._gate(scope, max(until, argument), step, out)
+                    self._gate(subject, max(until, argument), step, out)
                 else:
-                    self._gate(scope, argument, step + 1, out)
+                    self._gate(subject, argument, step + 1, out)
             elif outcome in (REJECT, DISCARD):
                 self._bury_leased(lease, DEAD if outcome == REJECT else GONE, settle.reason)
         self.remembered[token] = (lease.acked, index)
@@ -368,8 +368,8 @@ class NaiveShard:
             queue.attempts, queue.not_before = 0, 0
             queue.missing.clear()
 
-    def _gate(self, scope: bytes, until: int, step: int, out: Outcome) -> None:
-        self.gates.pop(scope, None)
+    def _gate(self, subject: bytes, until: int, step: int, out: Outcome) -> None:
+        self.gates.pop(subject, None)
         if until:
-            self.gates[scope] = (until, step)
-        out.gates.append((scope, until, step))
+            self.gates[subject] = (until, step)
+        out.gates.append((subject, until, step))

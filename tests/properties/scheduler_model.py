@@ -13,7 +13,7 @@ from spillway.broker.core.scheduler import Consumer, Pick, Scheduler, Subscripti
 from tests.properties.scheduler_world import Make, split
 
 QUEUES = [b"%s\0%s\0%d" % (name, tenant, key) for name in (b"d", b"e", b"de") for tenant in (b"a", b"b", b"c") for key in range(3)]
-SCOPES = sorted({q.split(b"\0")[0] for q in QUEUES} | {q[:q.rindex(b"\0")] for q in QUEUES})
+SUBJECTS = sorted({q.split(b"\0")[0] for q in QUEUES} | {q[:q.rindex(b"\0")] for q in QUEUES})
 PATTERNS = [["*"], ["d"], ["d*"], ["e", "d"]]
 SHARES = (1.0, 0.5, 0.25, 0.01)
 PATIENCE_MS = 300_000  # by then nobody keeps anything free any more because of a flow whose leases hang
@@ -35,7 +35,7 @@ POLICIES = [
 
 
 class Tokens:
-    """Tracks the rate limit of a scope. It never has more tokens than the scheduler, and remembers everything that was taken, to judge it
+    """Tracks the rate limit of a subject. It never has more tokens than the scheduler, and remembers everything that was taken, to judge it
     in the end."""
 
     def __init__(self) -> None:
@@ -95,13 +95,13 @@ class Modelled:
     """Makes calls to a scheduler, and checks everything after each of them."""
 
     def __init__(self, make: Make = Scheduler) -> None:
-        self.policies = dict.fromkeys((s for s in SCOPES if b"\0" not in s), POLICIES[0])
+        self.policies = dict.fromkeys((s for s in SUBJECTS if b"\0" not in s), POLICIES[0])
         self.scheduler = make(self.policies.__getitem__)
         self.shares: dict[bytes, float] = dict.fromkeys(self.policies, 1.0)
-        self.tokens = {scope: Tokens() for scope in SCOPES}
+        self.tokens = {subject: Tokens() for subject in SUBJECTS}
         self.ready: Counter[bytes] = Counter()
         self.gates: dict[bytes, int] = {}
-        self.probes: dict[bytes, Pick] = {}  # scope -> its present probe
+        self.probes: dict[bytes, Pick] = {}  # subject -> its present probe
         self.begun: list[tuple[bytes, Pick]] = []  # all present probes, also of gates that changed since
         self.holds: dict[bytes, int] = {}
         self.out: list[Pick] = []
@@ -110,15 +110,15 @@ class Modelled:
 
     # What may be
 
-    def limit(self, scope: bytes) -> Limit:
+    def limit(self, subject: bytes) -> Limit:
         """Returns the limit of a destination or a tenant."""
-        name, separator, tenant = scope.partition(b"\0")
+        name, separator, tenant = subject.partition(b"\0")
         return tenant_limit(self.policies[name], tenant.decode()) if separator else self.policies[name].limit
 
-    def slots(self, scope: bytes) -> int:
-        """Returns how many leases a scope may have. The adaptive part of it comes from the scheduler."""
-        name, separator, _ = scope.partition(b"\0")
-        maximum = self.limit(scope).leases_max
+    def slots(self, subject: bytes) -> int:
+        """Returns how many leases a subject may have. The adaptive part of it comes from the scheduler."""
+        name, separator, _ = subject.partition(b"\0")
+        maximum = self.limit(subject).leases_max
         slots = max(1, int(maximum * self.shares[name] + 0.5)) if maximum else 1 << 30
         if not separator and name in self.scheduler.destinations:
             destination = self.scheduler.destinations[name]
@@ -131,25 +131,25 @@ class Modelled:
             assert (self.scheduler.leases_limit(name) or 1 << 30) == slots
         return slots
 
-    def held(self, scope: bytes) -> int:
-        """Returns how many leases a scope has."""
-        return sum((p.queue + b"\0").startswith(scope + b"\0") for p in self.out)
+    def held(self, subject: bytes) -> int:
+        """Returns how many leases a subject has."""
+        return sum((p.queue + b"\0").startswith(subject + b"\0") for p in self.out)
 
-    def state(self, scope: bytes) -> int:
+    def state(self, subject: bytes) -> int:
         """Returns the state of a gate."""
-        return PROBING if scope in self.probes else self.gates.get(scope, OPEN)
+        return PROBING if subject in self.probes else self.gates.get(subject, OPEN)
 
-    def is_shut(self, scope: bytes) -> bool:
-        """Returns whether a gate, an operator's hold or a number of leases stops a scope. The model knows all of these exactly."""
-        hold = self.holds.get(scope, 0)
-        return self.state(scope) not in (OPEN, HALF_OPEN) or hold == -1 or hold > self.now or self.held(scope) >= self.slots(scope)
+    def is_shut(self, subject: bytes) -> bool:
+        """Returns whether a gate, an operator's hold or a number of leases stops a subject. The model knows all of these exactly."""
+        hold = self.holds.get(subject, 0)
+        return self.state(subject) not in (OPEN, HALF_OPEN) or hold == -1 or hold > self.now or self.held(subject) >= self.slots(subject)
 
     def allowed(self, subscription: Subscription) -> set[bytes]:
         """Returns the queues that are ready, and that nothing stops except what is kept free for others."""
         probes = sum(p.subscription is subscription and b"\0" not in s for s, p in self.begun)
         enough = probes >= subscription.free and probes * 8 >= subscription.free + subscription.taken
         return {queue for queue in +self.ready if subscription.matches(split(queue)[0]) and not any(
-            self.is_shut(scope) or not self.tokens[scope].open(self.now) for scope in scopes_of(queue)) and not (
+            self.is_shut(subject) or not self.tokens[subject].open(self.now) for subject in subjects_of(queue)) and not (
             enough and self.state(split(queue)[0]) == HALF_OPEN)}
 
     # Calls
@@ -159,8 +159,8 @@ class Modelled:
         scheduler = self.scheduler
         self.pass_time((0, 0, 0, 1, 2, 7, 50, 900, 4_000, 31_000)[(a + b) % 10] if kind % 3 == 0 else 0)
         consumer = self.consumers[a % len(self.consumers)]
-        scope = SCOPES[a % len(SCOPES)]
-        name = scope.partition(b"\0")[0]
+        subject = SUBJECTS[a % len(SUBJECTS)]
+        name = subject.partition(b"\0")[0]
         match kind % 20:
             case 0 | 1 | 2 | 3:
                 for queue in QUEUES[a % len(QUEUES)::9 if b % 4 else 30]:
@@ -174,9 +174,9 @@ class Modelled:
                     self.settle(a % len(self.out), (False, False, True, None)[b % 4])
             case 11:
                 state = (OPEN, OPEN, CLOSED, HALF_OPEN)[b % 4]
-                scheduler.set_gate(scope, state)
-                self.gates[scope] = state
-                self.probes.pop(scope, None)
+                scheduler.set_gate(subject, state)
+                self.gates[subject] = state
+                self.probes.pop(subject, None)
             case 12:
                 if consumer.subscription is None:
                     scheduler.subscribe(consumer, PATTERNS[b % len(PATTERNS)])
@@ -193,8 +193,8 @@ class Modelled:
                 scheduler.policy_changed(name)
                 self.follow(name)
             case 17:
-                self.holds[scope] = (0, -1, self.now + 1 + b, self.now + 1 + b * 100)[b % 4]
-                scheduler.hold(scope, self.holds[scope])
+                self.holds[subject] = (0, -1, self.now + 1 + b, self.now + 1 + b * 100)[b % 4]
+                scheduler.hold(subject, self.holds[subject])
             case 18:
                 self.shares[name] = SHARES[b % len(SHARES)]
                 scheduler.set_limit_fraction(name, self.shares[name])
@@ -208,9 +208,9 @@ class Modelled:
 
     def follow(self, name: bytes) -> None:
         """Follows a change of the limits of a destination and its tenants."""
-        for scope in SCOPES:
-            if scope.partition(b"\0")[0] == name:
-                self.tokens[scope].follow(self.limit(scope), self.shares[name], self.now)
+        for subject in SUBJECTS:
+            if subject.partition(b"\0")[0] == name:
+                self.tokens[subject].follow(self.limit(subject), self.shares[name], self.now)
 
     def pass_time(self, ms: int) -> None:
         """Lets time pass, and fires the timers in between."""
@@ -242,8 +242,8 @@ class Modelled:
         assert pick.consumer in able, "a consumer without credit was picked"
         assert self.ready[queue] > 0, "a queue was picked that was not added"
         assert subscription.matches(split(queue)[0])
-        assert not any(self.is_shut(scope) for scope in scopes_of(queue)), "a gate, a hold or a number of leases was passed"
-        half_open = [s for s in scopes_of(queue) if self.state(s) == HALF_OPEN]
+        assert not any(self.is_shut(subject) for subject in subjects_of(queue)), "a gate, a hold or a number of leases was passed"
+        half_open = [s for s in subjects_of(queue) if self.state(s) == HALF_OPEN]
         assert pick.probe == bool(half_open)
         assert pick.messages_max >= 1
         self.ready[queue] -= 1
@@ -254,9 +254,9 @@ class Modelled:
         scheduler.charge(pick, messages, 10 * b, self.now)
         self.out.append(pick)
         self.probes.update(dict.fromkeys(half_open, pick))
-        self.begun += [(scope, pick) for scope in half_open]
-        for scope in scopes_of(queue):
-            self.tokens[scope].take(messages, self.now)
+        self.begun += [(subject, pick) for subject in half_open]
+        for subject in subjects_of(queue):
+            self.tokens[subject].take(messages, self.now)
         return True
 
     def ask(self, subscription: Subscription) -> Pick | None:
@@ -268,8 +268,8 @@ class Modelled:
         pick = self.out.pop(number)
         self.scheduler.settled(pick, self.now, failed)
         self.scheduler.credit(pick.consumer, pick.credit if pick.consumer.subscription is pick.subscription else 0, pick.bytes)
-        for scope in [s for s, p in self.probes.items() if p is pick]:
-            del self.probes[scope]
+        for subject in [s for s, p in self.probes.items() if p is pick]:
+            del self.probes[subject]
         self.begun = [(s, p) for s, p in self.begun if p is not pick]
 
     # What must be
@@ -277,9 +277,9 @@ class Modelled:
     def check(self) -> None:
         """Checks that the scheduler's sums are right, and that its heaps hold each entry once."""
         scheduler = self.scheduler
-        for scope in SCOPES:
-            assert scheduler.gate(scope) == self.state(scope), scope
-            assert scheduler.waiting(scope).held == self.held(scope)
+        for subject in SUBJECTS:
+            assert scheduler.gate(subject) == self.state(subject), subject
+            assert scheduler.waiting(subject).held == self.held(subject)
         known = +self.ready
         assert sum(d.ready for d in scheduler.destinations.values()) == sum(known.values())
         for name, destination in scheduler.destinations.items():
@@ -310,14 +310,14 @@ class Modelled:
         scheduler = self.scheduler
         for tokens in self.tokens.values():
             tokens.check()
-        for scope in SCOPES:
-            scheduler.set_gate(scope, OPEN)
-            self.holds[scope] = 0
-            scheduler.hold(scope, 0)
-            if b"\0" not in scope:
-                self.policies[scope] = POLICIES[0]
-                scheduler.policy_changed(scope)
-                self.follow(scope)
+        for subject in SUBJECTS:
+            scheduler.set_gate(subject, OPEN)
+            self.holds[subject] = 0
+            scheduler.hold(subject, 0)
+            if b"\0" not in subject:
+                self.policies[subject] = POLICIES[0]
+                scheduler.policy_changed(subject)
+                self.follow(subject)
         self.gates.clear()
         self.probes.clear()
         last = Consumer("last")
@@ -337,7 +337,7 @@ class Modelled:
         assert scheduler.destinations == {} and scheduler.subscriptions == {}
 
 
-def scopes_of(queue: bytes) -> tuple[bytes, bytes]:
+def subjects_of(queue: bytes) -> tuple[bytes, bytes]:
     """Returns the destination, and destination NUL tenant, of a queue."""
     return split(queue)[0], queue[:queue.rindex(b"\0")]
 

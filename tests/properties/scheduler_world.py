@@ -18,7 +18,7 @@ SWEEP_MS = 1000  # as a node does
 
 
 @lru_cache(maxsize=1024)
-def scopes(queue: bytes) -> tuple[bytes, bytes]:
+def subjects(queue: bytes) -> tuple[bytes, bytes]:
     """Returns the destination, and destination NUL tenant, of a queue."""
     return queue[:queue.index(b"\0")], queue[:queue.rindex(b"\0")]
 
@@ -92,10 +92,10 @@ class Simulation:
                 if messages != self.run_messages:
                     self.scheduler.credit(pick.consumer, messages - self.run_messages, 0)
                 self.leased.add(queue)
-                for scope in scopes(queue):
-                    self.out[scope] += 1
-                    if self.out[scope] > self.peak[scope]:
-                        self.peak[scope] = self.out[scope]
+                for subject in subjects(queue):
+                    self.out[subject] += 1
+                    if self.out[subject] > self.peak[subject]:
+                        self.peak[subject] = self.out[subject]
                 failed = self.fails(pick)
                 hold = self.hold(queue, messages)
                 self.delivered.append((queue, messages, hold))
@@ -110,8 +110,8 @@ class Simulation:
         """Ends a lease."""
         queue = pick.queue
         self.leased.discard(queue)
-        for scope in scopes(queue):
-            self.out[scope] -= 1
+        for subject in subjects(queue):
+            self.out[subject] -= 1
         self.scheduler.settled(pick, int(self.now), failed)
         self.scheduler.credit(pick.consumer, self.run_messages, 100 * messages)
         if failed:

@@ -545,11 +545,11 @@ class World:
             assert c.enqueued + c.redriven == c.messages + c.acked + c.dead_lettered + c.discarded + c.purged
             tenants = {b"\0".join(n.split(b"\0")[:2]) for n in self.naive.queues if n.split(b"\0")[0] == destination}
             expected = []
-            for scope in tenants:
-                left = [m for n, q in self.naive.queues.items() if n.startswith(scope + b"\0") for m in q.left]
-                assert shard.tenant(scope) == (len(left), sum(len(m.body) for m in left))
+            for subject in tenants:
+                left = [m for n, q in self.naive.queues.items() if n.startswith(subject + b"\0") for m in q.left]
+                assert shard.tenant(subject) == (len(left), sum(len(m.body) for m in left))
                 if left:
-                    expected.append((*shard.tenant(scope), scope))
+                    expected.append((*shard.tenant(subject), subject))
             assert shard.top_tenants(destination, 99) == sorted(expected, reverse=True)
             assert shard.queue_names(destination + b"\0", b"", 1 << 20) == sorted(
                 n for n, q in self.naive.queues.items() if q.left and n.split(b"\0")[0] == destination)
@@ -569,7 +569,7 @@ class World:
         assert found[rows.LEASE] == {rows.lease_key(lease.token): lease.queue for lease in naive.live()}, "lease rows"
         assert set(found[rows.PRODUCER]) == {rows.PRODUCER + p.encode() for p in naive.producers}, "producer rows"
         assert set(found[rows.COPIER]) == {rows.COPIER + c.encode() for c, came in naive.copies.items() if came}, "copier rows"
-        assert set(found[rows.GATE]) == {rows.GATE + scope for scope in naive.gates}, "gate rows"
+        assert set(found[rows.GATE]) == {rows.GATE + subject for subject in naive.gates}, "gate rows"
         assert set(found[rows.TENANT]) == {
             rows.TENANT + b"\0".join(n.split(b"\0")[:2]) for n in naive.nonempty()}, "tenant rows"
         live = {rows.DEDUP + digest: known for digest, known in naive.ids.items() if known[1] > naive.now}

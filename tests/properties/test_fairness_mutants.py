@@ -101,16 +101,16 @@ class HoldsBackForEver(Scheduler):
 class ClosesNothing(Scheduler):
     """Tries destinations that are down again and again."""
 
-    def set_gate(self, scope: bytes, state: int) -> None:
+    def set_gate(self, subject: bytes, state: int) -> None:
         """Closes no gate."""
 
 
 class ProbesWithAll(Scheduler):
     """Lets everything through a half-open gate."""
 
-    def set_gate(self, scope: bytes, state: int) -> None:
+    def set_gate(self, subject: bytes, state: int) -> None:
         """Opens a gate that should be half-open."""
-        super().set_gate(scope, OPEN if state == HALF_OPEN else state)
+        super().set_gate(subject, OPEN if state == HALF_OPEN else state)
 
 
 MUTANTS: dict[str, tuple[type[Scheduler], Callable[..., None], tuple[Any, ...]]] = {

@@ -56,10 +56,10 @@ def test_poison_does_not_slow_a_healthy_destination() -> None:
     limits.poison_does_not_slow_a_healthy_destination(Scheduler)
 
 
-@pytest.mark.parametrize("scope", [b"d", b"d\0t"])
-def test_a_hold_ends_by_itself(scope: bytes) -> None:
+@pytest.mark.parametrize("subject", [b"d", b"d\0t"])
+def test_a_hold_ends_by_itself(subject: bytes) -> None:
     """An operator's gate ends when its time is up, also after sweeps, and if it was closed before there was any queue."""
-    limits.a_hold_ends_by_itself(Scheduler, scope)
+    limits.a_hold_ends_by_itself(Scheduler, subject)
 
 
 def test_a_hold_of_a_tenant_hides_nobody() -> None:

@@ -50,12 +50,12 @@ class ChangesNothing(Scheduler):
 
 
 class SweepsHolds(Scheduler):
-    """Forgets operators' gates of scopes that have nothing."""
+    """Forgets operators' gates of subjects that have nothing."""
 
     def sweep(self, now_ms: int = 0) -> None:
         """Removes these gates, too."""
         super().sweep(now_ms)
-        self._holds = {scope: until for scope, until in self._holds.items() if scope.partition(b"\0")[0] in self.destinations}
+        self._holds = {subject: until for subject, until in self._holds.items() if subject.partition(b"\0")[0] in self.destinations}
 
 
 class HoldsForEver(Scheduler):

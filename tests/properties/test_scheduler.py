@@ -217,8 +217,8 @@ def test_a_gate_is_one_flip() -> None:
     assert scheduler.pick(next(iter(scheduler.subscriptions.values())), 0) is not None
 
 
-@pytest.mark.parametrize("scope", [b"d", b"d\0t"])
-def test_half_open_lets_one_probe_through(scope: bytes) -> None:
+@pytest.mark.parametrize("subject", [b"d", b"d\0t"])
+def test_half_open_lets_one_probe_through(subject: bytes) -> None:
     """A half-open gate gives one pick, marked as a probe, and the next one when that probe is over. A closed gate gives none, and an open
     one all. Other tenants and destinations are not affected."""
     scheduler = Scheduler()
@@ -234,24 +234,24 @@ def test_half_open_lets_one_probe_through(scope: bytes) -> None:
             found.append(pick)
         return found
 
-    scheduler.set_gate(scope, CLOSED)
+    scheduler.set_gate(subject, CLOSED)
     for key in range(5):
         scheduler.add(b"d\0t\0%d" % key)
     assert picks() == []
-    scheduler.set_gate(scope, HALF_OPEN)
+    scheduler.set_gate(subject, HALF_OPEN)
     for _ in range(2):
         probe, = picks()
         assert probe.probe
-        assert scheduler.gate(scope) == PROBING
+        assert scheduler.gate(subject) == PROBING
         scheduler.add(b"d\0t\0x")
         assert picks() == []
         scheduler.settled(probe, 5)
-        assert scheduler.gate(scope) == HALF_OPEN
-    scheduler.set_gate(scope, CLOSED)
+        assert scheduler.gate(subject) == HALF_OPEN
+    scheduler.set_gate(subject, CLOSED)
     assert picks() == []
     scheduler.add(b"e\0t\0")
     assert [p.queue for p in picks()] == [b"e\0t\0"]
-    scheduler.set_gate(scope, OPEN)
+    scheduler.set_gate(subject, OPEN)
     rest = picks()
     assert len(rest) == 5 and not any(p.probe for p in rest)
 
@@ -469,7 +469,7 @@ def test_sweep_keeps_what_is_owed() -> None:
 # Any interleaving
 
 NAMES = [b"a\0t\0", b"a\0t\0k", b"a\0u\0", b"ab\0t\0", b"b\0t\0", b"b\0u\0k"]
-SCOPES = sorted({n.split(b"\0")[0] for n in NAMES} | {b"\0".join(n.split(b"\0")[:2]) for n in NAMES})
+SUBJECTS = sorted({n.split(b"\0")[0] for n in NAMES} | {b"\0".join(n.split(b"\0")[:2]) for n in NAMES})
 PATTERNS = [["*"], ["a"], ["a*"], ["a", "b"], ["b"], ["*b"]]
 NAPS_MAX = 200  # what others used is forgotten within seconds, and checked ten times in each
 Step = tuple[int, int, int]
@@ -482,7 +482,7 @@ class Checked:
         self.scheduler = Scheduler()
         self.ready: Counter[bytes] = Counter()
         self.gates: dict[bytes, int] = {}
-        self.probes: dict[bytes, Pick] = {}  # scope -> its present probe
+        self.probes: dict[bytes, Pick] = {}  # subject -> its present probe
         self.leases: list[Pick] = []
         self.probing: set[Pick] = set()  # probes of destinations
         self.consumers = [Consumer(f"c{number}") for number in range(4)]
@@ -490,9 +490,9 @@ class Checked:
         self.wanted: dict[Consumer, list[str]] = {}
         self.now = 0
 
-    def state(self, scope: bytes) -> int:
+    def state(self, subject: bytes) -> int:
         """Returns the state of a gate."""
-        return PROBING if scope in self.probes else self.gates.get(scope, OPEN)
+        return PROBING if subject in self.probes else self.gates.get(subject, OPEN)
 
     def pickable(self, patterns: frozenset[str]) -> set[bytes]:
         """Returns the queues that some consumer of these patterns may get now."""
@@ -528,13 +528,13 @@ class Checked:
                 if self.leases:
                     pick = self.leases.pop(a % len(self.leases))
                     scheduler.settled(pick, self.now)
-                    for scope in [s for s, p in self.probes.items() if p is pick]:
-                        del self.probes[scope]
+                    for subject in [s for s, p in self.probes.items() if p is pick]:
+                        del self.probes[subject]
             case 7:
-                scope, state = SCOPES[a % len(SCOPES)], (OPEN, CLOSED, HALF_OPEN)[b % 3]
-                scheduler.set_gate(scope, state)
-                self.gates[scope] = state
-                self.probes.pop(scope, None)
+                subject, state = SUBJECTS[a % len(SUBJECTS)], (OPEN, CLOSED, HALF_OPEN)[b % 3]
+                scheduler.set_gate(subject, state)
+                self.gates[subject] = state
+                self.probes.pop(subject, None)
             case 8:
                 if consumer not in self.wanted:
                     self.wanted[consumer] = PATTERNS[b % len(PATTERNS)]
@@ -556,8 +556,8 @@ class Checked:
                     scheduler.remove_shard({a % 3}, lambda queue: NAMES.index(queue) % 3)
                     for queue in NAMES[a % 3::3]:
                         del self.ready[queue]
-        for scope in SCOPES:
-            assert scheduler.gate(scope) == self.state(scope), scope
+        for subject in SUBJECTS:
+            assert scheduler.gate(subject) == self.state(subject), subject
         for consumer, (messages, size) in self.credits.items():
             assert (consumer.messages, consumer.bytes) == (messages, size)
 
@@ -612,8 +612,8 @@ class Checked:
                 pass
         for pick in self.leases:
             self.scheduler.settled(pick, self.now)
-        for scope in SCOPES:
-            self.scheduler.set_gate(scope, OPEN)
+        for subject in SUBJECTS:
+            self.scheduler.set_gate(subject, OPEN)
         self.probes.clear()
         self.gates.clear()
         last = Consumer("last")

@@ -147,8 +147,8 @@ class Transcript:
             say(f"{OUTCOME_NAMES[settle.outcome]}: {STATUS_NAMES[status]}")
         for token, name, outcome in effects.released:
             say(f"{self._lease_name(token)} of {path_of(name)} ended: {OUTCOME_NAMES[outcome]}")
-        for scope, until, step in effects.gates:
-            say(f"gate {path_of(scope)} " + (f"closed until {self._time(until)}, step {step}" if until else "opened"))
+        for subject, until, step in effects.gates:
+            say(f"gate {path_of(subject)} " + (f"closed until {self._time(until)}, step {step}" if until else "opened"))
         for queue in effects.granted:
             if queue is None:
                 say("no lease")
@@ -208,16 +208,16 @@ class Transcript:
             self.shard.apply(index, e.decode_entry(command))
         self.out += [f"ready {path_of(name)}" + (f" at {self._time(due)}" if due > self.now else "")
                      for name, due in self.shard.ready_queues()]
-        self.out += [f"gate {path_of(scope)} closed until {self._time(until)}, step {step}"
-                     for scope, (until, step) in sorted(self.shard.gates.items())]
+        self.out += [f"gate {path_of(subject)} closed until {self._time(until)}, step {step}"
+                     for subject, (until, step) in sorted(self.shard.gates.items())]
 
     def _load(self, name: str, messages: str) -> None:
         queue = self.shard.open(queue_of(name))
         assert queue is not None
         self.shard.ensure(queue, int(messages))
 
-    def _dead(self, scope: str) -> None:
-        destination, _, tenant = scope.partition("/")
+    def _dead(self, subject: str) -> None:
+        destination, _, tenant = subject.partition("/")
         for key, row in self.shard.dead_letters(destination.encode(), tenant.encode() or None, b"", 100):
             self.out.append(f"  {row.body.decode()}@{sequence_of(int.from_bytes(key[-8:], 'big'))} of {path_of(row.queue)}: "
                             f"{row.attempts} attempts, {row.reason or 'no reason'}, dead {self._time(row.dead_ms)}")

@@ -11,7 +11,6 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from cluster_process import ClusterProcesses, NodeProcess
 from spillway.client import (
     BackupProgress,
     Client,
@@ -26,7 +25,9 @@ from spillway.client import (
     SpillwayError,
     verify_backup,
 )
-from traffic import until
+
+from tests.integration.cluster_process import ClusterProcesses, NodeProcess
+from tests.integration.traffic import until
 
 Make = Callable[..., ClusterProcesses]
 SHARDS = 4

@@ -9,9 +9,7 @@ from typing import Any
 
 import grpc
 import pytest
-from cluster_process import ClusterProcesses, NodeProcess
 from google.protobuf.duration_pb2 import Duration
-from plain_client import CALL_SECONDS, Open, lease, produce, record, settle
 from spillway.client import Client
 from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1 import cluster_service_pb2 as pb
@@ -31,6 +29,9 @@ from spillway.v1.queue_service_pb2 import (
     Subscribe,
 )
 from spillway.v1.queue_service_pb2_grpc import QueueServiceStub
+
+from tests.integration.cluster_process import ClusterProcesses, NodeProcess
+from tests.integration.plain_client import CALL_SECONDS, Open, lease, produce, record, settle
 
 Make = Callable[..., ClusterProcesses]
 

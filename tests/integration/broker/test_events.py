@@ -14,10 +14,11 @@ from typing import Any
 
 import grpc
 import pytest
-from cluster_process import ClusterProcesses
 from spillway.client import Record, sync
 from spillway.v1.cluster_service_pb2 import GetClusterStatusRequest
 from spillway.v1.cluster_service_pb2_grpc import ClusterServiceStub
+
+from tests.integration.cluster_process import ClusterProcesses
 
 Make = Callable[..., ClusterProcesses]
 Run = Callable[..., tuple[int, str, str]]

@@ -8,10 +8,10 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from certificates import SecureCluster
 from spillway.client.sync import Client
 
 from demo.ports import free_ports
+from tests.integration.certificates import SecureCluster
 
 ONE_WAY_SECONDS = 0.15
 CONNECTIONS: list[asyncio.Transport] = []

@@ -7,13 +7,14 @@ from typing import Any
 
 import grpc
 import pytest
-from cluster_process import ClusterProcesses
 from google.protobuf.duration_pb2 import Duration
-from plain_client import CALL_SECONDS, Open, produce, record, settle
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, Credit, LeasedRun, LeaseRequest, Settlement, Subscribe
 from spillway.v1.queue_service_pb2_grpc import QueueServiceStub
+
+from tests.integration.cluster_process import ClusterProcesses
+from tests.integration.plain_client import CALL_SECONDS, Open, produce, record, settle
 
 KEYS = 30  # enough for every shard of every node
 

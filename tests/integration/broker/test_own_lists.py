@@ -6,11 +6,12 @@ import base64
 
 import grpc
 import pytest
-from certificates import ADMIN_TOKEN, bearer
-from cluster_process import ClusterProcesses
 from spillway.client import Client, Record, TokenScope
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
+
+from tests.integration.certificates import ADMIN_TOKEN, bearer
+from tests.integration.cluster_process import ClusterProcesses
 
 pytestmark = pytest.mark.xdist_group("own lists")
 

@@ -8,9 +8,7 @@ from typing import Any
 
 import grpc
 import pytest
-from cluster_process import ClusterProcesses
 from google.protobuf.duration_pb2 import Duration
-from plain_client import CALL_SECONDS, Open, produce, record, settle
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 from spillway.v1.message_pb2 import ERROR_CODE_OVER_BUDGET, ERROR_CODE_UNAVAILABLE
@@ -26,6 +24,9 @@ from spillway.v1.queue_service_pb2 import (
     Subscribe,
 )
 from spillway.v1.queue_service_pb2_grpc import QueueServiceStub
+
+from tests.integration.cluster_process import ClusterProcesses
+from tests.integration.plain_client import CALL_SECONDS, Open, produce, record, settle
 
 Make = Callable[..., ClusterProcesses]
 KEYS = 60  # enough for every shard of every node

@@ -11,10 +11,10 @@ from collections.abc import Callable
 from contextlib import suppress
 
 import grpc
-from cluster_process import ClusterProcesses
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from demo.ports import free_ports
+from tests.integration.cluster_process import ClusterProcesses
 
 Make = Callable[..., ClusterProcesses]
 NAMES = ("startup", "readiness", "liveness")

@@ -17,10 +17,7 @@ from typing import Any
 
 import grpc
 import pytest
-from certificates import ADMIN_TOKEN, bearer
-from cluster_process import ClusterProcesses, NodeProcess
 from google.protobuf.message import Message
-from plain_client import Open, record
 from spillway.client import Client
 from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1 import cluster_service_pb2, queue_service_pb2, simple_service_pb2, token_pb2
@@ -29,6 +26,9 @@ from spillway.v1.message_pb2 import ERROR_CODE_OVER_BUDGET, ERROR_CODE_PERMISSIO
 from spillway.v1.queue_service_pb2_grpc import QueueServiceStub
 
 from demo.ports import free_ports
+from tests.integration.certificates import ADMIN_TOKEN, bearer
+from tests.integration.cluster_process import ClusterProcesses, NodeProcess
+from tests.integration.plain_client import Open, record
 
 pytestmark = pytest.mark.xdist_group("scopes")  # one process runs all tests that share the node
 

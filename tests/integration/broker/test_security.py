@@ -18,8 +18,6 @@ from typing import Any
 import grpc
 import jwt
 import pytest
-from certificates import ADMIN_TOKEN, Authority, SecureCluster, bearer
-from cluster_process import ClusterProcesses, NodeProcess
 from cryptography.hazmat.primitives.asymmetric import ec
 from google.rpc.error_details_pb2 import RetryInfo
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
@@ -27,7 +25,6 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
 from grpc_status import rpc_status
-from plain_client import record
 from spillway.broker.services.rpc.principal import TOKEN_CHARACTERS_MAX
 from spillway.client import Client, NotFound, PermissionDenied, SendTimeout, TokenScope, Unavailable
 from spillway.cluster.transport.grpc import PROTOCOL
@@ -52,6 +49,9 @@ from spillway.v1.queue_service_pb2 import (
 from spillway.v1.queue_service_pb2_grpc import QueueServiceStub
 
 from demo.ports import free_ports
+from tests.integration.certificates import ADMIN_TOKEN, Authority, SecureCluster, bearer
+from tests.integration.cluster_process import ClusterProcesses, NodeProcess
+from tests.integration.plain_client import record
 
 LONG = 60.0  # seconds: a test that waits this long has failed
 

@@ -6,9 +6,10 @@ import os
 import time
 from collections.abc import Callable
 
-from cluster_process import ClusterProcesses, NodeProcess
 from spillway.client import Client, Record
 from spillway.cluster.state_store import StateStore
+
+from tests.integration.cluster_process import ClusterProcesses, NodeProcess
 
 Make = Callable[..., ClusterProcesses]
 GROUP = 1

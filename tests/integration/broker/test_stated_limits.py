@@ -9,15 +9,16 @@ from typing import Any
 
 import grpc
 import pytest
-from cluster_process import ClusterProcesses, NodeProcess
 from google.protobuf.duration_pb2 import Duration
-from plain_client import Open, record
 from spillway.contract import limits
 from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1 import queue_service_pb2 as queue
 from spillway.v1 import token_pb2
 from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 from spillway.v1.queue_service_pb2_grpc import QueueServiceStub
+
+from tests.integration.cluster_process import ClusterProcesses, NodeProcess
+from tests.integration.plain_client import Open, record
 
 pytestmark = pytest.mark.xdist_group("stated-limits")  # one process runs all tests that share the node
 

@@ -13,9 +13,10 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
-from otlp_receiver import SECONDS_MAX, Receiver, Span
 from spillway.client import Client, DeliveryPolicy, Destination, HttpTarget, Record, Retry, sync
 from spillway.contract.telemetry import otlp
+
+from tests.integration.otlp_receiver import SECONDS_MAX, Receiver, Span
 
 Cluster = Callable[..., Any]
 INTERNAL, SERVER, CLIENT, PRODUCER, CONSUMER = range(1, 6)  # kinds of span in OTLP

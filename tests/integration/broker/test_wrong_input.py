@@ -11,11 +11,9 @@ from typing import Any
 
 import grpc
 import pytest
-from cluster_process import ClusterProcesses, NodeProcess
 from google.protobuf.duration_pb2 import Duration
 from google.rpc import error_details_pb2
 from grpc_status import rpc_status
-from plain_client import CALL_SECONDS, Open, lease, produce, record, settle
 from spillway.contract.hashing import queue_key, shard_of
 from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
@@ -39,6 +37,9 @@ from spillway.v1.queue_service_pb2 import (
     Subscribe,
 )
 from spillway.v1.queue_service_pb2_grpc import QueueServiceStub
+
+from tests.integration.cluster_process import ClusterProcesses, NodeProcess
+from tests.integration.plain_client import CALL_SECONDS, Open, lease, produce, record, settle
 
 pytestmark = pytest.mark.xdist_group("wrong-input")  # one process runs all tests that share the node
 

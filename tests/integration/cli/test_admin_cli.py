@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster_process import ClusterProcesses
 from spillway.client import (
     Client,
     DeliveryPolicy,
@@ -28,6 +27,8 @@ from spillway.client import (
     sync,
 )
 from spillway.client.files.policy_defaults import filled
+
+from tests.integration.cluster_process import ClusterProcesses
 
 Make = Callable[..., ClusterProcesses]
 Run = Callable[..., tuple[int, str, str]]

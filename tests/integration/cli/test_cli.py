@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster_process import ClusterProcesses
 from spillway.client import Client, sync
-from terminal import Terminal
 
 from demo.ports import free_ports
+from tests.integration.cluster_process import ClusterProcesses
+from tests.integration.terminal import Terminal
 
 pytestmark = pytest.mark.xdist_group("cli")  # one process runs all tests that share the node
 

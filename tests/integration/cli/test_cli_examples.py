@@ -16,11 +16,11 @@ from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 
 import pytest
-from cluster_process import ClusterProcesses
 from spillway.cli import main
 from spillway.client import AlreadyExists, Record, sync
 
 from demo.ports import free_ports
+from tests.integration.cluster_process import ClusterProcesses
 from tests.scripts import load
 
 pytestmark = pytest.mark.xdist_group("cli-examples")  # one process runs all tests that share the cluster

@@ -11,13 +11,13 @@ from pathlib import Path
 
 import grpc
 import pytest
-from cluster_process import ClusterProcesses
 from spillway.client import Destination, HttpTarget, Record, Route, RouteTarget, sync
 from spillway.contract.limits import PAYLOAD_BYTES_CEILING
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 
 from demo.ports import free_ports
+from tests.integration.cluster_process import ClusterProcesses
 
 pytestmark = pytest.mark.xdist_group("files-and-signals")  # one process runs all tests that share the nodes
 

@@ -8,9 +8,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from cluster_process import ClusterProcesses
 from spillway.client import DeliveryPolicy, Destination, HttpTarget, Limit, Record, sync
 from spillway.contract.hashing import queue_key, shard_of
+
+from tests.integration.cluster_process import ClusterProcesses
 
 Make = Callable[..., ClusterProcesses]
 Run = Callable[..., tuple[int, str, str]]

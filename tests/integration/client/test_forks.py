@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from certificates import SecureCluster
+from tests.integration.certificates import SecureCluster
 
 BEGIN = """
 import functools, json, multiprocessing, os, sys, time, traceback

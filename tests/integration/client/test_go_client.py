@@ -9,7 +9,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from cluster_process import ClusterProcesses
+
+from tests.integration.cluster_process import ClusterProcesses
 
 pytestmark = pytest.mark.xdist_group("go-client")  # one process runs all tests that share the program
 

@@ -8,15 +8,15 @@ from collections import defaultdict
 
 import pytest
 from aiohttp import web
-from cluster_process import ClusterProcesses
-from doc_page import ROOT
-from doc_page import blocks as blocks_of
 from spillway.cli import main
 from spillway.client import Batch, Client, DeliveryPolicy, Destination, Endpoint, HttpTarget, Record, ResourceExhausted, Retention, Tenant
 from spillway.dispatcher.dispatcher import Dispatcher
 from spillway.dispatcher.engine.broker import ClientBroker
 
 from demo.ports import free_ports
+from tests.integration.cluster_process import ClusterProcesses
+from tests.integration.doc_page import ROOT
+from tests.integration.doc_page import blocks as blocks_of
 from tests.integration.http_receiver import SECONDS_MAX, Receiver
 
 pytestmark = pytest.mark.xdist_group("tenants")  # one process runs all tests that share the cluster

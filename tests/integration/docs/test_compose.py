@@ -9,9 +9,9 @@ from collections import defaultdict
 from contextlib import ExitStack
 
 import yaml
-from doc_page import ROOT, blocks
 
 from demo.ports import free_ports
+from tests.integration.doc_page import ROOT, blocks
 from tests.web.server import Server, is_settled, until
 
 SERVICES = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]

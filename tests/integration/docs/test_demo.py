@@ -5,7 +5,8 @@ import subprocess
 import sys
 
 import pytest
-from doc_page import ROOT
+
+from tests.integration.doc_page import ROOT
 
 
 @pytest.mark.slow

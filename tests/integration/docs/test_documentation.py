@@ -7,7 +7,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from doc_page import ROOT, Block, Page, PageError, blocks, checkout, commands, matches
+
+from tests.integration.doc_page import ROOT, Block, Page, PageError, blocks, checkout, commands, matches
 
 RUN = {"client.md", "http.md", "migrating.md", "production.md", "protocol.md", "quickstart.md"}
 ENVIRONMENT = {"PATH": f"{Path(sys.executable).parent}:/usr/local/bin:/usr/bin:/bin"}

@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster_process import ClusterProcesses
+
+from tests.integration.cluster_process import ClusterProcesses
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 LAST_LINES = {

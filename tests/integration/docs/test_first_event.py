@@ -15,10 +15,10 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from cluster_process import ClusterProcesses
-from doc_page import ROOT
 
 from demo.ports import free_ports
+from tests.integration.cluster_process import ClusterProcesses
+from tests.integration.doc_page import ROOT
 
 APPS = Path(__file__).with_name("frameworks")
 PAGES = ("README.md", "docs/quickstart.md")

@@ -9,9 +9,9 @@ import subprocess
 import sys
 
 import pytest
-from doc_page import ROOT
 
 from demo.ports import free_ports
+from tests.integration.doc_page import ROOT
 from tests.web.server import Server, until
 
 

@@ -20,10 +20,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from doc_page import ROOT
 
 from demo.ports import free_ports
 from tests import checkout
+from tests.integration.doc_page import ROOT
 from tests.web.server import until
 
 pytestmark = pytest.mark.xdist_group("installation")  # one process runs all tests that share the installations

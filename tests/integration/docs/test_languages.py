@@ -9,9 +9,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster_process import ClusterProcesses
-from doc_page import ROOT, blocks, checkout
 from spillway.client import sync
+
+from tests.integration.cluster_process import ClusterProcesses
+from tests.integration.doc_page import ROOT, blocks, checkout
 
 pytestmark = pytest.mark.xdist_group("go-client")  # so that Go compiles gRPC only once
 

@@ -16,12 +16,12 @@ from spillway.broker.core.queue import Queue
 from spillway.broker.core.shard import Shard
 from spillway.broker.core.shard.leases import Leases
 from spillway.broker.core.tenant_settings import UNSET
-from spillway.broker.runtime.base.calls import Batch
+from spillway.broker.runtime.base.calls import RecordBatch
 from spillway.broker.runtime.base.lease_frames import run_parts
 from spillway.broker.runtime.jobs.backup import Backups
 from spillway.broker.runtime.peers.lease_proxy import LeaseProxy
 from spillway.broker.runtime.peers.reroute import Reroute
-from spillway.broker.runtime.peers.tenant_cache import KnownSettings
+from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.runtime.replica import shard as shard_module
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.admin import replay
@@ -94,7 +94,7 @@ def _forget_producers() -> Any:
     """I5: the numbers of producers are not checked."""
     enqueue = ShardRuntime.enqueue
 
-    def anonymous(self: ShardRuntime, stream: int, batch: Batch) -> None:
+    def anonymous(self: ShardRuntime, stream: int, batch: RecordBatch) -> None:
         if batch.copies is None:
             batch.producer = ""
         enqueue(self, stream, batch)
@@ -211,8 +211,8 @@ def _old_backup() -> Any:
 
 def _unknown_settings() -> Any:
     """A tenant whose settings a node has not fetched yet counts as having none."""
-    of = KnownSettings.of
-    return patch.object(KnownSettings, "of", lambda self, scope: of(self, scope) or UNSET)
+    of = TenantCache.of
+    return patch.object(TenantCache, "of", lambda self, subject: of(self, subject) or UNSET)
 
 
 def _replay_again() -> Any:

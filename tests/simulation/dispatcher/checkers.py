@@ -82,8 +82,8 @@ def _may_lose(world: DispatcherWorld, tenant: Tenant) -> int:
 def steps(world: DispatcherWorld) -> None:
     """A failed request is at most one step of a backoff, however many keys it had. After a timeout, a tenant's probes may be withheld to
     keep slots free for others, and each of those is a step, too."""
-    for scope, step in world.steps.items():
-        names = scope.decode().split("\0")
+    for subject, step in world.steps.items():
+        names = subject.decode().split("\0")
         requests = [one for one in world.receivers.requests if [one.tenant.site.name, one.tenant.name][:len(names)] == names]
         failed = sum(bool(one.refused) for one in requests)
         hung = next((one for one in requests if one.status == HANG), None) if len(names) > 1 else None

@@ -153,10 +153,10 @@ class QuietWorld(DispatcherWorld):
         """Also notes the nodes' own counts of steps, which decide the pauses. Under faults, two leaders may each count one request."""
         super()._seen(request)
         site = request.tenant.site.name
-        for scope in (site.encode(), f"{site}\0{request.tenant.name}".encode()):
+        for subject in (site.encode(), f"{site}\0{request.tenant.name}".encode()):
             for node in self.nodes.values():
-                if node.started and (gate := node.node.gates.failed.get(scope)) is not None:
-                    self.steps[scope] = max(gate[1], self.steps.get(scope, 0))
+                if node.started and (gate := node.node.gates.failed.get(subject)) is not None:
+                    self.steps[subject] = max(gate[1], self.steps.get(subject, 0))
 
     def run(self) -> Counter[str]:
         """See World. Then runs the scene without its troublemakers, and compares."""
@@ -206,8 +206,8 @@ class _Observer(Observer):
         for sequence in range(first, first + sum(len(batch.queues) for batch in entry.enqueues)):
             if sequence in self.bodies:
                 self.sequences[json.loads(Message.FromString(self.bodies[sequence][1]).payload)] = sequence
-        for scope, (_, step) in self.naive.gates.items():
-            self._steps[scope] = max(step, self._steps.get(scope, 0))
+        for subject, (_, step) in self.naive.gates.items():
+            self._steps[subject] = max(step, self._steps.get(subject, 0))
 
 
 def _stored(site: Site) -> admin.Destination:

@@ -14,7 +14,7 @@ from spillway.broker.core.queue import Counters
 from spillway.broker.core.redaction import told
 from spillway.broker.core.scheduler import Consumer
 from spillway.broker.runtime.base.calls import Call
-from spillway.broker.runtime.base.lease_buffers import Sink
+from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.broker.runtime.node import Node
 from spillway.broker.serving import admin_service, queue_service
 from spillway.cluster.machine import GroupMachine, Role
@@ -195,7 +195,7 @@ class World:
     def consumer(self, messages: int, size: int = 1 << 20, *patterns: str) -> Consumer:
         """Returns a consumer with credit."""
         consumer = Consumer("c")
-        consumer.sink = Sink(consumer)
+        consumer.sink = LeaseBuffer(consumer)
         self.node.scheduler.subscribe(consumer, patterns or ["d"])
         self.node.scheduler.credit(consumer, messages, size)
         return consumer
@@ -268,7 +268,7 @@ class World:
             self.host.turn()
             await asyncio.sleep(0)
         sink = consumer.sink
-        assert isinstance(sink, Sink)
+        assert isinstance(sink, LeaseBuffer)
         return [run for frame in await sink.frames(0.001) for run in LeaseResponse.FromString(frame).runs]
 
     def settle(self, run: LeasedRun, outcome: int = OUTCOME_ACK, position: int = -1, **fields: Any) -> Call:

@@ -57,11 +57,11 @@ def check_time(value: int) -> None:
         raise CorruptEntry(f"a time is out of bounds: {value} ms since 1970")
 
 
-def check_scope(scope: bytes) -> None:
-    """Raises CorruptEntry unless a scope is a destination, or a destination, NUL and a tenant, in UTF-8."""
-    if scope.count(b"\0") > 1:
-        raise CorruptEntry(f"the scope {scope!r} has more than two parts")
-    decoded("a scope", scope)
+def check_subject(subject: bytes) -> None:
+    """Raises CorruptEntry unless a subject is a destination, or a destination, NUL and a tenant, in UTF-8."""
+    if subject.count(b"\0") > 1:
+        raise CorruptEntry(f"the subject {subject!r} has more than two parts")
+    decoded("a subject", subject)
 
 
 def decoded(what: str, name: bytes) -> str:

@@ -82,7 +82,7 @@ class Head(Operation):
 class GateChange(Operation):
     """Closes or opens a gate."""
 
-    scope: bytes  # destination, or destination NUL tenant
+    subject: bytes  # destination, or destination NUL tenant
     until_ms: Time  # 0: open it
     step: Count  # how many times in a row it closed
 
@@ -108,14 +108,14 @@ class Option(Operation):
 class PutSettings(Operation):
     """Replaces the settings of a tenant."""
 
-    scope: bytes
+    subject: bytes
     row: bytes  # empty: removes them
 
 
 class Attempted(Operation):
     """Adds to the last attempts of a tenant."""
 
-    scope: bytes
+    subject: bytes
     succeeded: list[bytes]  # each a serialized spillway.v1.Attempt
     failed: list[bytes]
 

@@ -31,9 +31,9 @@ class TenantParts:
     def hear(self, others: Tallies) -> None:
         """Takes the total of all other processes."""
         found: defaultdict[bytes, dict[bytes, Tally]] = defaultdict(dict)
-        for scope, told in others.items():
+        for subject, told in others.items():
             if told.demand:
-                name, separator, tenant = scope.partition(b"\0")
+                name, separator, tenant = subject.partition(b"\0")
                 if separator:
                     found[name][tenant] = told
         self.elsewhere = dict(found)

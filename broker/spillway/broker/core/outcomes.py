@@ -23,7 +23,7 @@ from spillway.broker.core.entry import (
     RETRY,
     THROTTLED,
 )
-from spillway.broker.core.subjects import destination_of, tenant_scope_of
+from spillway.broker.core.subjects import destination_of, tenant_subject_of
 
 
 class Outcome(NamedTuple):
@@ -34,14 +34,14 @@ class Outcome(NamedTuple):
     fate: int  # of the message at the head: KEEP, DEAD, GONE or DONE
     is_failure: bool = False  # the delivery failed: the shard remembers when and why, for people
     is_attempt: bool = False  # the head stays and has failed once more
-    closes: Callable[[bytes], bytes] | None = None  # the scope of a queue whose gate it closes
+    closes: Callable[[bytes], bytes] | None = None  # the subject of a queue whose gate it closes
     destination_failed: bool | None = None  # what the scheduler learns about the destination; None: nothing
 
 
 OUTCOMES = {
     ACK: Outcome("ack", ACK, DONE, destination_failed=False),
     RETRY: Outcome("retry", RETRY, KEEP, is_failure=True, is_attempt=True, destination_failed=True),
-    THROTTLED: Outcome("throttled", THROTTLED, KEEP, is_failure=True, closes=tenant_scope_of, destination_failed=True),
+    THROTTLED: Outcome("throttled", THROTTLED, KEEP, is_failure=True, closes=tenant_subject_of, destination_failed=True),
     DOWN: Outcome("down", DOWN, KEEP, is_failure=True, closes=destination_of, destination_failed=True),
     # The destination works: it has looked at the message.
     REJECT: Outcome("reject", REJECT, DEAD, is_failure=True, destination_failed=False),

@@ -1,7 +1,7 @@
 """Remembers idempotent producers: which one sent a batch, and the last number that it stored in this shard. Pure.
 
 People name their producers `worker-1`, and so does the next customer. From feature level `features.PRODUCERS` on, an id that somebody else
-may have chosen, too, is stored with its origin: `id NUL scopes NUL who NUL place`. `place` is the destination and tenant of its number 1.
+may have chosen, too, is stored with its origin: `id NUL subjects NUL who NUL place`. `place` is the destination and tenant of its number 1.
 
 A node that has read number 1 on a stream knows the place, and sends it with every later batch of the stream. Then only that very producer
 fits, and a batch that overtakes number 1 is refused until number 1 is there.
@@ -97,8 +97,8 @@ class Producers:
             if self._has_all_before(one, first):
                 return one, self._last(one)
 
-        _, scopes, who, _ = name.split("\0")
-        fitting = [one for one in self._of_id(id_of(name)) if one.split("\0")[1] == scopes and self._has_all_before(one, first)]
+        _, subjects, who, _ = name.split("\0")
+        fitting = [one for one in self._of_id(id_of(name)) if one.split("\0")[1] == subjects and self._has_all_before(one, first)]
         fitting = [one for one in fitting if one.split("\0")[2] == who] or fitting
         if self._has_all_before(id_of(name), first):
             return None if fitting else (name, self._last(id_of(name)))

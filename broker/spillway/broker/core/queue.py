@@ -11,10 +11,10 @@ from spillway.broker.core.meter import Meter
 class Tenant:
     """Counts what one tenant of a destination has in a shard; see rows.TenantRow."""
 
-    __slots__ = ("counters", "dirty", "messages", "scope", "size", "stored")
+    __slots__ = ("counters", "dirty", "messages", "size", "stored", "subject")
 
-    def __init__(self, scope: bytes, counters: Counters) -> None:
-        self.scope = scope
+    def __init__(self, subject: bytes, counters: Counters) -> None:
+        self.subject = subject
         self.counters = counters  # of its destination
         self.messages = self.size = 0
         self.stored = False  # has a row

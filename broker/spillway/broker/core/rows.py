@@ -7,19 +7,19 @@
     p <producer>            an idempotent producer: its last number
     c <copier>              how far the copies from another shard's outbox have come
     s <dest>                counters of a destination
-    g <scope>               a closed gate
-    t <scope>               what a tenant has waiting
+    g <subject>               a closed gate
+    t <subject>               what a tenant has waiting
     u <digest>              a dedup id: the sequence of its message, and until when it is remembered
     v <minute> <digest>     the same dedup id, by the minute in which it is forgotten
     x                       the shard's clock
-    n <scope>               a tenant's settings
+    n <subject>               a tenant's settings
     o                       index of the last entry that changed settings
-    a <scope>               a tenant's last attempts
-    k <scope> NUL <seq>     a delivered message that is kept
+    a <subject>               a tenant's last attempts
+    k <subject> NUL <seq>     a delivered message that is kept
     j <dest> NUL <number>   the same, in the order of delivery
     h <dest>                what a destination has of them
-    i <scope> NUL <number>  from feature level 5 on, in place of j: the same for each tenant
-    e <scope>               what a tenant has of them
+    i <subject> NUL <number>  from feature level 5 on, in place of j: the same for each tenant
+    e <subject>               what a tenant has of them
     f <dest> NUL <class> <tenant>     the tenants that have some, the largest first
     w <dest> NUL <time> <tenant>      the same, by their oldest message
     r <dest>                what all these tenants have
@@ -51,7 +51,7 @@ from spillway.broker.core.row_values import ProducerRow as ProducerRow
 from spillway.broker.core.row_values import QueueRow as QueueRow
 from spillway.broker.core.row_values import StatsRow as StatsRow
 from spillway.broker.core.row_values import TenantRow as TenantRow
-from spillway.broker.core.tenant_settings import UNSET, Settings
+from spillway.broker.core.tenant_settings import UNSET, TenantSettings
 
 QUEUE: Final = b"q"
 MESSAGE: Final = b"m"
@@ -95,8 +95,8 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 Row = TypeVar("Row", bound=msgspec.Struct)
 _decoders: dict[type, Callable[[bytes], Any]] = {
     kind: msgspec.msgpack.Decoder(kind).decode for kind in (
-        QueueRow, StatsRow, TenantRow, ProducerRow, CopierRow, GateRow, ClockRow, DeadRow, Settings, AttemptsRow, KeptRow, KeptOrderRow,
-        KeptSpanRow, KeptTenantRow, KeptSharesRow)}
+        QueueRow, StatsRow, TenantRow, ProducerRow, CopierRow, GateRow, ClockRow, DeadRow, TenantSettings, AttemptsRow, KeptRow,
+        KeptOrderRow, KeptSpanRow, KeptTenantRow, KeptSharesRow)}
 
 _decode_queue: Final = msgspec.msgpack.Decoder(QueueRow).decode
 
@@ -142,14 +142,14 @@ def decode_dead(value: bytes) -> DeadRow:
     return row
 
 
-def decode_settings(value: bytes) -> Settings:
+def decode_settings(value: bytes) -> TenantSettings:
     """Returns a tenant's settings; UNSET for an empty value. Raises CorruptEntry."""
-    return decode_row(Settings, value) if value else UNSET
+    return decode_row(TenantSettings, value) if value else UNSET
 
 
-def numbered_key(kind: bytes, scope: bytes, number: int) -> bytes:
-    """Returns the key of a row that is sorted by a number within its scope."""
-    return b"%b%b\0%b" % (kind, scope, _pack_sequence(number))
+def numbered_key(kind: bytes, subject: bytes, number: int) -> bytes:
+    """Returns the key of a row that is sorted by a number within its subject."""
+    return b"%b%b\0%b" % (kind, subject, _pack_sequence(number))
 
 
 def check_dead(key: bytes) -> None:

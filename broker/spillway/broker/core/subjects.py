@@ -1,4 +1,4 @@
-"""Scopes that a queue's name is in: `destination`, and `destination NUL tenant`."""
+"""Finds the subjects of a queue, which are what gates, limits and budgets apply to: `destination`, and `destination NUL tenant`."""
 from __future__ import annotations
 
 
@@ -7,6 +7,6 @@ def destination_of(queue: bytes) -> bytes:
     return queue[:queue.index(b"\0")]
 
 
-def tenant_scope_of(queue: bytes) -> bytes:
+def tenant_subject_of(queue: bytes) -> bytes:
     """Returns `destination NUL tenant` of a queue."""
     return queue[:queue.index(b"\0", queue.index(b"\0") + 1)]

@@ -13,7 +13,7 @@ Amount = Annotated[int, msgspec.Meta(ge=0, le=1 << 55)]  # the sum of all nodes 
 
 
 class Tally(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Describes a scope in some processes."""
+    """Describes a subject in some processes."""
 
     size: Amount = 0  # bytes of its messages
     oldest_ms: Amount = 0  # when the oldest one came; 0: not known
@@ -26,16 +26,16 @@ class Tally(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 Tallies = dict[bytes, Tally]
-"""By scope: `destination`, or `destination NUL tenant`."""
+"""By subject: `destination`, or `destination NUL tenant`."""
 
 _decode = msgspec.msgpack.Decoder(Tallies).decode
 
 
 def add(total: Tallies, part: Tallies) -> None:
     """Adds the tallies of further processes to a total."""
-    for scope, b in part.items():
-        a = total.get(scope)
-        total[scope] = b if a is None else Tally(
+    for subject, b in part.items():
+        a = total.get(subject)
+        total[subject] = b if a is None else Tally(
             a.size + b.size, min(a.oldest_ms or b.oldest_ms, b.oldest_ms or a.oldest_ms), a.demand + b.demand, a.weight + b.weight,
             a.closed + b.closed, max(a.until_ms, b.until_ms), a.opened + b.opened, a.asked + b.asked)
 
@@ -43,10 +43,10 @@ def add(total: Tallies, part: Tallies) -> None:
 def without(total: Tallies, part: Tallies) -> Tallies:
     """Returns a total without a part that was added to it. The two times cannot be taken out, and may still be those of the part."""
     rest = dict(total)
-    for scope, b in part.items():
-        a = rest.pop(scope, None)
+    for subject, b in part.items():
+        a = rest.pop(subject, None)
         if a is not None and a != b:
-            rest[scope] = Tally(max(0, a.size - b.size), a.oldest_ms, max(0, a.demand - b.demand), max(0, a.weight - b.weight),
+            rest[subject] = Tally(max(0, a.size - b.size), a.oldest_ms, max(0, a.demand - b.demand), max(0, a.weight - b.weight),
                                 max(0, a.closed - b.closed), a.until_ms, max(0, a.opened - b.opened), max(0, a.asked - b.asked))
     return rest
 

@@ -15,7 +15,7 @@ SOME, URLS, LOGINS, LIMITS, BUDGETS, AGES = (1 << bit for bit in range(6))  # th
 ALL_TRAITS = 2 * AGES - 1
 
 
-class Settings(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
+class TenantSettings(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
     """Is the row of a tenant's settings."""
 
     version: Literal[1]
@@ -35,7 +35,7 @@ class Settings(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_un
                 | BUDGETS * (budget is not None) | AGES * bool(budget is not None and budget.age_ms_max))
 
 
-UNSET = Settings(1)
+UNSET = TenantSettings(1)
 
 
 class Tenancy(NamedTuple):
@@ -56,7 +56,7 @@ class SettingsSource:
         """Returns how the tenants of a destination differ."""
         return UNIFORM
 
-    def of(self, scope: bytes) -> Settings | None:
+    def of(self, subject: bytes) -> TenantSettings | None:
         """Returns the settings of `destination NUL tenant`, or None while they are being fetched."""
         return UNSET
 

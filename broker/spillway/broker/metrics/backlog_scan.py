@@ -52,7 +52,7 @@ class Walk:
                 if counters.messages and not name.startswith(INTERNAL):
                     await self._destination(runtime, name, unsettled.setdefault(name, []), ready.setdefault(name, []), tenants)
         self._unsettled, self._ready = unsettled, ready
-        self.tenants = [(messages, scope) for scope, messages in nlargest(TENANTS_MAX, tenants.items(), key=lambda item: item[1])]
+        self.tenants = [(messages, subject) for subject, messages in nlargest(TENANTS_MAX, tenants.items(), key=lambda item: item[1])]
         self.walks += 1
 
     async def _destination(self, runtime: ShardRuntime, name: bytes, unsettled: _Oldest, ready: _Oldest,
@@ -70,10 +70,10 @@ class Walk:
                     _offer(unsettled, (-head, runtime.number, queue))
                 if (len(ready) < CANDIDATES or -head > ready[0][0]) and (head := state.waiting_head_ms(queue, now)):
                     _offer(ready, (-head, runtime.number, queue))
-                scope = queue[:queue.index(b"\0", len(name) + 1)]
-                if scope != seen:
-                    seen = scope
-                    tenants[scope] = tenants.get(scope, 0) + state.tenant(scope)[0]
+                subject = queue[:queue.index(b"\0", len(name) + 1)]
+                if subject != seen:
+                    seen = subject
+                    tenants[subject] = tenants.get(subject, 0) + state.tenant(subject)[0]
 
             if len(tenants) > TENANTS_HELD_MAX:
                 kept = nlargest(TENANTS_HELD_MAX // 2, tenants.items(), key=lambda item: item[1])

@@ -92,9 +92,9 @@ class Collector:
 
     def ticked(self, ms: int) -> None:
         """Adds `ms` to the parked time of every destination that is parked, and looks at fairness."""
-        for scope in self._gates.closed_scopes():
-            if b"\0" not in scope:
-                self.meters.of(scope).parked_ms += ms
+        for subject in self._gates.closed_subjects():
+            if b"\0" not in subject:
+                self.meters.of(subject).parked_ms += ms
         self.fairness.look()
 
     async def watch_loop(self) -> None:
@@ -161,17 +161,17 @@ class Collector:
         await self._stand(tell, levels)
         for destination, meter in meters.by_destination.items():
             self._happened(tell, destination.decode(), meter)
-        for messages, scope in self.walk.tenants:
-            tell(r.TENANT_BACKLOG, messages, *scope.decode().split("\0"))
+        for messages, subject in self.walk.tenants:
+            tell(r.TENANT_BACKLOG, messages, *subject.decode().split("\0"))
 
     async def _stand(self, tell: Callable[..., None], levels: dict[bytes, _Levels]) -> None:
         """Tells how destinations stand. Those without a series of their own are added up. Where a sum says nothing, the worst of them
         counts."""
         meters, scheduler = self.meters, self._scheduler
-        closed = self._gates.closed_scopes()
+        closed = self._gates.closed_subjects()
         tenants: dict[bytes, list[bytes]] = {}
-        for scope in closed:
-            of, separator, tenant = scope.partition(b"\0")
+        for subject in closed:
+            of, separator, tenant = subject.partition(b"\0")
             if separator:
                 tenants.setdefault(of, []).append(tenant)
 

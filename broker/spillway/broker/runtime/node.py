@@ -43,7 +43,7 @@ from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.peers.node_status import NodeStatus
 from spillway.broker.runtime.peers.reroute import Reroute
-from spillway.broker.runtime.peers.tenant_cache import KnownSettings
+from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.runtime.replica.checkpoints import Checkpoints
 from spillway.broker.runtime.replica.gates import Gates
 from spillway.broker.runtime.replica.shard import ShardRuntime, Surroundings
@@ -104,7 +104,7 @@ class Node:
                                     self.reroute, meta.ttl_destinations, unscheduled)
 
         # Leases, budgets, and what nodes tell each other of them
-        self.settings = scheduler.settings = KnownSettings(context, shards, scheduler, gates, leaders, links)
+        self.settings = scheduler.settings = TenantCache(context, shards, scheduler, gates, leaders, links)
         self.on_demand = OnDemand(scheduler, meta.get, shards.take_turn)
         self.granting = Granting(context, scheduler, shards, unscheduled, self.timers, gates, self.on_demand)
         self.network = Network(members, links, self.reroute, scheduler)

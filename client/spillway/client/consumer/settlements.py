@@ -17,7 +17,7 @@ from spillway.client.leases import LeasedRun, Settlement
 from spillway.client.net import frames
 from spillway.client.net.connection import Channels
 from spillway.client.net.retry import Backoff
-from spillway.client.net.streams import Batch, BatchStream, check_answer
+from spillway.client.net.streams import Request, RequestStream, check_answer
 from spillway.client.net.topology import Router, Topology
 from spillway.client.outcomes import ACK, DOWN, EXTEND, REJECT, RELEASE, RETRY, THROTTLED
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX, SETTLEMENTS_PER_REQUEST_MAX
@@ -35,7 +35,7 @@ RETRY_SECONDS_CAP = 1.0
 _RETRIED = frozenset({message_pb2.ERROR_CODE_UNAVAILABLE, message_pb2.ERROR_CODE_RESOURCE_EXHAUSTED})
 
 
-class _Request(Batch):
+class _Request(Request):
     __slots__ = ("settlements",)
 
     def __init__(self, frame: bytes, settlements: list[Settlement]) -> None:
@@ -43,7 +43,7 @@ class _Request(Batch):
         self.settlements = settlements
 
 
-class _Stream(BatchStream[_Request]):
+class _Stream(RequestStream[_Request]):
     """Sends settlements to one node over an Ack stream."""
 
     def __init__(self, address: str, settler: Settler) -> None:

@@ -24,7 +24,7 @@ QUESTION_SECONDS_MAX = 5.0  # for its reply; not less, because requests that are
 ANSWER_SECONDS_MAX = 300.0  # for the answer to a request, even from a node that is alive
 
 
-class Batch:
+class Request:
     """Holds one request. Subclasses add what it carries."""
 
     __slots__ = ("frame",)
@@ -33,10 +33,10 @@ class Batch:
         self.frame = frame
 
 
-B = TypeVar("B", bound=Batch)
+B = TypeVar("B", bound=Request)
 
 
-class BatchStream(Generic[B]):
+class RequestStream(Generic[B]):
     """Keeps one stream to one node going while there is work."""
 
     def __init__(self, address: str, health: Health) -> None:

@@ -37,7 +37,7 @@ from spillway.client.model import BulkRecord, Receipt, Record
 from spillway.client.net import frames
 from spillway.client.net.connection import Channels
 from spillway.client.net.retry import Backoff, Verdict, verdict_of
-from spillway.client.net.streams import Batch, BatchStream, check_answer
+from spillway.client.net.streams import Request, RequestStream, check_answer
 from spillway.client.net.topology import Router, Topology
 from spillway.client.producer.sequencing import Entry, Refusal, Track
 from spillway.contract.ids import SUFFIX_BYTES, unique_id
@@ -121,7 +121,7 @@ def _overtakes(entry: Entry) -> OverBudget | None:
     return entry.sink.overtakes(entry.position) if isinstance(entry.sink, _Many) else None
 
 
-class _Request(Batch):
+class _Request(Request):
     __slots__ = ("parts",)
 
     def __init__(self, frame: bytes, parts: list[tuple[_Track, list[Entry]]]) -> None:
@@ -142,7 +142,7 @@ class _Track(Track):
         self.backoff = Backoff(RETRY_SECONDS_BASE, RETRY_SECONDS_CAP)
 
 
-class _Stream(BatchStream[_Request]):
+class _Stream(RequestStream[_Request]):
     """Sends batches to one node over a Produce stream."""
 
     def __init__(self, address: str, producer: Producer) -> None:

@@ -18,7 +18,7 @@ _WRITE_KEY = b"\xff\xff\xff\xffW"
 _MARK = struct.Struct("<QI")
 
 
-class Batch(Protocol):
+class DiskWrite(Protocol):
     """Collects changes that take effect together."""
 
     def put(self, key: bytes, value: bytes) -> None:
@@ -34,7 +34,7 @@ class Batch(Protocol):
 class Disk(Protocol):
     """Stores rows of bytes in the order of their keys. A write is certain to survive a crash only after `sync`."""
 
-    def batch(self) -> Batch:
+    def batch(self) -> DiskWrite:
         """Returns an empty batch."""
 
     def write(self, batch: Any) -> None:

@@ -25,7 +25,7 @@ AGAIN_SECONDS = 0.2  # before a batch that has failed once is sent again
 MESSAGE_SECONDS = 0.00005  # of CPU time to read what a response says of a message; the receiver is charged for more
 
 
-class Batching:
+class BatchCourier:
     """Works for one version of a destination."""
 
     def __init__(self, courier: Courier, settings: Batch) -> None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from spillway.client.errors import SpillwayError
 from spillway.contract.limits import PAYLOAD_BYTES_MAX
 from spillway.dispatcher.engine.attempts import AttemptLog
-from spillway.dispatcher.engine.batch_courier import Batching
+from spillway.dispatcher.engine.batch_courier import BatchCourier
 from spillway.dispatcher.engine.counts import Counts, total
 from spillway.dispatcher.engine.courier import CLOSED, Courier
 from spillway.dispatcher.engine.totals import Totals
@@ -37,7 +37,7 @@ class ActiveDestination:
         self.name = name
         self.etag = ""  # of the version in use; empty until it was read
         self.courier: Courier | None = None  # None until it has had a target that can be used
-        self.batching: Batching | None = None  # None: each request has one message
+        self.batching: BatchCourier | None = None  # None: each request has one message
         self.delivered = False  # it has a target that can be used
         self.slots = 0  # as `Slots` was last told
         self.leases = 0  # that are being worked on
@@ -175,7 +175,7 @@ class Destinations:
         else:
             one.courier.change(callers)
             log.info("destination=%s changed", one.name)
-        one.batching = None if target.batch is None else Batching(one.courier, target.batch)
+        one.batching = None if target.batch is None else BatchCourier(one.courier, target.batch)
 
     # Forgetting
 

@@ -84,14 +84,14 @@ class Incident(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    SCOPE_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
     SINCE_MS_FIELD_NUMBER: _builtins.int
     SEEN_MS_FIELD_NUMBER: _builtins.int
     DUE_FIELD_NUMBER: _builtins.int
     TOLD_FIELD_NUMBER: _builtins.int
     ACKED_FIELD_NUMBER: _builtins.int
     DELIVERED_FIELD_NUMBER: _builtins.int
-    scope: _builtins.bytes
+    subject: _builtins.bytes
     """The destination's name, or destination NUL tenant."""
     since_ms: _builtins.int
     """When the incident began."""
@@ -108,7 +108,7 @@ class Incident(_message.Message):
     def __init__(
         self,
         *,
-        scope: _builtins.bytes = ...,
+        subject: _builtins.bytes = ...,
         since_ms: _builtins.int = ...,
         seen_ms: _builtins.int = ...,
         due: _builtins.int = ...,
@@ -118,7 +118,7 @@ class Incident(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "delivered", b"delivered", "due", b"due", "scope", b"scope", "seen_ms", b"seen_ms", "since_ms", b"since_ms", "told", b"told"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "delivered", b"delivered", "due", b"due", "seen_ms", b"seen_ms", "since_ms", b"since_ms", "subject", b"subject", "told", b"told"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -208,14 +208,14 @@ class Standing(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    SCOPE_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
     FAILS_FIELD_NUMBER: _builtins.int
     SINCE_MS_FIELD_NUMBER: _builtins.int
     ACKED_FIELD_NUMBER: _builtins.int
     DEAD_FIELD_NUMBER: _builtins.int
     DEAD_LETTERED_FIELD_NUMBER: _builtins.int
     DELIVERED_MS_FIELD_NUMBER: _builtins.int
-    scope: _builtins.bytes
+    subject: _builtins.bytes
     """The destination's name, or destination NUL tenant."""
     fails: _builtins.bool
     """For a destination: failures closed its gate. For a tenant: failures closed its gate, or the
@@ -234,7 +234,7 @@ class Standing(_message.Message):
     def __init__(
         self,
         *,
-        scope: _builtins.bytes = ...,
+        subject: _builtins.bytes = ...,
         fails: _builtins.bool = ...,
         since_ms: _builtins.int = ...,
         acked: _builtins.int = ...,
@@ -244,7 +244,7 @@ class Standing(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "dead", b"dead", "dead_lettered", b"dead_lettered", "delivered_ms", b"delivered_ms", "fails", b"fails", "scope", b"scope", "since_ms", b"since_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "dead", b"dead", "dead_lettered", b"dead_lettered", "delivered_ms", b"delivered_ms", "fails", b"fails", "since_ms", b"since_ms", "subject", b"subject"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -50,13 +50,13 @@ class SettingsQuestion(_message.Message):
 
     SHARD_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
-    SCOPES_FIELD_NUMBER: _builtins.int
+    SUBJECTS_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     """The shard."""
     revision: _builtins.int
     """The `revision` of its last answer; 0 before the first."""
     @_builtins.property
-    def scopes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+    def subjects(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The tenants to read, each as `destination NUL tenant`; up to 1024 in a request."""
 
     def __init__(
@@ -64,11 +64,11 @@ class SettingsQuestion(_message.Message):
         *,
         shard: _builtins.int = ...,
         revision: _builtins.int = ...,
-        scopes: _abc.Iterable[_builtins.bytes] | None = ...,
+        subjects: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "scopes", b"scopes", "shard", b"shard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "shard", b"shard", "subjects", b"subjects"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -151,7 +151,7 @@ class AddTraitsRequest(_message.Message):
     destination: _builtins.str
     """The destination's name."""
     traits: _builtins.int
-    """Bits that `core/settings.py` names."""
+    """Bits that `core/tenant_settings.py` names."""
     def __init__(
         self,
         *,

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$spillway/peer/v1/share_service.proto\x12\x10spillway.peer.v1\"b\n\x0bPoolRequest\x12\x12\n\nprocess_id\x18\x01 \x01(\t\x12\x0c\n\x04\x64own\x18\x02 \x01(\x08\x12\x0f\n\x07tallies\x18\x03 \x01(\x0c\x12\x10\n\x08included\x18\x04 \x01(\x0c\x12\x0e\n\x06urgent\x18\x05 \x01(\x08\"\x0e\n\x0cPoolResponse\"m\n\x0cShareRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12-\n\x06scopes\x18\x03 \x03(\x0b\x32\x1d.spillway.peer.v1.SharedScope\x12\r\n\x05\x61sked\x18\x04 \x03(\x0c\"\x89\x01\n\x0bSharedScope\x12\r\n\x05scope\x18\x01 \x01(\x0c\x12\x15\n\rmessage_bytes\x18\x02 \x01(\x04\x12\x16\n\x0eoldest_unix_ms\x18\x03 \x01(\x06\x12\x0e\n\x06\x64\x65mand\x18\x04 \x01(\x01\x12\x1c\n\x14parked_until_unix_ms\x18\x05 \x01(\x06\x12\x0e\n\x06opened\x18\x06 \x01(\x08\">\n\rShareResponse\x12-\n\x06scopes\x18\x01 \x03(\x0b\x32\x1d.spillway.peer.v1.SharedScope2\x9f\x01\n\x0cShareService\x12H\n\x05Share\x12\x1e.spillway.peer.v1.ShareRequest\x1a\x1f.spillway.peer.v1.ShareResponse\x12\x45\n\x04Pool\x12\x1d.spillway.peer.v1.PoolRequest\x1a\x1e.spillway.peer.v1.PoolResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$spillway/peer/v1/share_service.proto\x12\x10spillway.peer.v1\"b\n\x0bPoolRequest\x12\x12\n\nprocess_id\x18\x01 \x01(\t\x12\x0c\n\x04\x64own\x18\x02 \x01(\x08\x12\x0f\n\x07tallies\x18\x03 \x01(\x0c\x12\x10\n\x08included\x18\x04 \x01(\x0c\x12\x0e\n\x06urgent\x18\x05 \x01(\x08\"\x0e\n\x0cPoolResponse\"q\n\x0cShareRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12\x31\n\x08subjects\x18\x03 \x03(\x0b\x32\x1f.spillway.peer.v1.SharedSubject\x12\r\n\x05\x61sked\x18\x04 \x03(\x0c\"\x8d\x01\n\rSharedSubject\x12\x0f\n\x07subject\x18\x01 \x01(\x0c\x12\x15\n\rmessage_bytes\x18\x02 \x01(\x04\x12\x16\n\x0eoldest_unix_ms\x18\x03 \x01(\x06\x12\x0e\n\x06\x64\x65mand\x18\x04 \x01(\x01\x12\x1c\n\x14parked_until_unix_ms\x18\x05 \x01(\x06\x12\x0e\n\x06opened\x18\x06 \x01(\x08\"B\n\rShareResponse\x12\x31\n\x08subjects\x18\x01 \x03(\x0b\x32\x1f.spillway.peer.v1.SharedSubject2\x9f\x01\n\x0cShareService\x12H\n\x05Share\x12\x1e.spillway.peer.v1.ShareRequest\x1a\x1f.spillway.peer.v1.ShareResponse\x12\x45\n\x04Pool\x12\x1d.spillway.peer.v1.PoolRequest\x1a\x1e.spillway.peer.v1.PoolResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,11 +36,11 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_POOLRESPONSE']._serialized_start=158
   _globals['_POOLRESPONSE']._serialized_end=172
   _globals['_SHAREREQUEST']._serialized_start=174
-  _globals['_SHAREREQUEST']._serialized_end=283
-  _globals['_SHAREDSCOPE']._serialized_start=286
-  _globals['_SHAREDSCOPE']._serialized_end=423
-  _globals['_SHARERESPONSE']._serialized_start=425
-  _globals['_SHARERESPONSE']._serialized_end=487
-  _globals['_SHARESERVICE']._serialized_start=490
-  _globals['_SHARESERVICE']._serialized_end=649
+  _globals['_SHAREREQUEST']._serialized_end=287
+  _globals['_SHAREDSUBJECT']._serialized_start=290
+  _globals['_SHAREDSUBJECT']._serialized_end=431
+  _globals['_SHARERESPONSE']._serialized_start=433
+  _globals['_SHARERESPONSE']._serialized_end=499
+  _globals['_SHARESERVICE']._serialized_start=502
+  _globals['_SHARESERVICE']._serialized_end=661
 # @@protoc_insertion_point(module_scope)

@@ -20,7 +20,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class PoolRequest(_message.Message):
-    """Carries a report or a total; see spillway.broker.runtime.pool."""
+    """Carries a report or a total; see spillway.broker.runtime.limits.report_tree."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -81,14 +81,14 @@ class ShareRequest(_message.Message):
 
     NODE_ID_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
-    SCOPES_FIELD_NUMBER: _builtins.int
+    SUBJECTS_FIELD_NUMBER: _builtins.int
     ASKED_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Id of the node that calls."""
     number: _builtins.int
     """Grows with every request of the node until it restarts. Older requests are ignored."""
     @_builtins.property
-    def scopes(self) -> _containers.RepeatedCompositeFieldContainer[Global___SharedScope]:
+    def subjects(self) -> _containers.RepeatedCompositeFieldContainer[Global___SharedSubject]:
         """Destinations and tenants that have a limit or a budget, and every closed gate."""
 
     @_builtins.property
@@ -102,30 +102,30 @@ class ShareRequest(_message.Message):
         *,
         node_id: _builtins.str = ...,
         number: _builtins.int = ...,
-        scopes: _abc.Iterable[Global___SharedScope] | None = ...,
+        subjects: _abc.Iterable[Global___SharedSubject] | None = ...,
         asked: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked", b"asked", "node_id", b"node_id", "number", b"number", "scopes", b"scopes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked", b"asked", "node_id", b"node_id", "number", b"number", "subjects", b"subjects"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ShareRequest: _TypeAlias = ShareRequest  # noqa: Y015
 
 @_typing.final
-class SharedScope(_message.Message):
+class SharedSubject(_message.Message):
     """Describes one destination, or one tenant in it, at one node."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    SCOPE_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
     MESSAGE_BYTES_FIELD_NUMBER: _builtins.int
     OLDEST_UNIX_MS_FIELD_NUMBER: _builtins.int
     DEMAND_FIELD_NUMBER: _builtins.int
     PARKED_UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
     OPENED_FIELD_NUMBER: _builtins.int
-    scope: _builtins.bytes
+    subject: _builtins.bytes
     """The destination's name, or destination NUL tenant."""
     message_bytes: _builtins.int
     """Bytes of its messages in the shards that the node leads."""
@@ -146,7 +146,7 @@ class SharedScope(_message.Message):
     def __init__(
         self,
         *,
-        scope: _builtins.bytes = ...,
+        subject: _builtins.bytes = ...,
         message_bytes: _builtins.int = ...,
         oldest_unix_ms: _builtins.int = ...,
         demand: _builtins.float = ...,
@@ -155,11 +155,11 @@ class SharedScope(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["demand", b"demand", "message_bytes", b"message_bytes", "oldest_unix_ms", b"oldest_unix_ms", "opened", b"opened", "parked_until_unix_ms", b"parked_until_unix_ms", "scope", b"scope"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["demand", b"demand", "message_bytes", b"message_bytes", "oldest_unix_ms", b"oldest_unix_ms", "opened", b"opened", "parked_until_unix_ms", b"parked_until_unix_ms", "subject", b"subject"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SharedScope: _TypeAlias = SharedScope  # noqa: Y015
+Global___SharedSubject: _TypeAlias = SharedSubject  # noqa: Y015
 
 @_typing.final
 class ShareResponse(_message.Message):
@@ -167,19 +167,19 @@ class ShareResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    SCOPES_FIELD_NUMBER: _builtins.int
+    SUBJECTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def scopes(self) -> _containers.RepeatedCompositeFieldContainer[Global___SharedScope]:
+    def subjects(self) -> _containers.RepeatedCompositeFieldContainer[Global___SharedSubject]:
         """Those of `asked` that the node has messages of."""
 
     def __init__(
         self,
         *,
-        scopes: _abc.Iterable[Global___SharedScope] | None = ...,
+        subjects: _abc.Iterable[Global___SharedSubject] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["scopes", b"scopes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["subjects", b"subjects"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -22,7 +22,7 @@ from spillway.broker.core.entry import (
     encode_entry,
 )
 from spillway.broker.core.shard import Effects, SettleStatus, Shard
-from spillway.broker.core.subjects import tenant_scope_of
+from spillway.broker.core.subjects import tenant_subject_of
 from spillway.broker.core.view import MemoryView
 
 NOW = 1_700_000_000_000
@@ -112,4 +112,4 @@ class Log:
 
 def dead_key(name: bytes, sequence: int) -> bytes:
     """Returns the key of a dead letter's row."""
-    return rows.DEAD + tenant_scope_of(name) + b"\0" + sequence.to_bytes(8, "big")
+    return rows.DEAD + tenant_subject_of(name) + b"\0" + sequence.to_bytes(8, "big")

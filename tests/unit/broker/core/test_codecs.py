@@ -33,7 +33,7 @@ NAME = st.binary(max_size=20)
 TEXT = st.text(max_size=10)
 PART = st.text(st.characters(min_codepoint=0x20, exclude_categories=["Cs", "Cc"]), max_size=5)
 QUEUES = st.tuples(PART, PART, PART).map(lambda parts: "\0".join(parts).encode())
-SCOPES = QUEUES.map(lambda queue: queue[:queue.rindex(b"\0")]) | PART.map(str.encode)
+SUBJECTS = QUEUES.map(lambda queue: queue[:queue.rindex(b"\0")]) | PART.map(str.encode)
 DEAD_KEYS = NAME.map(rows.DEAD.__add__)
 ROWS = [rows.QueueRow, rows.StatsRow, rows.TenantRow, rows.ProducerRow, rows.CopierRow, rows.GateRow, rows.ClockRow, rows.DeadRow]
 SAMPLES: dict[type, msgspec.Struct] = {
@@ -61,10 +61,10 @@ ENTRIES = st.builds(
     Entry, st.just(VERSION), TIME, st.lists(enqueues(), max_size=3),
     st.lists(st.builds(Settle, UNSIGNED, UNSIGNED, UNSIGNED, st.integers(1, 8), TIME, TEXT), max_size=3),
     st.lists(st.builds(Expire, UNSIGNED, st.integers(0, 2), TIME, TEXT), max_size=3),
-    st.lists(st.builds(GateChange, SCOPES, TIME, COUNT), max_size=3),
+    st.lists(st.builds(GateChange, SUBJECTS, TIME, COUNT), max_size=3),
     st.lists(st.builds(Grant, NAME, UNSIGNED, TIME, st.integers(0, 2)), max_size=3), st.lists(TEXT, min_size=3, max_size=3),
     st.lists(st.builds(Trim, NAME, UNSIGNED, UNSIGNED, st.integers(1, 3), TEXT), max_size=3), st.lists(NAME, max_size=3),
-    st.lists(DEAD_KEYS, max_size=3), st.lists(DEAD_KEYS, max_size=3), st.lists(st.tuples(SCOPES, COUNT), max_size=3))
+    st.lists(DEAD_KEYS, max_size=3), st.lists(DEAD_KEYS, max_size=3), st.lists(st.tuples(SUBJECTS, COUNT), max_size=3))
 
 
 @given(entry=ENTRIES)

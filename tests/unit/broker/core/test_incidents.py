@@ -13,18 +13,18 @@ class Watcher:
     def __init__(self, incidents: Incidents | None = None, now: int = 1_000_000 * MINUTE) -> None:
         self.incidents = incidents or Incidents(AFTER)
         self.start = self.now = now
-        self.told: list[tuple[int, str, str]] = []  # minute, kind, scope
+        self.told: list[tuple[int, str, str]] = []  # minute, kind, subject
         self.ids: list[str] = []
 
     def look(self, *standings: Standing, minutes: int = 1, complete: bool = True, store: bool = True) -> list[Notice]:
         """Looks at these standings once a minute. Returns what is told."""
         notices: list[Notice] = []
         for _ in range(minutes):
-            found = self.incidents.look({one.scope: one for one in standings}, complete, self.now)
+            found = self.incidents.look({one.subject: one for one in standings}, complete, self.now)
             for notice in found:
                 if store:
                     self.incidents.told(notice, self.now)
-                    self.told.append(((self.now - self.start) // MINUTE, notice.kind, notice.scope.decode().replace("\0", "/")))
+                    self.told.append(((self.now - self.start) // MINUTE, notice.kind, notice.subject.decode().replace("\0", "/")))
                     self.ids.append(notice.id)
             notices += found
             self.now += MINUTE

@@ -73,9 +73,9 @@ class Replica:
         self.machine = Machine(durable)
         self.out: list[tuple[str, bytes]] = []
         self.store = JournalStore(disk, "bench", name, lambda: "i")
-        self.journal = self.store.journal(0, bench.harness.limits.tail)
+        self.journal = self.store.journal(0, bench.limits.tail)
         self.group = RaftGroup(0, name, bench.founders if name in bench.founders else [], self.machine, self.journal, bench.timing,
-                               bench.harness.limits, self._send, bench)
+                               bench.limits, self._send, bench)
         self.engine = self.group.engine
         self.engine.deadline = FAR
 

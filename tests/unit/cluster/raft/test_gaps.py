@@ -192,7 +192,7 @@ def _stale_answer(bench: Bench) -> set[bytes]:
 
     bench.kill("A")
     bench.kill("D")
-    bench.harness.nodes["C"] = c
+    bench.nodes["C"] = c
     for x, y in ("BC", "BE", "CE"):
         bench.join(x, y)
     bench.elect("E", "B", "C")
@@ -228,7 +228,7 @@ def _double_vote(bench: Bench) -> int:
     assert votes
     bench.links["B", "A"].extend(votes)
     bench.move("B", "A")
-    return sum(n.engine.state == 2 for n in bench.harness.nodes.values())
+    return sum(n.engine.state == 2 for n in bench.nodes.values())
 
 
 @pytest.mark.interpreted
@@ -256,7 +256,7 @@ def _restarted_voter(bench: Bench) -> bool:
     disk = bench.kill("B").disk
     disk.crash(random.Random(0))
     bench.drive()
-    b = bench.harness.nodes["B"] = Replica(bench, "B", disk)
+    b = bench.nodes["B"] = Replica(bench, "B", disk)
     bench.join("B", "C")
     b.group.deliver("C", {"type": "request_vote", "term": term, "sender_term": term, "last_log_index": 99, "last_log_term": term,
                           "transfer": True})

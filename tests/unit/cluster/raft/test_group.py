@@ -30,9 +30,9 @@ def _restart(bench: Bench, name: str, durable: int = 0) -> Replica:
     disk = bench.kill(name).disk
     disk.crash(random.Random(0))
     bench.drive()
-    node = bench.harness.nodes[name] = Replica(bench, name, disk, durable)
+    node = bench.nodes[name] = Replica(bench, name, disk, durable)
     for other in bench.names:
-        if other != name and other in bench.harness.nodes:
+        if other != name and other in bench.nodes:
             bench.join(name, other)
     return node
 
@@ -57,7 +57,7 @@ def test_a_leader_is_reported_once_its_first_entry_is_applied() -> None:
     assert a.machine.waiting
     bench.settle("A", "B", "C")
     assert a.machine.roles[-1] == (Role.LEADER, 1, "A")
-    assert [n.machine.commands for n in bench.harness.nodes.values()] == [[b"x"]] * 3
+    assert [n.machine.commands for n in bench.nodes.values()] == [[b"x"]] * 3
 
 
 def test_one_entry_takes_one_round_trip() -> None:
@@ -275,7 +275,7 @@ def test_a_lost_log_of_a_single_member_is_refused() -> None:
     """R18, stay out after losing data: a cluster of one that has a state but no log does not start, and says what to do."""
     bench = Bench("A")
     bench["A"].turn()
-    bench.harness.nodes["A"].disk.durable.clear()
+    bench.nodes["A"].disk.durable.clear()
     with pytest.raises(StoreRefused, match="its log is lost: restore both from a backup"):
         _restart(bench, "A", durable=5)
 

@@ -19,7 +19,7 @@ from tests.unit.cluster.raft.bench import FAR, Bench, Replica
 def _wipe(bench: Bench, name: str) -> Replica:
     bench.kill(name)
     bench.drive()
-    node = bench.harness.nodes[name] = Replica(bench, name, SimDisk())
+    node = bench.nodes[name] = Replica(bench, name, SimDisk())
     node.group.recover("second life")
     return node
 

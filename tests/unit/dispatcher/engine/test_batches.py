@@ -10,7 +10,7 @@ import pytest
 from spillway.client import Batch
 from spillway.dispatcher.engine.attempts import AttemptLog
 from spillway.dispatcher.engine.batch import NOT_JSON, Batches
-from spillway.dispatcher.engine.batch_courier import Batching
+from spillway.dispatcher.engine.batch_courier import BatchCourier
 from spillway.dispatcher.engine.courier import Courier
 from spillway.dispatcher.http.batch_response import Unreadable, refusals_in
 from spillway.dispatcher.http.callers import Callers, Shared
@@ -109,7 +109,7 @@ async def test_live_events_go_first_and_do_not_wait_for_the_bulk_in_their_bundle
     monkeypatch.setattr("spillway.dispatcher.engine.batch_courier.SLICE_SECONDS", 3600)
     with connecting() as connections:
         courier = courier_of(connections, settings, live.broker)
-        await Batching(courier, settings).deliver(runs)
+        await BatchCourier(courier, settings).deliver(runs)
     assert seen == [(b'["live",1]', False), (b"[2,4]", True), (b"[3,5]", True), (b"[6]", True)]
     assert (live.broker.left("d"), len(live.broker.settlements), courier.counts.lost) == (0, 3, 0)
 
@@ -129,7 +129,7 @@ async def test_the_bulk_is_given_back_if_a_live_lease_turns_out_to_be_lost_after
     monkeypatch.setattr("spillway.dispatcher.engine.batch_courier.SLICE_SECONDS", 3600)
     with connecting() as connections:
         courier = courier_of(connections, settings, live.broker)
-        delivering = asyncio.create_task(Batching(courier, settings).deliver(runs))
+        delivering = asyncio.create_task(BatchCourier(courier, settings).deliver(runs))
         await asyncio.wait([delivering])
     assert bulk.ended and live.broker.left("d") == 1
 
@@ -146,7 +146,7 @@ async def deliver(monkeypatch, runs, answer, settings=None):
     monkeypatch.setattr("spillway.dispatcher.engine.batch_courier.SLICE_SECONDS", 3600)
     monkeypatch.setattr("spillway.dispatcher.engine.batch_courier.AGAIN_SECONDS", 0)
     with connecting() as connections:
-        await Batching(courier_of(connections, settings, runs[0].broker), settings).deliver(runs)
+        await BatchCourier(courier_of(connections, settings, runs[0].broker), settings).deliver(runs)
     return sent
 
 
@@ -226,7 +226,7 @@ async def test_random_answers_lose_double_and_reorder_nothing(form, monkeypatch)
             (receiver.poison.add if fate < 0.1 else expected[key].append)(number)
 
         with connecting() as connections:
-            batching = Batching(courier := courier_of(connections, settings, broker), settings)
+            batching = BatchCourier(courier := courier_of(connections, settings, broker), settings)
             for _ in range(2000):
                 if ready := [queue for queue in broker.queues.values() if queue.messages]:
                     chosen = chance.sample(ready, chance.randint(1, len(ready)))

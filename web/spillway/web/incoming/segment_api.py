@@ -136,7 +136,7 @@ def _event_type(request: web.Request) -> str:
     return CALLS[request.match_info["call"].removesuffix("/")]
 
 
-def _read(request: web.Request, body: bytes) -> segment_events.Batch:
+def _read(request: web.Request, body: bytes) -> segment_events.SegmentBody:
     return segment_events.read(body, _event_type(request))
 
 

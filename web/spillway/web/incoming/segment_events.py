@@ -23,7 +23,7 @@ _Object = dict[str, msgspec.Raw]
 _FEW = msgspec.Meta(max_length=RECORDS_PER_REQUEST_MAX)
 
 
-class Batch(msgspec.Struct, rename="camel"):
+class SegmentBody(msgspec.Struct, rename="camel"):
     """Is the body of a batch call."""
 
     batch: Annotated[list[_Object], _FEW]
@@ -33,7 +33,7 @@ class Batch(msgspec.Struct, rename="camel"):
     write_key: str | None = None
 
 
-class _OddBatch(Batch):
+class _OddBody(SegmentBody):
     batch: Annotated[list[msgspec.Raw], _FEW]  # type: ignore[assignment]
 
 
@@ -45,13 +45,13 @@ class Records(NamedTuple):
     rejected: dict[int, str]  # by position: why an event has no record
 
 
-_BATCH, _ODD_BATCH, _OBJECT = msgspec.json.Decoder(Batch), msgspec.json.Decoder(_OddBatch), msgspec.json.Decoder(_Object)
+_BATCH, _ODD_BATCH, _OBJECT = msgspec.json.Decoder(SegmentBody), msgspec.json.Decoder(_OddBody), msgspec.json.Decoder(_Object)
 _encode, _string = msgspec.json.Encoder().encode, msgspec.json.Decoder(str).decode
 _NO_OBJECT: _Object = {}  # stands in a batch for any other value
 _NOTHING = (b"", b"null", b'""', b"[]")  # PHP writes an empty object as []
 
 
-def read(body: bytes, event_type: str) -> Batch:
+def read(body: bytes, event_type: str) -> SegmentBody:
     """Reads a batch, or with `event_type` a single event as a batch of one. Raises Refusal."""
     check_marks(body, b"{:", FIELDS_MAX)
     if event_type:
@@ -62,20 +62,20 @@ def read(body: bytes, event_type: str) -> Batch:
         check_marks(body, b",", FIELDS_MAX)
     odd = decoded(mended(body), _ODD_BATCH)
     events = [_NO_OBJECT if (event := _fields(one)) is None else event for one in odd.batch]
-    return Batch(events, odd.context, odd.integrations, odd.sent_at, odd.write_key)
+    return SegmentBody(events, odd.context, odd.integrations, odd.sent_at, odd.write_key)
 
 
-def _single(body: bytes, event_type: str) -> Batch:
+def _single(body: bytes, event_type: str) -> SegmentBody:
     try:
         event = decoded(body, _OBJECT)
     except Refusal:
         event = decoded(mended(body), _OBJECT)
     if not event:
         raise invalid("body", "is empty; send the event as a JSON object")
-    return Batch([event | {"type": msgspec.Raw(_encode(event_type))}], write_key=text_in(event, "writeKey"))
+    return SegmentBody([event | {"type": msgspec.Raw(_encode(event_type))}], write_key=text_in(event, "writeKey"))
 
 
-def records(given: Batch, destination: str, tenant: str, now: datetime) -> Records:
+def records(given: SegmentBody, destination: str, tenant: str, now: datetime) -> Records:
     """Returns a record for each event, in the queue of its user. `now` is in UTC. Raises Refusal."""
     made, size = Records(SendRequest(), [], {}), 0
     add, clock = made.request.records.add, _Clock(now, given.sent_at)

@@ -37,7 +37,7 @@ class Kind(StrEnum):
 class Standing(NamedTuple):
     """How a destination or a tenant (`destination NUL tenant`) fares, in one shard or in several."""
 
-    scope: bytes
+    subject: bytes
     fails: bool = False  # failures have closed its gate, or the first message of a tenant's queue fails
     since_ms: int = 0  # since when it fails, as far as is known
     # Of destinations only:
@@ -48,16 +48,16 @@ class Standing(NamedTuple):
     delivered_ms: int = 0  # when a message was last acknowledged; 0: not lately
 
     def joined(self, other: Standing) -> Standing:
-        """Returns how the scope fares in the shards of both."""
+        """Returns how the subject fares in the shards of both."""
         since = min(filter(None, (self.since_ms, other.since_ms)), default=0)
-        return Standing(self.scope, self.fails or other.fails, since, self.acked + other.acked, self.dead + other.dead,
+        return Standing(self.subject, self.fails or other.fails, since, self.acked + other.acked, self.dead + other.dead,
                         self.dead_lettered + other.dead_lettered, max(self.delivered_ms, other.delivered_ms))
 
 
 class Incident(NamedTuple):
-    """A scope whose deliveries fail, or did a moment ago."""
+    """A subject whose deliveries fail, or did a moment ago."""
 
-    scope: bytes
+    subject: bytes
     since_ms: int
     seen_ms: int  # when deliveries last failed
     due: int  # notices that were due so far
@@ -80,7 +80,7 @@ class Notice(NamedTuple):
     """One event to tell people."""
 
     kind: Kind
-    scope: bytes
+    subject: bytes
     since_ms: int
     step: int  # which of the incident's notices; of dead letters: all that there ever were
     dead: int = 0  # how many of those are new
@@ -88,7 +88,7 @@ class Notice(NamedTuple):
     @property
     def id(self) -> str:
         """The id of this notice, the same on every node."""
-        named = b"\0".join((self.kind.encode(), b"%d" % self.step, self.scope))
+        named = b"\0".join((self.kind.encode(), b"%d" % self.step, self.subject))
         if self.kind is not Kind.DEAD_LETTERED:  # `step` identifies those; each node may notice them at another time
             named = b"%d\0" % self.since_ms + named
         return blake2b(named, digest_size=ID_BYTES).hexdigest()
@@ -112,25 +112,25 @@ class Incidents:
     def restore(self, looks: int, incidents: Iterable[Incident], losses: Iterable[Losses]) -> None:
         """Takes over what another node remembers."""
         self.looks = looks
-        self.incidents = {incident.scope: incident for incident in incidents}
+        self.incidents = {incident.subject: incident for incident in incidents}
         self.losses = {one.destination: one for one in losses}
 
     def look(self, standings: Mapping[bytes, Standing], complete: bool, now: int) -> list[Notice]:
         """Returns what to tell now. `complete` says that the standings are of every shard; without it, no incident ends."""
         failing = self._failing(standings)
         notices = []
-        for scope, since in failing.items():
-            known = self.incidents.get(scope) or Incident(scope, min(since or now, now), now, 0, 0, _acked(standings, scope))
-            due, destination = known.due, _destination(scope)
-            if scope == destination or destination not in failing:
+        for subject, since in failing.items():
+            known = self.incidents.get(subject) or Incident(subject, min(since or now, now), now, 0, 0, _acked(standings, subject))
+            due, destination = known.due, _destination(subject)
+            if subject == destination or destination not in failing:
                 if due > known.told:
-                    notices.append(Notice(Kind.STILL_FAILING if known.told else Kind.FAILING, scope, known.since_ms, due))
+                    notices.append(Notice(Kind.STILL_FAILING if known.told else Kind.FAILING, subject, known.since_ms, due))
                 due = max(due, self._step(now - known.since_ms))
-            self.incidents[scope] = known._replace(seen_ms=now, due=due, acked=_acked(standings, scope) if complete else known.acked,
+            self.incidents[subject] = known._replace(seen_ms=now, due=due, acked=_acked(standings, subject) if complete else known.acked,
                                                    delivered=False)
-        for scope, incident in self.incidents.items():
-            if scope not in failing and scope in standings and standings[scope].delivered_ms >= incident.seen_ms:
-                self.incidents[scope] = incident._replace(delivered=True)
+        for subject, incident in self.incidents.items():
+            if subject not in failing and subject in standings and standings[subject].delivered_ms >= incident.seen_ms:
+                self.incidents[subject] = incident._replace(delivered=True)
         if complete:
             notices += self._over(standings, failing, now)
             notices += self._lost(standings, now)
@@ -141,12 +141,13 @@ class Incidents:
     def told(self, notice: Notice, now: int) -> None:
         """Notes that a notice is stored."""
         if notice.kind is Kind.RECOVERED:
-            self.incidents.pop(notice.scope, None)
+            self.incidents.pop(notice.subject, None)
         elif notice.kind is Kind.DEAD_LETTERED:
-            losses = self.losses.get(notice.scope)
-            self.losses[notice.scope] = Losses(notice.scope, notice.step, now, 0, 1 if losses is None else min(losses.steps + 1, STEPS_MAX))
-        elif (incident := self.incidents.get(notice.scope)) is not None:
-            self.incidents[notice.scope] = incident._replace(told=notice.step)
+            losses = self.losses.get(notice.subject)
+            steps = 1 if losses is None else min(losses.steps + 1, STEPS_MAX)
+            self.losses[notice.subject] = Losses(notice.subject, notice.step, now, 0, steps)
+        elif (incident := self.incidents.get(notice.subject)) is not None:
+            self.incidents[notice.subject] = incident._replace(told=notice.step)
 
     def _step(self, lasted: int) -> int:
         """Returns how many notices are due for an incident that has lasted this many milliseconds."""
@@ -160,13 +161,13 @@ class Incidents:
         """Returns the destinations and tenants that fail, and since when; 0: that is not known."""
         tenants: dict[bytes, list[int]] = {}
         failing: dict[bytes, int] = {}
-        for scope, standing in standings.items():
+        for subject, standing in standings.items():
             if not standing.fails:
                 continue
-            destination, _, tenant = scope.partition(b"\0")
+            destination, _, tenant = subject.partition(b"\0")
             if tenant:
                 tenants.setdefault(destination, []).append(standing.since_ms)
-                failing[scope] = standing.since_ms
+                failing[subject] = standing.since_ms
             else:  # of the destination, or of messages without a tenant
                 failing[destination] = min(filter(None, (standing.since_ms, failing.get(destination, 0))), default=0)
         for destination, since in tenants.items():
@@ -175,51 +176,51 @@ class Incidents:
         return failing
 
     def _over(self, standings: Mapping[bytes, Standing], failing: Mapping[bytes, int], now: int) -> list[Notice]:
-        """Returns the last notices of incidents that have ended, and forgets those that need none. A scope has recovered only if something
-        of its own was delivered since."""
+        """Returns the last notices of incidents that have ended, and forgets those that need none. A subject has recovered only if
+        something of its own was delivered since."""
         notices = []
-        for scope, incident in list(self.incidents.items()):
+        for subject, incident in list(self.incidents.items()):
             calm = now - incident.seen_ms
-            if scope in failing:
+            if subject in failing:
                 continue
-            delivered = _acked(standings, scope) > incident.acked if scope == _destination(scope) else incident.delivered
+            delivered = _acked(standings, subject) > incident.acked if subject == _destination(subject) else incident.delivered
             if not incident.told:
                 if incident.due:  # another node may have told it; nobody should hear of an end without its beginning
-                    notices.append(Notice(Kind.FAILING, scope, incident.since_ms, incident.due))
+                    notices.append(Notice(Kind.FAILING, subject, incident.since_ms, incident.due))
                 else:
-                    del self.incidents[scope]
+                    del self.incidents[subject]
             elif calm >= self._after_ms // CALM and delivered:
-                notices.append(Notice(Kind.RECOVERED, scope, incident.since_ms, 0))
+                notices.append(Notice(Kind.RECOVERED, subject, incident.since_ms, 0))
             elif calm > FORGET_MS:
-                del self.incidents[scope]
+                del self.incidents[subject]
         return notices
 
     def _lost(self, standings: Mapping[bytes, Standing], now: int) -> list[Notice]:
         """Returns notices of the dead letters that came since the last one, one for each destination."""
         notices = []
         losses: dict[bytes, Losses] = {}
-        for scope in nsmallest(LOSSES_MAX, (scope for scope, standing in standings.items() if standing.dead)):
-            standing = standings[scope]
-            known = self.losses.get(scope)
+        for subject in nsmallest(LOSSES_MAX, (subject for subject, standing in standings.items() if standing.dead)):
+            standing = standings[subject]
+            known = self.losses.get(subject)
             if known is None:
-                known = Losses(scope, standing.dead_lettered - (standing.dead if self.looks else 0))  # older ones are no news
+                known = Losses(subject, standing.dead_lettered - (standing.dead if self.looks else 0))  # older ones are no news
             count = standing.dead_lettered - known.told
             if count > 0:
                 pause = min(self._after_ms * AGAIN ** min(known.steps, STEPS_MAX), PAUSE_MS_MAX) if known.steps else 0
                 if not known.new_ms:
                     known = known._replace(new_ms=now, steps=known.steps if now - known.told_ms < pause else 0)
                 if now >= max(known.new_ms + self._after_ms, known.told_ms + pause):
-                    notices.append(Notice(Kind.DEAD_LETTERED, scope, known.new_ms, standing.dead_lettered, count))
-            losses[scope] = known
+                    notices.append(Notice(Kind.DEAD_LETTERED, subject, known.new_ms, standing.dead_lettered, count))
+            losses[subject] = known
         self.losses = losses
         return notices
 
 
-def _destination(scope: bytes) -> bytes:
-    return scope.partition(b"\0")[0]
+def _destination(subject: bytes) -> bytes:
+    return subject.partition(b"\0")[0]
 
 
-def _acked(standings: Mapping[bytes, Standing], scope: bytes) -> int:
-    """Returns how many messages of a scope's destination have been acknowledged."""
-    standing = standings.get(_destination(scope))
+def _acked(standings: Mapping[bytes, Standing], subject: bytes) -> int:
+    """Returns how many messages of a subject's destination have been acknowledged."""
+    standing = standings.get(_destination(subject))
     return standing.acked if standing is not None else 0

@@ -23,23 +23,23 @@ class Deliveries:
         """Adds how many messages of which tenants were acknowledged just now."""
         self._age(now_ms)
         new = self._new
-        for scope, count in acked.items():
-            known = new.get(scope)
+        for subject, count in acked.items():
+            known = new.get(subject)
             if known is not None:
-                new[scope] = (known[0] + count, now_ms)
+                new[subject] = (known[0] + count, now_ms)
             elif len(new) < TENANTS_MAX:
-                new[scope] = (count, now_ms)
+                new[subject] = (count, now_ms)
 
-    def last_ms(self, scope: bytes, now_ms: int) -> int:
+    def last_ms(self, subject: bytes, now_ms: int) -> int:
         """Returns when a message of a tenant was last acknowledged, in ms since 1970; 0: not lately."""
         self._age(now_ms)
-        _, last_ms = self._new.get(scope) or self._old.get(scope, (0, 0))
+        _, last_ms = self._new.get(subject) or self._old.get(subject, (0, 0))
         return last_ms
 
-    def per_second(self, scope: bytes, now_ms: int) -> float:
+    def per_second(self, subject: bytes, now_ms: int) -> float:
         """Returns how many messages of a tenant were acknowledged per second, over about the last half minute."""
         self._age(now_ms)
-        count = sum(generation.get(scope, (0, 0))[0] for generation in (self._old, self._new))
+        count = sum(generation.get(subject, (0, 0))[0] for generation in (self._old, self._new))
         return count * 1000 / max(1000, now_ms - self._old_ms)
 
     def _age(self, now_ms: int) -> None:

@@ -6,7 +6,7 @@ bounded. After a restart of all replicas they are forgotten until something fail
 from __future__ import annotations
 
 import msgspec
-from spillway.broker.core.subjects import destination_of, tenant_scope_of
+from spillway.broker.core.subjects import destination_of, tenant_subject_of
 
 REASON_CHARACTERS_MAX = 256  # longer reasons are cut
 DESTINATIONS_MAX, TENANTS_MAX, QUEUES_MAX = 16_384, 1024, 1024  # that a shard remembers; what failed longest ago is forgotten first
@@ -22,7 +22,7 @@ class Failure(msgspec.Struct, frozen=True, order=True, gc=False):
 
 
 class Failures:
-    """The last failures of a shard, by scope: `destination`, `destination NUL tenant`, or a queue's name."""
+    """The last failures of a shard, by subject: `destination`, `destination NUL tenant`, or a queue's name."""
 
     __slots__ = ("_known",)
 
@@ -39,13 +39,13 @@ class Failures:
         before = self.of(queue)
         since = before.since_ms if before is not None and attempts > 1 else now
         failure = Failure(now, outcome, reason[:REASON_CHARACTERS_MAX], since)
-        for (most, known), scope in zip(self._known, (destination_of(queue), tenant_scope_of(queue), queue), strict=True):
-            known.pop(scope, None)  # so that the latest failure is the last entry
-            known[scope] = failure
+        for (most, known), subject in zip(self._known, (destination_of(queue), tenant_subject_of(queue), queue), strict=True):
+            known.pop(subject, None)  # so that the latest failure is the last entry
+            known[subject] = failure
             if len(known) > most:
                 del known[next(iter(known))]
 
-    def of(self, scope: bytes) -> Failure | None:
-        """Returns the last failure of a scope, None if none is known."""
-        _, known = self._known[scope.count(b"\0")]
-        return known.get(scope)
+    def of(self, subject: bytes) -> Failure | None:
+        """Returns the last failure of a subject, None if none is known."""
+        _, known = self._known[subject.count(b"\0")]
+        return known.get(subject)

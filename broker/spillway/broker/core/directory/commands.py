@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 from spillway.broker.core.access import Token
-from spillway.broker.core.bounds import Count, Name, Time, check_scope
+from spillway.broker.core.bounds import Count, Name, Time, check_subject
 from spillway.broker.core.directory.records import Destination, DestinationV1, DestinationV2, Home, Member, Record, Route, RouteV1
 from spillway.broker.core.errors import RUN_NEWER, CorruptEntry
 
@@ -84,7 +84,7 @@ class DropRoute(Proposed, tag=4):
 class SetHold(Proposed, tag=5):
     """Pauses, parks or opens an operator's gate. `pause` and `park_until` change nothing if they are None."""
 
-    scope: bytes
+    subject: bytes
     pause: str | None = None  # why
     paused: bool = False  # with `pause`: whether the gate is paused from now on
     park_until: Time | None = None  # 0 ends the parking
@@ -191,7 +191,7 @@ def decode_commands(entry: bytes) -> list[Command]:
         raise CorruptEntry(f"a meta entry of {len(entry)} bytes does not decode: {e}{_newer(entry)}") from e
     for c in commands:
         if isinstance(c, SetHold):
-            check_scope(c.scope)
+            check_subject(c.subject)
     return commands
 
 

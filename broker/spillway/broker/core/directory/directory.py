@@ -124,7 +124,7 @@ class Directory:
             case Route():
                 self.routes[record.source] = record
             case Hold():
-                self.holds[record.scope] = record
+                self.holds[record.subject] = record
             case Member():
                 self.members[record.node_id] = record
             case Home():
@@ -204,8 +204,8 @@ class Directory:
         del self.destinations[c.name]
         self._names = []
         name = c.name.encode()
-        for hold in [hold for scope, hold in self.holds.items() if scope.partition(b"\0")[0] == name]:
-            del self.holds[hold.scope]
+        for hold in [hold for subject, hold in self.holds.items() if subject.partition(b"\0")[0] == name]:
+            del self.holds[hold.subject]
             rows.delete(hold)
         rows.delete(old)
 
@@ -282,20 +282,20 @@ class Directory:
     # Operators' gates and tokens
 
     def _set_hold(self, c: SetHold, change: Change, rows: _Rows) -> None:
-        known = self.holds.get(c.scope)
-        hold = known or Hold(c.scope, None, 0)
+        known = self.holds.get(c.subject)
+        hold = known or Hold(c.subject, None, 0)
         if c.pause is not None:
             hold = replace(hold, paused=c.pause if c.paused else None)
         if c.park_until is not None:
             hold = replace(hold, parked_until=c.park_until, parked_why=c.park_why)
 
         if hold.paused is None and not hold.parked_until:
-            self.holds.pop(c.scope, None)
+            self.holds.pop(c.subject, None)
             rows.delete(hold)
         elif known is None and len(self.holds) >= HOLDS_MAX:
             change.outcome = FULL
         else:
-            change.record = self.holds[c.scope] = hold
+            change.record = self.holds[c.subject] = hold
             rows.put(hold)
 
     def _put_token(self, c: PutToken, index: int, change: Change, rows: _Rows) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import msgspec
 from spillway.broker.core.access import Token
-from spillway.broker.core.bounds import Count, Name, Number, Time, check_scope, version_of
+from spillway.broker.core.bounds import Count, Name, Number, Time, check_subject, version_of
 from spillway.broker.core.errors import RUN_NEWER, CorruptEntry
 from spillway.broker.core.policy import Nack, Policy, as_stored
 
@@ -149,7 +149,7 @@ class Route(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
 class Hold(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag=1):
     """A gate that an operator closed. It may be paused and parked at once."""
 
-    scope: bytes  # destination, or destination NUL tenant
+    subject: bytes  # destination, or destination NUL tenant
     paused: str | None  # why; None: not paused
     parked_until: Time  # ms since 1970; 0: not parked
     parked_why: str = ""
@@ -219,7 +219,7 @@ def key_of(record: Record) -> bytes:
         case Route():
             return _ROUTE + record.source.encode()
         case Hold():
-            return _HOLD + record.scope
+            return _HOLD + record.subject
         case Member():
             return _MEMBER + record.node_id.encode()
         case Home():
@@ -248,7 +248,7 @@ def decode_record(key: bytes, value: bytes) -> Record:
             raise ValueError("it is of a kind that this version does not know")
         record = decode(value)
         if isinstance(record, Hold):
-            check_scope(record.scope)
+            check_subject(record.subject)
         return record.current() if isinstance(record, RouteV1) else record
     except (msgspec.DecodeError, UnicodeDecodeError, ValueError) as e:
         raise CorruptEntry(f"the row {key!r} of the directory does not decode: {e}{_newer(key, value)}") from e

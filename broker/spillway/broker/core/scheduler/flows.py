@@ -9,7 +9,7 @@ from spillway.broker.core.gates import FOR_EVER, OPEN
 from spillway.broker.core.policy import UNLIMITED, Adaptive, Limit, Policy, TenantPolicy, tenant_limit
 from spillway.broker.core.scheduler.limits import Bucket, Congestion, lower, slots
 from spillway.broker.core.scheduler.names import NameQueue
-from spillway.broker.core.tenant_settings import UNIFORM, UNSET, Settings, SettingsSource, Tenancy
+from spillway.broker.core.tenant_settings import UNIFORM, UNSET, SettingsSource, Tenancy, TenantSettings
 from spillway.contract.http.concurrency import Concurrency, Round
 from spillway.contract.patterns import fits
 
@@ -84,7 +84,7 @@ class Tenant(FlowAccount):
         self.failing_until = 0  # not 0: it is one of the failing tenants, until a success after this ms
         self.probes = 0  # how many it has sent
         self.ticket = False  # it has waited for its next background lease
-        self.settings: Settings = UNSET
+        self.settings: TenantSettings = UNSET
         self.waits_until = 0  # ms until which its batch may fill; FOR_EVER while its settings are unknown or stop it
         if destination.special or hold:
             self.follow(now_ms)

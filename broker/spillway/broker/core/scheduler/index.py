@@ -49,7 +49,7 @@ class Index:
 
     def __init__(self, policy_of: Callable[[bytes], Policy] = lambda name: _PLAIN) -> None:
         self._policy_of = policy_of  # returns a destination's policy by its name
-        self._holds: dict[bytes, int] = {}  # operators' gates: scope -> closed until
+        self._holds: dict[bytes, int] = {}  # operators' gates: subject -> closed until
         self._limit_fractions: dict[bytes, tuple[float, TenantFractions]] = {}  # destination -> this node's parts of limits, if not 1
         self._sleepers: list[tuple[int, int, Destination | Tenant]] = []  # (due ms, order, who)
         self.destinations: dict[bytes, Destination] = {}
@@ -221,15 +221,15 @@ class Index:
             self._unblock(tenant)
         self._unblock(destination)
 
-    def known_tenant(self, scope: bytes) -> Tenant | None:
+    def known_tenant(self, subject: bytes) -> Tenant | None:
         """Returns the tenant `destination NUL tenant` if it has work, or had some lately."""
-        name, _, tenant_name = scope.partition(b"\0")
+        name, _, tenant_name = subject.partition(b"\0")
         destination = self.destinations.get(name)
         return None if destination is None else destination.tenants.get(tenant_name)
 
-    def settings_changed(self, scope: bytes) -> None:
+    def settings_changed(self, subject: bytes) -> None:
         """Applies a tenant's new settings."""
-        tenant = self.known_tenant(scope)
+        tenant = self.known_tenant(subject)
         if tenant is not None:
             before = tenant.weight
             tenant.follow(self._now_ms)
@@ -266,14 +266,14 @@ class Index:
         if who.blocked:
             self._unblock(who)
 
-    def hold(self, scope: bytes, until_ms: int) -> None:
+    def hold(self, subject: bytes, until_ms: int) -> None:
         """Closes the operators' gate of a destination (`name`) or tenant (`name NUL tenant`) until a time. FOR_EVER closes it until it is
         opened, 0 opens it. The gate of `set_gate` is another one."""
         if until_ms:
-            self._holds[scope] = until_ms
-        elif self._holds.pop(scope, 0) == 0:
+            self._holds[subject] = until_ms
+        elif self._holds.pop(subject, 0) == 0:
             return
-        name, separator, tenant_name = scope.partition(b"\0")
+        name, separator, tenant_name = subject.partition(b"\0")
         destination = self.destinations.get(name)
         if destination is None:
             return
@@ -368,9 +368,9 @@ class Index:
 
     # Gates
 
-    def set_gate(self, scope: bytes, state: int) -> None:
+    def set_gate(self, subject: bytes, state: int) -> None:
         """Opens, half-opens or closes the gate of a destination (`name`) or tenant (`name NUL tenant`)."""
-        name, separator, tenant_name = scope.partition(b"\0")
+        name, separator, tenant_name = subject.partition(b"\0")
         destination = self._destination(name)
         if separator:
             tenant = self._tenant(destination, tenant_name)
@@ -406,9 +406,9 @@ class Index:
                 return True
         return False
 
-    def gate(self, scope: bytes) -> int:
+    def gate(self, subject: bytes) -> int:
         """Returns the state of a gate."""
-        name, separator, tenant_name = scope.partition(b"\0")
+        name, separator, tenant_name = subject.partition(b"\0")
         destination = self.destinations.get(name)
         if destination is None:
             return OPEN
@@ -468,21 +468,21 @@ class Index:
             return 0
         return destination.congestion.slots(destination.limit_fraction)
 
-    def has_ready(self, scope: bytes) -> bool:
+    def has_ready(self, subject: bytes) -> bool:
         """Returns whether a destination or a tenant has queues that could be leased but for gates and limits."""
-        if b"\0" not in scope:
-            return scope in self.destinations and self.destinations[scope].ready > 0
-        tenant = self.known_tenant(scope)
+        if b"\0" not in subject:
+            return subject in self.destinations and self.destinations[subject].ready > 0
+        tenant = self.known_tenant(subject)
         return tenant is not None and bool(tenant.ready)
 
     def consumers(self, destination: Destination) -> int:
         """Returns how many consumers lease from a destination."""
         return sum(len(s.consumers) for s in destination.subscriptions if not s.on_demand) + self.listeners(destination.name)
 
-    def waiting(self, scope: bytes) -> Waiting:
+    def waiting(self, subject: bytes) -> Waiting:
         """Returns what a destination (`name`) or a tenant (`name NUL tenant`) waits for."""
-        name, separator, tenant_name = scope.partition(b"\0")
-        hold = self._holds.get(scope, 0)
+        name, separator, tenant_name = subject.partition(b"\0")
+        hold = self._holds.get(subject, 0)
         if 0 < hold <= self._now_ms:
             hold = 0
         destination = self.destinations.get(name)
@@ -534,7 +534,7 @@ class Index:
         for destination in list(self.destinations.values()):
             if self._is_over(destination, now) and not _lingers(destination, guests, now):
                 self._forget(destination)
-        self._holds = {scope: until for scope, until in self._holds.items() if until == FOR_EVER or until > now}
+        self._holds = {subject: until for subject, until in self._holds.items() if until == FOR_EVER or until > now}
         self._sleepers = [(due, order, who) for due, order, who in self._sleepers if who.asleep_until == due]
         heapify(self._sleepers)
 

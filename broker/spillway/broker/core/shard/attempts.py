@@ -4,7 +4,7 @@ from __future__ import annotations
 from itertools import islice
 
 from spillway.broker.core import rows
-from spillway.broker.core.bounds import check_scope
+from spillway.broker.core.bounds import check_subject
 from spillway.broker.core.entry import Attempted
 from spillway.broker.core.shard.overlay import Overlay
 from spillway.contract.limits import ATTEMPTS_KEPT
@@ -22,15 +22,15 @@ class Attempts:
 
     def add(self, new: Attempted, now: int) -> None:
         """Adds attempts, and forgets the oldest ones."""
-        check_scope(new.scope)
-        succeeded, failed = self.of(new.scope, now)
+        check_subject(new.subject)
+        succeeded, failed = self.of(new.subject, now)
         self._created += not succeeded and not failed
-        self._rows.put(rows.ATTEMPTS + new.scope, rows.encode_row(rows.AttemptsRow(
+        self._rows.put(rows.ATTEMPTS + new.subject, rows.encode_row(rows.AttemptsRow(
             rows.VERSION, now, (succeeded + new.succeeded)[-ATTEMPTS_KEPT:], (failed + new.failed)[-ATTEMPTS_KEPT:])))
 
-    def of(self, scope: bytes, now: int) -> tuple[list[bytes], list[bytes]]:
+    def of(self, subject: bytes, now: int) -> tuple[list[bytes], list[bytes]]:
         """Returns a tenant's attempts that succeeded, and those that failed."""
-        value = self._rows.get(rows.ATTEMPTS + scope)
+        value = self._rows.get(rows.ATTEMPTS + subject)
         if value and (row := rows.decode_row(rows.AttemptsRow, value)).at_ms + KEPT_MS > now:
             return row.succeeded, row.failed
         return [], []

@@ -10,7 +10,7 @@ from spillway.broker.core.queue import Queue
 from spillway.broker.core.shard.effects import Effects
 from spillway.broker.core.shard.queues import Queues
 from spillway.broker.core.shard.usage import Usage
-from spillway.broker.core.subjects import destination_of, tenant_scope_of
+from spillway.broker.core.subjects import destination_of, tenant_subject_of
 from spillway.broker.core.view import Checkpoint, View
 
 
@@ -57,7 +57,7 @@ class DeadLetters:
         messages = queue.front[:count]
         counters = queue.counters
         if fate == DEAD:
-            prefix = rows.DEAD + tenant_scope_of(queue.key) + b"\0"
+            prefix = rows.DEAD + tenant_subject_of(queue.key) + b"\0"
             for message in messages:
                 key = prefix + message.sequence.to_bytes(8, "big")
                 self._new[key] = rows.encode_row(rows.DeadRow(

@@ -32,7 +32,7 @@ class Effects:
         self.delayed: list[tuple[int, bytes]] = []  # (ms since 1970, queue): ready then
         self.granted: list[Queue | None] = []  # per Grant: the queue, freshly leased; None if refused
         self.released: list[tuple[int, bytes, int]] = []  # (token, queue, outcome) of leases that ended
-        self.gates: list[tuple[bytes, int, int]] = []  # (scope, until, step) that changed
+        self.gates: list[tuple[bytes, int, int]] = []  # (subject, until, step) that changed
         self.duplicates: dict[int, int] = {}  # sequence that a record would have had -> that of the one with its dedup id
         self.trimmed: list[bool] = []  # per Trim: whether it was done
         self.heads: list[bool] = []  # per Head: whether it was done; not while the queue is leased, or once its head is another

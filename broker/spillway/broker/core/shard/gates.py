@@ -2,13 +2,13 @@
 from __future__ import annotations
 
 from spillway.broker.core import rows
-from spillway.broker.core.bounds import check_scope
+from spillway.broker.core.bounds import check_subject
 from spillway.broker.core.shard.effects import Effects
 from spillway.broker.core.view import Checkpoint, View
 
 
 class Gates(dict[bytes, tuple[int, int]]):
-    """Closed gates: scope -> (until when in ms since 1970, how many times in a row it closed)."""
+    """Closed gates: subject -> (until when in ms since 1970, how many times in a row it closed)."""
 
     def load(self, view: View) -> None:
         """Takes the gates from their rows."""
@@ -16,33 +16,33 @@ class Gates(dict[bytes, tuple[int, int]]):
         self._changed: set[bytes] = set()
         for key, value in view.scan(rows.GATE, rows.prefix_end(rows.GATE)):
             gate = rows.decode_row(rows.GateRow, value)
-            check_scope(key[1:])
+            check_subject(key[1:])
             self[key[1:]] = (gate.until, gate.step)
 
     def save(self, checkpoint: Checkpoint) -> None:
         """Adds the rows that changed."""
-        for scope in sorted(self._changed):
-            gate = self.get(scope)
+        for subject in sorted(self._changed):
+            gate = self.get(subject)
             if gate is None:
-                checkpoint.deletes.append(rows.GATE + scope)
+                checkpoint.deletes.append(rows.GATE + subject)
             else:
-                checkpoint.puts.append((rows.GATE + scope, rows.encode_row(rows.GateRow(rows.VERSION, *gate))))
+                checkpoint.puts.append((rows.GATE + subject, rows.encode_row(rows.GateRow(rows.VERSION, *gate))))
         self._changed.clear()
 
-    def close(self, scope: bytes, until: int, effects: Effects) -> None:
+    def close(self, subject: bytes, until: int, effects: Effects) -> None:
         """Closes a gate after a failure. Leases that were out when it closed may report the same trouble: only the first of them
         counts as a step of the doubling."""
-        known, step = self.get(scope, (0, 0))
+        known, step = self.get(subject, (0, 0))
         if known > effects.now_ms:
-            self.change(scope, max(known, until), step, effects)
+            self.change(subject, max(known, until), step, effects)
         else:
-            self.change(scope, until, step + 1, effects)
+            self.change(subject, until, step + 1, effects)
 
-    def change(self, scope: bytes, until: int, step: int, effects: Effects) -> None:
+    def change(self, subject: bytes, until: int, step: int, effects: Effects) -> None:
         """Closes a gate until a moment, or opens it with 0."""
         if until:
-            self[scope] = (until, step)
+            self[subject] = (until, step)
         else:
-            self.pop(scope, None)
-        self._changed.add(scope)
-        effects.gates.append((scope, until, step))
+            self.pop(subject, None)
+        self._changed.add(subject)
+        effects.gates.append((subject, until, step))

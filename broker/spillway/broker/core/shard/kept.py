@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from spillway.broker.core import rows
-from spillway.broker.core.bounds import check_queue, check_scope
+from spillway.broker.core.bounds import check_queue, check_subject
 from spillway.broker.core.entry import Keep
 from spillway.broker.core.message import Message
 from spillway.broker.core.queue import Queue
@@ -42,7 +42,7 @@ class Kept:
         self._spans = {key[1:]: rows.decode_row(rows.KeptSpanRow, value) for key, value in self._rows.scan(rows.KEPT_SPAN)}
         self._shares.load()
         for destination in self.destinations():
-            check_scope(destination)
+            check_subject(destination)
 
     def destinations(self) -> list[bytes]:
         """Returns the destinations that have something here."""
@@ -57,7 +57,7 @@ class Kept:
 
     def add(self, queue: Queue, messages: list[Message], now: int) -> None:
         """Keeps messages of a queue."""
-        destination, scope = queue.counters.name, queue.tenant.scope
+        destination, subject = queue.counters.name, queue.tenant.subject
         span = self._spans.get(destination)
         if span is None and not self._shared:
             span = self._spans[destination] = rows.KeptSpanRow(rows.VERSION, 0, 0, 0, now)
@@ -66,12 +66,12 @@ class Kept:
         for message in messages:
             if message.body.endswith(REPLAYED):  # copies would push the originals out
                 continue
-            key = rows.numbered_key(rows.KEPT, scope, message.sequence)
+            key = rows.numbered_key(rows.KEPT, subject, message.sequence)
             value = rows.encode_row(rows.KeptRow(rows.VERSION, queue.key, message.enqueue_ms, message.body))
             order = rows.KeptOrderRow(rows.VERSION, key[1:], 2 * len(key) + len(value), now)
             self._rows.put(key, value)
             if span is None:
-                self._shares.add(destination, scope, order)
+                self._shares.add(destination, subject, order)
             else:
                 self._rows.put(rows.numbered_key(rows.KEPT_ORDER, destination, span.end), rows.encode_row(order))
                 span.end += 1
@@ -127,17 +127,17 @@ class Kept:
             return span is not None or self._shares.needs_trim(keep, now)
         return span is not None and _exceeds(keep, span, now)
 
-    def dropped_ms(self, scope: bytes) -> int:
+    def dropped_ms(self, subject: bytes) -> int:
         """Returns the time up to which delivered messages of a destination or tenant may have been dropped to make room, or 0."""
-        destination = destination_of(scope + b"\0")
+        destination = destination_of(subject + b"\0")
         if destination in self._shares.totals:
-            return self._shares.dropped_ms(destination, scope)
+            return self._shares.dropped_ms(destination, subject)
         span = self._spans.get(destination)
         return span.oldest_ms if span is not None and span.first else 0
 
-    def after(self, scope: bytes, key: bytes) -> Iterator[tuple[bytes, rows.KeptRow]]:
+    def after(self, subject: bytes, key: bytes) -> Iterator[tuple[bytes, rows.KeptRow]]:
         """Yields the messages of a destination or tenant with the keys of their rows, from after `key` on."""
-        for found, value in self._rows.scan(rows.KEPT + scope + b"\0", key):
+        for found, value in self._rows.scan(rows.KEPT + subject + b"\0", key):
             row = rows.decode_row(rows.KeptRow, value)
             check_queue(row.queue)
             yield found, row

@@ -21,10 +21,10 @@ _THERE = b"\1"  # the value of an index's row
 class _Tenant:
     """Holds a tenant's row while an entry changes it, and the keys that it has in the indexes."""
 
-    __slots__ = ("indexed", "row", "scope")
+    __slots__ = ("indexed", "row", "subject")
 
-    def __init__(self, scope: bytes, row: KeptTenantRow) -> None:
-        self.scope = scope
+    def __init__(self, subject: bytes, row: KeptTenantRow) -> None:
+        self.subject = subject
         self.row = row
         self.indexed = self.keys()
 
@@ -33,7 +33,7 @@ class _Tenant:
         row = self.row
         if row.first >= row.end:
             return []
-        destination, _, name = self.scope.partition(b"\0")
+        destination, _, name = self.subject.partition(b"\0")
         return [b"%b%b\0%c%b" % (rows.KEPT_BY_SIZE, destination, 255 - _class_of(row.size), name),
                 rows.numbered_key(rows.KEPT_BY_AGE, destination, row.oldest_ms) + name]
 
@@ -54,18 +54,18 @@ class Shares:
         """Adds a destination whose messages up to a time may be gone already."""
         self.totals[destination] = KeptSharesRow(rows.VERSION, 0, dropped_ms, dropped_ms, dropped_ms)
 
-    def add(self, destination: bytes, scope: bytes, order: KeptOrderRow) -> None:
+    def add(self, destination: bytes, subject: bytes, order: KeptOrderRow) -> None:
         """Appends a message to its tenant's list."""
         total = self.totals.get(destination)
         if total is None:
             total = self.totals[destination] = KeptSharesRow(rows.VERSION, 0, order.delivered_ms, 0, 0)
-        tenant = self._growing.get(scope)
+        tenant = self._growing.get(subject)
         if tenant is None:
-            row = self._row_of(scope) or KeptTenantRow(rows.VERSION, 0, 0, 0, order.delivered_ms, total.emptied_ms)
-            tenant = self._growing[scope] = _Tenant(scope, row)
+            row = self._row_of(subject) or KeptTenantRow(rows.VERSION, 0, 0, 0, order.delivered_ms, total.emptied_ms)
+            tenant = self._growing[subject] = _Tenant(subject, row)
             total.oldest_ms = min(total.oldest_ms, row.oldest_ms)
 
-        self._rows.put(rows.numbered_key(rows.KEPT_TENANT_ORDER, scope, tenant.row.end), rows.encode_row(order))
+        self._rows.put(rows.numbered_key(rows.KEPT_TENANT_ORDER, subject, tenant.row.end), rows.encode_row(order))
         tenant.row.end += 1
         tenant.row.size += order.size
         total.size += order.size
@@ -140,19 +140,19 @@ class Shares:
             raise CorruptEntry(f"there are kept messages, but no rows {prefix!r}")
         return page
 
-    def _row_of(self, scope: bytes) -> KeptTenantRow | None:
-        value = self._rows.get(rows.KEPT_TENANT + scope)
+    def _row_of(self, subject: bytes) -> KeptTenantRow | None:
+        value = self._rows.get(rows.KEPT_TENANT + subject)
         return rows.decode_row(KeptTenantRow, value) if value else None
 
     def _tenant(self, destination: bytes, name: bytes) -> _Tenant:
-        scope = destination + b"\0" + name
-        return _Tenant(scope, rows.decode_row(KeptTenantRow, self._rows.get(rows.KEPT_TENANT + scope)))
+        subject = destination + b"\0" + name
+        return _Tenant(subject, rows.decode_row(KeptTenantRow, self._rows.get(rows.KEPT_TENANT + subject)))
 
     def _oldest(self, tenant: _Tenant) -> KeptOrderRow:
-        return rows.decode_row(KeptOrderRow, self._rows.get(rows.numbered_key(rows.KEPT_TENANT_ORDER, tenant.scope, tenant.row.first)))
+        return rows.decode_row(KeptOrderRow, self._rows.get(rows.numbered_key(rows.KEPT_TENANT_ORDER, tenant.subject, tenant.row.first)))
 
     def _drop(self, tenant: _Tenant, total: KeptSharesRow, oldest: KeptOrderRow) -> None:
-        self._rows.put(rows.numbered_key(rows.KEPT_TENANT_ORDER, tenant.scope, tenant.row.first), b"")
+        self._rows.put(rows.numbered_key(rows.KEPT_TENANT_ORDER, tenant.subject, tenant.row.first), b"")
         self._rows.put(rows.KEPT + oldest.key, b"")
         tenant.row.first += 1
         tenant.row.size -= oldest.size
@@ -160,7 +160,7 @@ class Shares:
 
     def _save(self, tenant: _Tenant) -> None:
         keys = tenant.keys()
-        self._rows.put(rows.KEPT_TENANT + tenant.scope, rows.encode_row(tenant.row) if keys else b"")
+        self._rows.put(rows.KEPT_TENANT + tenant.subject, rows.encode_row(tenant.row) if keys else b"")
         for key in tenant.indexed:
             if key not in keys:
                 self._indexes.put(key, b"")
@@ -176,12 +176,12 @@ class Shares:
         return total is not None and (
             total.size > keep.bytes_max or (total.oldest_ms if total.size else total.dropped_ms) + keep.age_ms <= now)
 
-    def dropped_ms(self, destination: bytes, scope: bytes) -> int:
+    def dropped_ms(self, destination: bytes, subject: bytes) -> int:
         """See Kept."""
         total = self.totals[destination]
-        if scope == destination:
+        if subject == destination:
             return total.dropped_ms
-        row = self._row_of(scope)
+        row = self._row_of(subject)
         return total.emptied_ms if row is None else row.dropped_ms
 
 

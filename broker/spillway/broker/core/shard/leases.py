@@ -119,8 +119,8 @@ class Leases:
         counters = queue.counters
         counters.acked += count
         counters.acked_ms = effects.now_ms
-        scope = queue.tenant.scope
-        effects.acked[scope] = effects.acked.get(scope, 0) + count
+        subject = queue.tenant.subject
+        effects.acked[subject] = effects.acked.get(subject, 0) + count
         counters.leased -= count
         queue.lease_acked += count
         if counters.meter is not None:

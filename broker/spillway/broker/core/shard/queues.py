@@ -94,11 +94,11 @@ class Queues:
     def _make(self, name: bytes) -> Queue:
         """Adds a queue without messages. Raises CorruptEntry if no queue can have this name."""
         usage = self._usage
-        scope = name[:name.rfind(b"\0")]
-        tenant = usage.tenants.get(scope)
+        subject = name[:name.rfind(b"\0")]
+        tenant = usage.tenants.get(subject)
         if tenant is None or len(name) > QUEUE_BYTES_MAX or not name.isascii():  # else it is a valid name
             check_queue(name)
-            tenant = usage.of_tenant(scope)
+            tenant = usage.of_tenant(subject)
         counters = tenant.counters
         if not counters.dirty:
             usage.touch(counters)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import zlib
 
 from spillway.broker.core import rows
-from spillway.broker.core.bounds import check_scope
+from spillway.broker.core.bounds import check_subject
 from spillway.broker.core.diagnosis.last_failures import Failures
 from spillway.broker.core.entry import VERSION_OF_SHARES, Entry, HeadsEntry, Notes
 from spillway.broker.core.errors import CorruptEntry
@@ -111,8 +111,8 @@ class Shard:
         for expire in entry.expires:
             self._leases.expire(expire, effects)
         for gate in entry.gates:
-            check_scope(gate.scope)
-            self.gates.change(gate.scope, gate.until_ms, gate.step, effects)
+            check_subject(gate.subject)
+            self.gates.change(gate.subject, gate.until_ms, gate.step, effects)
 
         for trim in entry.trims:
             effects.trimmed.append(self._chores.trim(trim, effects))
@@ -127,7 +127,7 @@ class Shard:
             rows.check_dead(key)
             self._dead_letters.purge(key)
         for name, copies in entry.overflows:
-            check_scope(name)
+            check_subject(name)
             self._usage.of(name).overflowed += copies
         if notes is not None:
             self._note(index, notes)
@@ -138,7 +138,7 @@ class Shard:
 
     def _note(self, index: int, notes: Notes) -> None:
         for put in notes.settings:
-            self.settings.put(index, put.scope, put.row)
+            self.settings.put(index, put.subject, put.row)
         for attempted in notes.attempts:
             self.attempts.add(attempted, self.now_ms)
         for keep in notes.keeps:

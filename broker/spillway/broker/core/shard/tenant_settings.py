@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import Iterator
 
 from spillway.broker.core import rows
-from spillway.broker.core.bounds import check_scope
+from spillway.broker.core.bounds import check_subject
 from spillway.broker.core.shard.overlay import Overlay
 from spillway.broker.core.view import View
 
@@ -22,28 +22,28 @@ class StoredSettings:
         """Starts with what is in the store."""
         self.revision = rows.sequence_of(view.get(rows.SETTINGS_REVISION) or b"")
         """Index of the last entry that changed settings."""
-        self._recent: deque[tuple[int, bytes]] = deque()  # (revision, scope)
+        self._recent: deque[tuple[int, bytes]] = deque()  # (revision, subject)
         self._complete_after = self.revision
 
-    def put(self, index: int, scope: bytes, row: bytes) -> None:
+    def put(self, index: int, subject: bytes, row: bytes) -> None:
         """Replaces a tenant's settings. An empty row removes them. Raises CorruptEntry."""
-        check_scope(scope)
+        check_subject(subject)
         rows.decode_settings(row)
-        self._rows.put(rows.SETTINGS + scope, row)
+        self._rows.put(rows.SETTINGS + subject, row)
         self._rows.put(rows.SETTINGS_REVISION, index.to_bytes(8, "big"))
         self.revision = index
 
-        self._recent.append((index, scope))
+        self._recent.append((index, subject))
         if len(self._recent) > RECENT_MAX:
             self._complete_after, _ = self._recent.popleft()
 
-    def get(self, scope: bytes) -> bytes:
+    def get(self, subject: bytes) -> bytes:
         """Returns a tenant's row, which is empty if it has no settings."""
-        return self._rows.get(rows.SETTINGS + scope)
+        return self._rows.get(rows.SETTINGS + subject)
 
-    def after(self, destination: bytes, scope: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yields (scope, row) for the tenants of a destination that come after `scope`."""
-        return ((key[1:], row) for key, row in self._rows.scan(rows.SETTINGS + destination + b"\0", rows.SETTINGS + scope))
+    def after(self, destination: bytes, subject: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yields (subject, row) for the tenants of a destination that come after `subject`."""
+        return ((key[1:], row) for key, row in self._rows.scan(rows.SETTINGS + destination + b"\0", rows.SETTINGS + subject))
 
     def changed_since(self, revision: int) -> list[bytes] | None:
         """Returns the tenants that changed after a revision, or None if that is not known."""
@@ -51,4 +51,4 @@ class StoredSettings:
             return []
         if not self._complete_after <= revision < self.revision:
             return None
-        return [scope for index, scope in self._recent if index > revision]
+        return [subject for index, subject in self._recent if index > revision]

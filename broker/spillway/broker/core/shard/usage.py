@@ -5,7 +5,7 @@ import heapq
 from collections.abc import Iterable
 
 from spillway.broker.core import rows
-from spillway.broker.core.bounds import check_scope, decoded
+from spillway.broker.core.bounds import check_subject, decoded
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.queue import Counters, Queue, Tenant
 from spillway.broker.core.subjects import destination_of
@@ -24,7 +24,7 @@ class Usage:
         """Takes the counters of destinations from their rows. Tenants are loaded with their queues."""
         self._view = view
         self.counters.clear()
-        self.tenants: dict[bytes, Tenant] = {}  # by scope; of the queues in memory, and those that changed
+        self.tenants: dict[bytes, Tenant] = {}  # by subject; of the queues in memory, and those that changed
         self.changed_counters: list[Counters] = []
         self.changed_tenants: list[Tenant] = []
         self.cold_queues = 0  # queues that are only in the store; if this is 0, all tenants are in memory, too
@@ -49,10 +49,10 @@ class Usage:
             end = key.find(b"\0", len(prefix))
             if end < 0:
                 raise CorruptEntry(f"message row {key!r} is of no tenant")
-            scope = key[1:end]
-            tenant = self.tenants.get(scope)
+            subject = key[1:end]
+            tenant = self.tenants.get(subject)
             if tenant is None:
-                tenant = self.tenants[scope] = Tenant(scope, counters)
+                tenant = self.tenants[subject] = Tenant(subject, counters)
                 self.touch_tenant(tenant)
             size = len(rows.decode_message(key, value).body)
             tenant.messages += 1
@@ -71,11 +71,11 @@ class Usage:
             tenant.dirty = False
             if tenant.messages:
                 tenant.stored = True
-                checkpoint.puts.append((rows.TENANT + tenant.scope, rows.encode_row(
+                checkpoint.puts.append((rows.TENANT + tenant.subject, rows.encode_row(
                     rows.TenantRow(rows.VERSION, tenant.messages, tenant.size))))
             elif tenant.stored:
                 tenant.stored = False
-                checkpoint.deletes.append(rows.TENANT + tenant.scope)
+                checkpoint.deletes.append(rows.TENANT + tenant.subject)
         self.changed_counters = []
         self.changed_tenants = []
 
@@ -83,9 +83,9 @@ class Usage:
         """Forgets tenants without any of these queues, except for some that have a backlog. Call it only after `save`, when their rows are
         up to date."""
         known = self.tenants
-        self.tenants = {scope: tenant for scope, tenant in known.items() if tenant.messages} if len(known) <= TENANTS_KEPT_MAX else {}
+        self.tenants = {subject: tenant for subject, tenant in known.items() if tenant.messages} if len(known) <= TENANTS_KEPT_MAX else {}
         for queue in queues:
-            self.tenants[queue.tenant.scope] = queue.tenant
+            self.tenants[queue.tenant.subject] = queue.tenant
 
     # What changes
 
@@ -103,12 +103,12 @@ class Usage:
             counters.dirty = True
             self.changed_counters.append(counters)
 
-    def of_tenant(self, scope: bytes) -> Tenant:
+    def of_tenant(self, subject: bytes) -> Tenant:
         """Returns what a tenant has, for a queue of it that comes into memory."""
-        tenant = self.tenants.get(scope)
+        tenant = self.tenants.get(subject)
         if tenant is None:
-            tenant = self.tenants[scope] = Tenant(scope, self.of(destination_of(scope)))
-            if tenant.counters.cold and (value := self._view.get(rows.TENANT + scope)) is not None:
+            tenant = self.tenants[subject] = Tenant(subject, self.of(destination_of(subject)))
+            if tenant.counters.cold and (value := self._view.get(rows.TENANT + subject)) is not None:
                 row = rows.decode_row(rows.TenantRow, value)
                 tenant.messages, tenant.size, tenant.stored = row.messages, row.size, True
         return tenant
@@ -144,27 +144,27 @@ class Usage:
         counters = self.counters.get(queue[:queue.find(b"\0")])
         return counters is not None and counters.cold != 0
 
-    def tenant(self, scope: bytes) -> tuple[int, int]:
+    def tenant(self, subject: bytes) -> tuple[int, int]:
         """Returns (messages, bytes) that wait or are leased of `destination NUL tenant`."""
-        tenant = self.tenants.get(scope)
+        tenant = self.tenants.get(subject)
         if tenant is not None:
             return tenant.messages, tenant.size
-        if not self.cold_queues or (value := self._view.get(rows.TENANT + scope)) is None:
+        if not self.cold_queues or (value := self._view.get(rows.TENANT + subject)) is None:
             return 0, 0
         row = rows.decode_row(rows.TenantRow, value)
         return row.messages, row.size
 
     def top_tenants(self, destination: bytes, limit: int) -> list[tuple[int, int, bytes]]:
-        """Returns (messages, bytes, scope) of the destination's tenants with the most messages. Looks at every tenant."""
+        """Returns (messages, bytes, subject) of the destination's tenants with the most messages. Looks at every tenant."""
         prefix = destination + b"\0"
         found = {}
         for key, value in self._view.scan(rows.TENANT + prefix, rows.prefix_end(rows.TENANT + prefix)):
             row = rows.decode_row(rows.TenantRow, value)
             found[key[1:]] = (row.messages, row.size, key[1:])
-        for scope, tenant in self.tenants.items():
-            if scope.startswith(prefix):
-                found[scope] = (tenant.messages, tenant.size, scope)
+        for subject, tenant in self.tenants.items():
+            if subject.startswith(prefix):
+                found[subject] = (tenant.messages, tenant.size, subject)
         best = heapq.nlargest(limit, [f for f in found.values() if f[0]])
-        for _, _, scope in best:
-            check_scope(scope)
+        for _, _, subject in best:
+            check_subject(subject)
         return best

@@ -63,7 +63,7 @@ class Release(Call):
         self.asked = False
 
 
-class Batch:
+class RecordBatch:
     """Holds the messages of one call for one shard, in order. They come from one producer, and its sequence has no gap in them."""
 
     __slots__ = ("bodies", "call", "choices", "copies", "epoch", "first", "give_up", "names", "options", "positions", "producer",
@@ -93,7 +93,7 @@ class Batch:
         self.positions.append(position)
         self.size += len(body) + len(name) + RECORD_BYTES
 
-    def extend(self, other: Batch) -> None:
+    def extend(self, other: RecordBatch) -> None:
         """Adds the messages of a batch that continues this one."""
         count = len(self.names)
         if other.options:
@@ -111,11 +111,11 @@ class Batch:
         self.size += other.size
 
 
-def joined(batches: list[Batch]) -> list[Batch]:
+def joined(batches: list[RecordBatch]) -> list[RecordBatch]:
     """Joins the batches that each call has for one shard, to pass them on. The leader judges each request by itself, so it could refuse
     one piece of a queue and store the next."""
-    made: list[Batch] = []
-    latest: dict[Call, Batch] = {}
+    made: list[RecordBatch] = []
+    latest: dict[Call, RecordBatch] = {}
     for batch in batches:
         last = latest.get(batch.call)
         if last is not None and batch.copies is None and batch.producer == last.producer and (
@@ -130,11 +130,11 @@ def joined(batches: list[Batch]) -> list[Batch]:
 class Reroutes(Protocol):
     """Brings work to the leaders of shards, on this node or others. `reroute.Reroute` implements it."""
 
-    def pass_on(self, shard: int, batch: Batch) -> None:
+    def pass_on(self, shard: int, batch: RecordBatch) -> None:
         """Takes a batch that this node cannot store, as it no longer leads the shard."""
 
     def pass_on_settlement(self, shard: int, call: Call, index: int, settlement: Settlement) -> None:
         """Takes a settlement for the same reason."""
 
-    def copy(self, source: int, shard: int, piece: Batch) -> None:
+    def copy(self, source: int, shard: int, piece: RecordBatch) -> None:
         """Brings copies of a route from the shard `source` to the shard of a target."""

@@ -29,7 +29,7 @@ def is_over(number: int, stream: int, open_: set[int]) -> bool:
     return number < stream and number not in open_
 
 
-class Sink:
+class LeaseBuffer:
     """Holds encoded runs on their way to one consumer. The consumer's credit bounds them: the scheduler sends nothing without it, and the
     service caps it."""
 
@@ -99,10 +99,10 @@ class LeaseStreams:
     """Knows the open Lease streams of consumers that have sessions."""
 
     def __init__(self) -> None:
-        self._sinks: dict[str, dict[int, Sink]] = {}  # session -> number of the stream -> where it gets its runs
+        self._sinks: dict[str, dict[int, LeaseBuffer]] = {}  # session -> number of the stream -> where it gets its runs
         self._absences: dict[str, asyncio.TimerHandle] = {}  # by session
 
-    def begun(self, session: str, stream: int, open_: set[int], sink: Sink) -> None:
+    def begun(self, session: str, stream: int, open_: set[int], sink: LeaseBuffer) -> None:
         """Notes a new stream. Closes earlier ones that are not among the open ones, as their consumer takes nothing more from them."""
         streams = self._sinks.setdefault(session, {})
         for number, former in streams.items():
@@ -110,7 +110,7 @@ class LeaseStreams:
                 former.close()
         streams[stream] = sink
 
-    def ended(self, session: str, stream: int, sink: Sink) -> None:
+    def ended(self, session: str, stream: int, sink: LeaseBuffer) -> None:
         """Notes that a stream has ended. Does nothing if it has no session, or if another stream has its number by now."""
         streams = self._sinks.get(session, {})
         if streams.get(stream) is sink:

@@ -132,11 +132,11 @@ class MetaRuntime:
         if change.outcome == d.TAKEN:
             raise RequestError("source", f"is a target of the route of {named(change.why)}; change that one first")
 
-    async def hold(self, scope: bytes, pause: str | None = None, paused: bool = False, park_until: int | None = None,
+    async def hold(self, subject: bytes, pause: str | None = None, paused: bool = False, park_until: int | None = None,
                    park_why: str = "") -> None:
         """Changes an operator's gate; see directory.SetHold. Raises RequestError, Unavailable."""
         change = await self._change(
-            lambda number: d.SetHold(self.node_id, number, scope, pause, paused, park_until, park_why))
+            lambda number: d.SetHold(self.node_id, number, subject, pause, paused, park_until, park_why))
         if change.outcome == d.FULL:
             raise RequestError("tenant", f"{d.HOLDS_MAX} are paused or parked, the most that a cluster keeps")
 

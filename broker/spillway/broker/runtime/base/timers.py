@@ -9,7 +9,7 @@ from heapq import heapify, heappop, heappush
 
 
 class Timers:
-    """Keeps a heap of (due in ms since 1970, shard, queue) and (due, 0, gate scope). Also counts the queues that wait, for people."""
+    """Keeps a heap of (due in ms since 1970, shard, queue) and (due, 0, gate subject). Also counts the queues that wait, for people."""
 
     def __init__(self) -> None:
         self._heap: list[tuple[int, int, bytes]] = []
@@ -29,15 +29,15 @@ class Timers:
         if self._waiting.pop(queue, None) is not None:
             self._count(queue, -1)
 
-    def waiting(self, scope: bytes) -> int:
+    def waiting(self, subject: bytes) -> int:
         """Returns how many queues of a destination or a tenant wait for the end of a backoff or a delay."""
-        return self._counts.get(scope, 0)
+        return self._counts.get(subject, 0)
 
     def _count(self, queue: bytes, change: int) -> None:
         tenant = queue.rpartition(b"\0")[0]
-        for scope in (tenant, tenant.partition(b"\0")[0]):
-            if count := self._counts.pop(scope, 0) + change:
-                self._counts[scope] = count
+        for subject in (tenant, tenant.partition(b"\0")[0]):
+            if count := self._counts.pop(subject, 0) + change:
+                self._counts[subject] = count
 
     def remove_shard(self, shard: int) -> None:
         """Forgets the queues of a shard, as the node no longer leads it. It adds them again when it does."""

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from spillway.broker.core.message import Message
     from spillway.broker.core.queue import Queue
     from spillway.broker.core.shard import Effects
-    from spillway.broker.runtime.base.calls import Batch
+    from spillway.broker.runtime.base.calls import RecordBatch
 
 SPANS_PER_SECOND_MAX = 1000  # with the exporter's work they take a few percent of a core
 LEASES_MAX = 512  # leases of a shard with sampled messages that are remembered at a time
@@ -90,7 +90,7 @@ class Tracing:
 
     # What happens to messages
 
-    def stored(self, shard: int, batch: Batch, skipped: int, entry_ms: int) -> None:
+    def stored(self, shard: int, batch: RecordBatch, skipped: int, entry_ms: int) -> None:
         """Makes the append spans of a committed batch. Its call knows which messages are sampled."""
         call = batch.call
         contexts = call.traced

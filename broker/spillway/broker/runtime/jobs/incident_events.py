@@ -138,14 +138,14 @@ class Events:
         now = self._context.now_ms()  # another node's clock may be ahead, and no time may lie in the future
         self._incidents.restore(
             min(memory.looks, LOOKS_MAX),
-            (Incident(one.scope, min(one.since_ms, now), min(one.seen_ms, now), one.due, one.told, one.acked, one.delivered)
+            (Incident(one.subject, min(one.since_ms, now), min(one.seen_ms, now), one.due, one.told, one.acked, one.delivered)
              for one in memory.incidents),
             (Losses(one.destination, one.told, min(one.told_ms, now), min(one.new_ms, now), one.steps) for one in memory.losses))
         return True
 
     async def _own(self, request: pb.GetStandingsRequest) -> pb.GetStandingsResponse:
         """Returns how destinations stand in the shards that this node leads. Lets others have a turn now and then."""
-        wanted = {incident.scope.partition(b"\0")[0] for incident in request.memory.incidents}
+        wanted = {incident.subject.partition(b"\0")[0] for incident in request.memory.incidents}
         response = pb.GetStandingsResponse()
         led = self._shards.led()
         response.shards.extend(runtime.number for runtime in led)
@@ -167,15 +167,15 @@ class Events:
             for i, name in enumerate(runtime.stuck.destinations()):
                 if i % DESTINATIONS_AT_ONCE == 0:
                     await asyncio.sleep(0)
-                for scope, since in runtime.stuck.tenants(name, QUEUES_LOOKED_AT_MAX).items():
-                    _fails(found, scope, since)
-        for scope in self._gates.failing():
-            failure = self._shards.last_failure(scope)
-            _fails(found, scope, 0 if failure is None else failure.at_ms)
+                for subject, since in runtime.stuck.tenants(name, QUEUES_LOOKED_AT_MAX).items():
+                    _fails(found, subject, since)
+        for subject in self._gates.failing():
+            failure = self._shards.last_failure(subject)
+            _fails(found, subject, 0 if failure is None else failure.at_ms)
         now = self._context.now_ms()
-        for scope in (incident.scope for incident in request.memory.incidents):
-            if scope not in found and (delivered_ms := self._shards.delivered_ms(scope, now)):
-                found[scope] = Standing(scope, delivered_ms=delivered_ms)
+        for subject in (incident.subject for incident in request.memory.incidents):
+            if subject not in found and (delivered_ms := self._shards.delivered_ms(subject, now)):
+                found[subject] = Standing(subject, delivered_ms=delivered_ms)
 
         response.standings.extend(pb.Standing(**one._asdict()) for one in found.values())
         return response
@@ -185,14 +185,14 @@ class Events:
     async def _tell(self, notice: Notice) -> bool:
         """Stores an event. Returns False if that is not possible now."""
         now = self._context.now_ms()
-        destination, is_tenant, tenant = notice.scope.decode().partition("\0")
+        destination, is_tenant, tenant = notice.subject.decode().partition("\0")
         try:
             explained = await self._explain(destination, tenant if is_tenant else None)
         except NotFound:  # it was deleted a moment ago
             self._incidents.told(notice, now)
             return True
         except (BrokerError, grpc.aio.AioRpcError) as error:
-            log.info("events: cannot explain %s now, trying again later: %s", notice.scope, error)
+            log.info("events: cannot explain %s now, trying again later: %s", notice.subject, error)
             return False
 
         body = json.dumps(event(notice, explained, now), ensure_ascii=False).encode()
@@ -215,7 +215,7 @@ class Events:
 
 def event(notice: Notice, explained: ExplainResponse, now: int) -> dict[str, Any]:
     """Returns the payload of an event. docs/events.md describes it."""
-    destination, is_tenant, tenant = notice.scope.decode().partition("\0")
+    destination, is_tenant, tenant = notice.subject.decode().partition("\0")
     failure = explained.last_failure
     return {
         "id": notice.id,
@@ -247,12 +247,12 @@ def _moment(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def _fails(found: dict[bytes, Standing], scope: bytes, since: int) -> None:
-    part = Standing(scope, True, since)
-    if scope in found:
-        found[scope] = found[scope].joined(part)
+def _fails(found: dict[bytes, Standing], subject: bytes, since: int) -> None:
+    part = Standing(subject, True, since)
+    if subject in found:
+        found[subject] = found[subject].joined(part)
     elif len(found) < STANDINGS_MAX:
-        found[scope] = part
+        found[subject] = part
 
 
 def _joined(answers: Iterable[pb.GetStandingsResponse], silent: set[bytes]) -> dict[bytes, Standing]:
@@ -260,10 +260,10 @@ def _joined(answers: Iterable[pb.GetStandingsResponse], silent: set[bytes]) -> d
     total: dict[bytes, Standing] = {}
     for answer in answers:
         for one in answer.standings:
-            if one.scope.partition(b"\0")[0] not in silent:
-                part = Standing(one.scope, one.fails, one.since_ms, one.acked, one.dead, one.dead_lettered, one.delivered_ms)
-                known = total.get(one.scope)
-                total[one.scope] = part if known is None else known.joined(part)
+            if one.subject.partition(b"\0")[0] not in silent:
+                part = Standing(one.subject, one.fails, one.since_ms, one.acked, one.dead, one.dead_lettered, one.delivered_ms)
+                known = total.get(one.subject)
+                total[one.subject] = part if known is None else known.joined(part)
     return total
 
 

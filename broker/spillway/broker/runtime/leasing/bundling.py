@@ -10,7 +10,7 @@ from typing import NamedTuple
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.scheduler import Pick, Scheduler
 from spillway.broker.core.scheduler.flows import BundleDemand
-from spillway.broker.runtime.base.lease_buffers import Sink
+from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.broker.runtime.leasing.runs import Runs
 from spillway.broker.runtime.replica.bundle import Bundle
 from spillway.broker.runtime.replica.shard import ShardRuntime
@@ -54,7 +54,7 @@ class Bundling:
 
         self._scheduler.charge(pick, sum([part.messages for part in parts]), sum([part.size for part in parts]), now)
         sink = pick.consumer.sink
-        assert isinstance(sink, Sink)
+        assert isinstance(sink, LeaseBuffer)
         bundle = Bundle(pick, sink, len(parts), self._scheduler, self._shards.release)
         for shard, queue, messages, _ in parts:
             queue.granting = True

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from spillway.broker.core.directory import Destination
 from spillway.broker.core.scheduler import Consumer, Scheduler
 from spillway.broker.core.scheduler.flows import BundleDemand, Subscription
-from spillway.broker.runtime.base.lease_buffers import Sink
+from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.contract.limits import DEMAND_LEASES_MAX
 from spillway.v1 import queue_service_pb2 as pb
 from xxhash import xxh3_64_intdigest
@@ -26,7 +26,7 @@ IDLE_MS = 200  # how long a demand may wait for something to lease
 class DemandStream:
     """Knows what one Lease stream on demand wants, and who leases for it."""
 
-    def __init__(self, sink: Sink, session: str, wants: Callable[[Destination], bool]) -> None:
+    def __init__(self, sink: LeaseBuffer, session: str, wants: Callable[[Destination], bool]) -> None:
         """
         Args:
             sink: where its leases go. Its consumer has the settings for them.
@@ -109,7 +109,7 @@ class OnDemand:
         self._scheduler = scheduler
         self._destination = destination
         self._wake = wake
-        self._streams: dict[Sink, DemandStream] = {}
+        self._streams: dict[LeaseBuffer, DemandStream] = {}
         self._told: dict[bytes, _Told] = {}
         self._idle: dict[Subscription, int] = {}  # those with a demand and nothing ready -> since when (ms), the longest first
         scheduler.listeners = self.listeners
@@ -128,7 +128,7 @@ class OnDemand:
         self._streams[stream.sink] = stream
         self._listeners_changed()
 
-    def remove(self, sink: Sink) -> None:
+    def remove(self, sink: LeaseBuffer) -> None:
         """Removes a stream that has ended. Others are told of work that only this one knew of."""
         stream = self._streams.pop(sink, None)
         if stream is None:
@@ -145,7 +145,7 @@ class OnDemand:
             self._scheduler.follow_listeners(destination)
         self._wake()
 
-    def ask(self, sink: Sink, demand: pb.Demand) -> None:
+    def ask(self, sink: LeaseBuffer, demand: pb.Demand) -> None:
         """Takes a stream's demand for leases. Negative numbers take back what it asked for before."""
         stream = self._streams.get(sink)
         if stream is None:
@@ -256,7 +256,7 @@ class OnDemand:
         (name,) = subscription.names
         for consumer in list(subscription.round):
             leases = self._scheduler.withdraw(consumer)
-            stream = self._streams.get(consumer.sink) if isinstance(consumer.sink, Sink) else None
+            stream = self._streams.get(consumer.sink) if isinstance(consumer.sink, LeaseBuffer) else None
             if stream is not None and leases:
                 answers.unused(stream, name, leases)
                 self._correct(name, stream, answers)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from spillway.broker.core.scheduler import Consumer, Subscription
-from spillway.broker.runtime.base.lease_buffers import Sink
+from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.v1.queue_service_pb2 import LeaseResponse
 
 
@@ -32,6 +32,6 @@ class Spread:
             if count and busy:
                 for one in busy:
                     wanted = one.held * count // (count + len(busy))
-                    if wanted and isinstance(one.sink, Sink) and not one.sink.closed:
+                    if wanted and isinstance(one.sink, LeaseBuffer) and not one.sink.closed:
                         one.sink.push_frame(LeaseResponse(wanted=wanted).SerializeToString())
         self._idle = now_idle

@@ -25,14 +25,14 @@ def has_age(policy: Policy) -> bool:
 
 
 class Holdings:
-    """Looks at the shards that this node leads. Scopes are `destination` and `destination NUL tenant`."""
+    """Looks at the shards that this node leads. Subjects are `destination` and `destination NUL tenant`."""
 
     def __init__(self, shards: Shards, meta: MetaRuntime, spare_time: SpareTime) -> None:
         self._spare_time = spare_time
         self._shards = shards
         self._meta = meta
         self.oldest: dict[bytes, int] = {}
-        """When the oldest message of a scope came, in ms since 1970, as of the last look; only where there is a budget of age."""
+        """When the oldest message of a subject came, in ms since 1970, as of the last look; only where there is a budget of age."""
         self._shared: list[tuple[bytes, Policy]] = []
         self._revision = -1
 
@@ -44,12 +44,12 @@ class Holdings:
                             if d.traits & (LIMITS | BUDGETS) or is_shared(d.policy)]
         return self._shared
 
-    def size(self, scope: bytes) -> int:
-        """Returns the bytes of a scope's messages."""
+    def size(self, subject: bytes) -> int:
+        """Returns the bytes of a subject's messages."""
         states = [shard.state for shard in self._shards.led()]
-        if b"\0" in scope:
-            return sum(state.tenant(scope)[1] for state in states)
-        return sum(state.counters[scope].size for state in states if scope in state.counters)
+        if b"\0" in subject:
+            return sum(state.tenant(subject)[1] for state in states)
+        return sum(state.counters[subject].size for state in states if subject in state.counters)
 
     async def watch_ages(self, lull: Lull) -> None:
         """Keeps `oldest` up to date."""
@@ -58,7 +58,7 @@ class Holdings:
             await self.look_at_ages()
 
     async def look_at_ages(self) -> None:
-        """Finds the oldest message of every scope with a budget of age, among all its queues, some at a time."""
+        """Finds the oldest message of every subject with a budget of age, among all its queues, some at a time."""
         found: dict[bytes, int] = {}
         for name, policy in self.shared():
             if not has_age(policy) and not self._meta.tenancy(name).traits & AGES:
@@ -71,8 +71,8 @@ class Holdings:
                         names = shard.state.queue_names(prefix, start, SCAN_PAGE) if shard.leads() else []
                         for queue in names:
                             head = shard.state.head_ms(queue)
-                            scope = queue[:queue.index(b"\0", len(prefix))]
-                            for key in (name, scope):
+                            subject = queue[:queue.index(b"\0", len(prefix))]
+                            for key in (name, subject):
                                 if head and head < found.get(key, 1 << 62):
                                     found[key] = head
                     if len(names) < SCAN_PAGE:

@@ -27,7 +27,7 @@ from spillway.broker.runtime.limits.report_tree import Pool
 from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.replica.gates import Gates
-from spillway.peer.v1.share_service_pb2 import SharedScope, ShareRequest, ShareResponse
+from spillway.peer.v1.share_service_pb2 import SharedSubject, ShareRequest, ShareResponse
 
 SHARE_SECONDS, SHARE_SECONDS_MAX = 0.25, 1.0
 PAGE = 500  # destinations looked at before others get a turn
@@ -39,12 +39,12 @@ HUB_SECONDS_MAX = 5.0  # between rounds at the hub, which adds up the reports of
 class _Report:
     """Holds what another node told last."""
 
-    __slots__ = ("at_ms", "number", "scopes")
+    __slots__ = ("at_ms", "number", "subjects")
 
     def __init__(self) -> None:
         self.number = 0
         self.at_ms = 0
-        self.scopes: Tallies = {}
+        self.subjects: Tallies = {}
 
 
 class _Question:
@@ -88,26 +88,26 @@ class PeerReports:
             return
         for report in self._reports.values():
             if now - report.at_ms < FORGET_MS:
-                yield report.scopes
+                yield report.subjects
 
-    def size(self, scope: bytes, now: int) -> int:
-        """Returns the bytes of a scope on all other nodes. Of a tenant it is 0 at first: then the others are asked."""
-        told = sum(report[scope].size for report in self._current(now) if scope in report)
-        if b"\0" not in scope:
+    def size(self, subject: bytes, now: int) -> int:
+        """Returns the bytes of a subject on all other nodes. Of a tenant it is 0 at first: then the others are asked."""
+        told = sum(report[subject].size for report in self._current(now) if subject in report)
+        if b"\0" not in subject:
             return told
-        question = self._questions.get(scope)
+        question = self._questions.get(subject)
         if question is None:
             if len(self._questions) < ASKED_MAX and len(self._members.processes) > 1:
-                question = self._questions[scope] = _Question()
+                question = self._questions[subject] = _Question()
                 question.wanted_ms = now
                 self._news.set()
             return told
         question.wanted_ms = now
         return told or sum(size for size, at in question.answers.values() if now - at < FORGET_MS)
 
-    def oldest(self, scope: bytes, now: int) -> int:
-        """Returns when the oldest message of a scope came, in ms since 1970, among those on other nodes; 0 if none is known."""
-        ages = [told.oldest_ms for report in self._current(now) if (told := report.get(scope)) is not None]
+    def oldest(self, subject: bytes, now: int) -> int:
+        """Returns when the oldest message of a subject came, in ms since 1970, among those on other nodes; 0 if none is known."""
+        ages = [told.oldest_ms for report in self._current(now) if (told := report.get(subject)) is not None]
         return min((age for age in ages if age), default=0)
 
     # The exchange
@@ -129,18 +129,18 @@ class PeerReports:
                 if len(demands[name]) > PAGE:
                     await asyncio.sleep(0)
 
-        for i, scope in enumerate([scope for scope, told in self._others.items() if told.asked and scope.count(b"\0") == 1]):
+        for i, subject in enumerate([subject for subject, told in self._others.items() if told.asked and subject.count(b"\0") == 1]):
             if i % PAGE == PAGE - 1:
                 await asyncio.sleep(0)
-            if size := self._holdings.size(scope):
-                own[scope] = Tally(size)
+            if size := self._holdings.size(subject):
+                own[subject] = Tally(size)
 
         now = self._context.now_ms()
-        self._questions = {scope: question for scope, question in self._questions.items() if now - question.wanted_ms < FORGET_MS}
+        self._questions = {subject: question for subject, question in self._questions.items() if now - question.wanted_ms < FORGET_MS}
         tallies.add(own, self._tenants.tell(demands, processes, now))
         tallies.add(own, dict.fromkeys(self._questions, Tally(asked=1)))
-        tallies.add(own, {scope: Tally(oldest_ms=oldest) for scope, oldest in self._holdings.oldest.items()})
-        tallies.add(own, {scope: Tally(closed=1, until_ms=until) for scope, until in self._gates.closed_for_others()})
+        tallies.add(own, {subject: Tally(oldest_ms=oldest) for subject, oldest in self._holdings.oldest.items()})
+        tallies.add(own, {subject: Tally(closed=1, until_ms=until) for subject, until in self._gates.closed_for_others()})
         tallies.add(own, dict.fromkeys(self._gates.opened_lately(), Tally(opened=1)))
         return own
 
@@ -148,9 +148,9 @@ class PeerReports:
         """Returns the same as a call to another node."""
         self._number += 1
         request = ShareRequest(node_id=self._members.own.node_id, number=self._number)
-        for scope, one in (await self.tally()).items():
+        for subject, one in (await self.tally()).items():
             if one != Tally(asked=1):
-                request.scopes.add(scope=scope, message_bytes=one.size, oldest_unix_ms=one.oldest_ms, demand=one.demand,
+                request.subjects.add(subject=subject, message_bytes=one.size, oldest_unix_ms=one.oldest_ms, demand=one.demand,
                                    parked_until_unix_ms=one.until_ms, opened=bool(one.opened))
         request.asked.extend(self._questions)
         return request
@@ -162,14 +162,14 @@ class PeerReports:
             if request.number > report.number:
                 report.number = request.number
                 report.at_ms = self._context.now_ms()
-                report.scopes = {}
-                for scope in request.scopes:
-                    tallies.add(report.scopes, {scope.scope: _tally_of(scope)})
+                report.subjects = {}
+                for subject in request.subjects:
+                    tallies.add(report.subjects, {subject.subject: _tally_of(subject)})
                 self._follow_gates()
         response = ShareResponse()
         for asked in request.asked[:ASKED_MAX]:
             if asked.count(b"\0") == 1 and (size := self._holdings.size(asked)):
-                response.scopes.append(SharedScope(scope=asked, message_bytes=size))
+                response.subjects.append(SharedSubject(subject=asked, message_bytes=size))
         return response
 
     def _follow_gates(self) -> None:
@@ -177,11 +177,11 @@ class PeerReports:
         closed: dict[bytes, int] = {}
         opened: set[bytes] = set()
         for report in self._current(now):
-            for scope, told in report.items():
+            for subject, told in report.items():
                 if told.closed and told.until_ms > now:
-                    closed[scope] = max(closed.get(scope, 0), told.until_ms)
+                    closed[subject] = max(closed.get(subject, 0), told.until_ms)
                 elif told.opened:
-                    opened.add(scope)
+                    opened.add(subject)
         self._gates.follow_others(closed, opened)
 
     async def divide_limits(self) -> None:
@@ -242,7 +242,7 @@ class PeerReports:
         self._news.clear()
 
     def _tell_all(self, request: ShareRequest, now: float) -> None:
-        has_news = bool(request.scopes or request.asked)
+        has_news = bool(request.subjects or request.asked)
         if has_news or now - self._nothing_said_at >= SHARE_SECONDS_MAX:  # an idle node should cost little
             self._nothing_said_at = -math.inf if has_news else now
             for peer in self._members:
@@ -255,13 +255,13 @@ class PeerReports:
         except (grpc.aio.AioRpcError, Unavailable):
             return  # it will hear the next one
         now = self._context.now_ms()
-        told = {scope.scope: scope.message_bytes for scope in response.scopes}
+        told = {subject.subject: subject.message_bytes for subject in response.subjects}
         for asked in request.asked:
             if (question := self._questions.get(asked)) is not None:
                 question.answers[peer] = (told.get(asked, 0), now)
 
 
-def _tally_of(told: SharedScope) -> Tally:
+def _tally_of(told: SharedSubject) -> Tally:
     demand = math.ceil(told.demand) if 0 < told.demand < math.inf else 0
     return Tally(told.message_bytes, told.oldest_unix_ms, demand, closed=int(told.parked_until_unix_ms > 0),
                  until_ms=told.parked_until_unix_ms, opened=int(told.opened))

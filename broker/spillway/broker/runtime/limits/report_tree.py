@@ -123,7 +123,7 @@ class Pool:
                 await asyncio.sleep(0)
 
         if upstream is not None:
-            flags = {(scope, one.closed > 0, one.opened > 0) for scope, one in total.items() if one.closed or one.opened or one.asked}
+            flags = {(subject, one.closed > 0, one.opened > 0) for subject, one in total.items() if one.closed or one.opened or one.asked}
             if self._send(upstream, False, tallies.encode(total), b"", urgent=flags != self._flags):
                 self._flags = flags
         if (above := self._above) is not None:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import grpc
 from spillway.broker.core.scheduler import Consumer, Scheduler
 from spillway.broker.errors import Unavailable
-from spillway.broker.runtime.base.lease_buffers import Sink
+from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.broker.runtime.peers.leaders import POLL_SECONDS
 from spillway.broker.runtime.peers.links import Links, raise_own_cancellation
 from spillway.broker.runtime.peers.members import Members
@@ -94,7 +94,7 @@ class LeaseProxy:
     come after the end.
     """
 
-    def __init__(self, network: Network, subscribe: Subscribe, numbered: bool, consumer: Consumer, sink: Sink,
+    def __init__(self, network: Network, subscribe: Subscribe, numbered: bool, consumer: Consumer, sink: LeaseBuffer,
                  give_local: Callable[[Consumer, int, int], None]) -> None:
         """
         Args:

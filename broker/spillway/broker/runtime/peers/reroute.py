@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from google.protobuf.message import DecodeError
 from spillway.broker.core.entry import Option
 from spillway.broker.core.outbox import decode_promise
-from spillway.broker.runtime.base.calls import Batch, Call, Release
+from spillway.broker.runtime.base.calls import Call, RecordBatch, Release
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.peers.leaders import POLL_SECONDS, WAIT_SECONDS, Leaders
 from spillway.broker.runtime.peers.links import Links
@@ -25,7 +25,7 @@ from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.cluster.errors import WireInvalid
 from spillway.contract.hashing import BULK, PART
-from spillway.peer.v1.queue_view_pb2 import AckScope, ProduceRecordView, ProduceRequestView, RouteChoice
+from spillway.peer.v1.queue_view_pb2 import AckSubject, ProduceRecordView, ProduceRequestView, RouteChoice
 from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE, ItemError
 from spillway.v1.queue_service_pb2 import (
     LANE_BULK,
@@ -61,7 +61,7 @@ class Reroute:
 
     # What a shard gives back
 
-    def pass_on(self, shard: int, batch: Batch) -> None:
+    def pass_on(self, shard: int, batch: RecordBatch) -> None:
         """See calls.Reroutes. Nothing of the batch is stored, or it may be repeated.
 
         Another node's batch goes back to that node, which asks the new leader. Streams answer in order, so two nodes that passed each
@@ -88,7 +88,7 @@ class Reroute:
         call.fail(index, ERROR_CODE_UNAVAILABLE, NOT_LEADER, f"this node does not lead shard {shard}")
         call.release()
 
-    def copy(self, source: int, shard: int, piece: Batch) -> None:
+    def copy(self, source: int, shard: int, piece: RecordBatch) -> None:
         """See calls.Reroutes."""
         here = self._shards.get(shard)
         if here is not None and here.leading:
@@ -106,7 +106,7 @@ class Reroute:
         elif self._leaders.call(shard, act):
             self._links.start(self._leaders.wait(shard))
 
-    def produce(self, shard: int, batch: Batch) -> None:
+    def produce(self, shard: int, batch: RecordBatch) -> None:
         """Sends a batch to its shard's leader. Answers through the batch's call."""
         now = asyncio.get_running_loop().time()
         records = _Records(self, shard, batch)
@@ -169,9 +169,9 @@ class Reroute:
             elif leader not in self._members.processes:
                 acks.unsent()
             else:
-                scope = b"" if call.grants is None else AckScope(destinations=call.grants.lease_patterns()).SerializeToString()
+                subject = b"" if call.grants is None else AckSubject(destinations=call.grants.lease_patterns()).SerializeToString()
                 request = AckRequest(settlements=settlements.values())
-                self._links.to(leader).ack.send(scope + request.SerializeToString(), acks)
+                self._links.to(leader).ack.send(subject + request.SerializeToString(), acks)
 
         self._with_leader(shard, act)
 
@@ -199,7 +199,7 @@ class _Records:
 
     reroute: Reroute
     shard: int
-    batch: Batch
+    batch: RecordBatch
 
     def answered(self, data: bytes) -> None:
         batch = self.batch
@@ -283,7 +283,7 @@ class _Acks:
         self.call.release()
 
 
-def _encode(batch: Batch) -> bytes:
+def _encode(batch: RecordBatch) -> bytes:
     """Returns a batch as a request to another node."""
     request = ProduceRequestView(producer_id=batch.producer)
     copies, options, promised = batch.copies, batch.options, batch.promised

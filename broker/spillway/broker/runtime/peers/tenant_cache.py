@@ -16,7 +16,7 @@ import grpc
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.rows import decode_settings
 from spillway.broker.core.scheduler import Scheduler
-from spillway.broker.core.tenant_settings import Settings, SettingsSource, Tenancy
+from spillway.broker.core.tenant_settings import SettingsSource, Tenancy, TenantSettings
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.peers.leaders import Leaders
@@ -34,14 +34,14 @@ CHECKS_PER_SECOND = 20  # with more leaders than this to ask, each is asked less
 AGAIN_SECONDS = 0.2  # after a question that was not answered
 CALL_SECONDS = 3.0
 FORGET_SECONDS = 30.0  # between looks for tenants that have no more work
-SCOPES_MAX = 500  # in one call
+SUBJECTS_MAX = 500  # in one call
 
 
 class _Copy:
     """Holds what this process knows of one shard's settings."""
 
     def __init__(self, now: float) -> None:
-        self.known: dict[bytes, Settings] = {}
+        self.known: dict[bytes, TenantSettings] = {}
         self.wanted: dict[bytes, None] = {}  # unknown or outdated; in order
         self.used: set[bytes] = set()  # since it was tidied
         self.revision = 0  # up to which changes are known
@@ -49,7 +49,7 @@ class _Copy:
         self.asking = False
 
 
-class KnownSettings(SettingsSource):
+class TenantCache(SettingsSource):
     """Fetches settings, and tells the scheduler when they have come or changed."""
 
     def __init__(self, context: Context, shards: Shards, scheduler: Scheduler, gates: Gates, leaders: Leaders, links: Links) -> None:
@@ -67,21 +67,21 @@ class KnownSettings(SettingsSource):
         """See SettingsSource."""
         return self._context.tenancy(destination)
 
-    def of(self, scope: bytes) -> Settings | None:
+    def of(self, subject: bytes) -> TenantSettings | None:
         """See SettingsSource."""
-        number = shard_of_tenant(scope, self._context.config.shards)
+        number = shard_of_tenant(subject, self._context.config.shards)
         copy, shard = self._copies.get(number), self._shards.leading(number)
         if copy is None:
             copy = self._copies[number] = _Copy(self._context.clock.monotonic())
             copy.revision = shard.state.settings.revision if shard is not None else 0
             self._news.set()
 
-        copy.used.add(scope)
-        found = copy.known.get(scope)
-        if found is None and shard is not None and scope not in copy.wanted:
-            found = copy.known[scope] = decode_settings(shard.state.settings.get(scope))
+        copy.used.add(subject)
+        found = copy.known.get(subject)
+        if found is None and shard is not None and subject not in copy.wanted:
+            found = copy.known[subject] = decode_settings(shard.state.settings.get(subject))
         elif found is None:
-            copy.wanted[scope] = None
+            copy.wanted[subject] = None
             self._news.set()
         return found
 
@@ -98,7 +98,7 @@ class KnownSettings(SettingsSource):
             if (shard := self._shards.leading(question.shard)) is not None:
                 stored = shard.state.settings
                 changed = stored.changed_since(question.revision)
-                response.shards.add(shard=question.shard, revision=stored.revision, rows=map(stored.get, question.scopes),
+                response.shards.add(shard=question.shard, revision=stored.revision, rows=map(stored.get, question.subjects),
                                     changed=changed, all_changed=changed is None)
         return response
 
@@ -129,9 +129,9 @@ class KnownSettings(SettingsSource):
         return {leader: copies for leader, copies in led.items() if any(one.wanted or one.asked_at <= before for one in copies.values())}
 
     async def _ask(self, leader: str, copies: dict[int, _Copy]) -> None:
-        asked = {number: list(islice(copy.wanted, max(1, SCOPES_MAX // len(copies)))) for number, copy in copies.items()}
+        asked = {number: list(islice(copy.wanted, max(1, SUBJECTS_MAX // len(copies)))) for number, copy in copies.items()}
         request = pb.ReadSettingsRequest(shards=[
-            pb.SettingsQuestion(shard=number, revision=copies[number].revision, scopes=scopes) for number, scopes in asked.items()])
+            pb.SettingsQuestion(shard=number, revision=copies[number].revision, subjects=subjects) for number, subjects in asked.items()])
         for copy in copies.values():
             copy.asked_at = self._context.clock.monotonic()
 
@@ -154,25 +154,25 @@ class KnownSettings(SettingsSource):
             if copy.wanted:
                 self._news.set()
 
-    def _learn(self, copy: _Copy, scopes: list[bytes], answer: pb.SettingsAnswer) -> None:
+    def _learn(self, copy: _Copy, subjects: list[bytes], answer: pb.SettingsAnswer) -> None:
         copy.revision = answer.revision
         copy.wanted.update(dict.fromkeys(copy.known if answer.all_changed else filter(copy.known.__contains__, answer.changed)))
-        for scope, row in zip(scopes, answer.rows, strict=True):
-            old, new = copy.known.get(scope), decode_settings(row)
-            copy.known[scope] = new
-            del copy.wanted[scope]
+        for subject, row in zip(subjects, answer.rows, strict=True):
+            old, new = copy.known.get(subject), decode_settings(row)
+            copy.known[subject] = new
+            del copy.wanted[subject]
             if new != old:
-                self._scheduler.settings_changed(scope)
+                self._scheduler.settings_changed(subject)
                 self._shards.take_turn()
             if old is not None and new.endpoint != old.endpoint:  # failures were those of the old endpoint
-                if scope in self._gates.failed:
-                    self._gates.open(scope)
-                if self._shards.delayed(scope):
-                    self._mended.add(scope)
+                if subject in self._gates.failed:
+                    self._gates.open(subject)
+                if self._shards.delayed(subject):
+                    self._mended.add(subject)
                     self._news.set()
 
-    def _has_work(self, scope: bytes) -> bool:
-        return self._scheduler.known_tenant(scope) is not None or self._shards.delayed(scope) > 0
+    def _has_work(self, subject: bytes) -> bool:
+        return self._scheduler.known_tenant(subject) is not None or self._shards.delayed(subject) > 0
 
     def _tidy(self) -> None:
         """Forgets the tenants without work of one shard, if that is due. All shards at once could take long."""
@@ -180,8 +180,9 @@ class KnownSettings(SettingsSource):
         for number, copy in self._copies.items():
             if now - copy.tidied_at > FORGET_SECONDS and not copy.asking:
                 copy.tidied_at = now
-                copy.known = {scope: settings for scope, settings in copy.known.items() if scope in copy.used or self._has_work(scope)}
-                copy.wanted = {scope: None for scope in copy.wanted if scope in copy.used or self._has_work(scope)}
+                copy.known = {subject: settings for subject, settings in copy.known.items()
+                              if subject in copy.used or self._has_work(subject)}
+                copy.wanted = {subject: None for subject in copy.wanted if subject in copy.used or self._has_work(subject)}
                 copy.used = set()
                 if not copy.known and not copy.wanted:
                     del self._copies[number]

@@ -9,7 +9,7 @@ from __future__ import annotations
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.producers import id_of
 from spillway.broker.core.shard import Shard
-from spillway.broker.runtime.base.calls import Batch
+from spillway.broker.runtime.base.calls import RecordBatch
 from spillway.contract.hashing import PART
 
 
@@ -33,7 +33,7 @@ class Arrival:
         return messages, total
 
 
-def foresee(state: Shard, batches: list[Batch]) -> dict[bytes, Arrival]:
+def foresee(state: Shard, batches: list[RecordBatch]) -> dict[bytes, Arrival]:
     """Returns the queues that these batches will create if they are applied next, by name.
 
     Leaves out a queue whose first message may be a repetition, or that gets one with a delay, a time to live or a dedup id. Also leaves out
@@ -61,7 +61,7 @@ def foresee(state: Shard, batches: list[Batch]) -> dict[bytes, Arrival]:
     return arrivals
 
 
-def _is_new(state: Shard, batch: Batch, numbers: dict[str, tuple[str, int]]) -> bool:
+def _is_new(state: Shard, batch: RecordBatch, numbers: dict[str, tuple[str, int]]) -> bool:
     """Returns whether a batch goes on exactly where its producer is. `numbers` has the producers of earlier batches by id: their name,
     and their next number, or -1 if that is not certain."""
     producer = batch.producer

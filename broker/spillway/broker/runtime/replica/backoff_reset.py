@@ -4,7 +4,7 @@ from __future__ import annotations
 import asyncio
 
 from spillway.broker.core.entry import KEEP, Head
-from spillway.broker.core.subjects import destination_of, tenant_scope_of
+from spillway.broker.core.subjects import destination_of, tenant_subject_of
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.runtime.replica.shards import Shards
@@ -12,12 +12,12 @@ from spillway.broker.runtime.replica.shards import Shards
 PAGE = 128  # queues that are opened before others get a turn
 
 
-async def end_backoffs(context: Context, shards: Shards, scopes: set[bytes]) -> None:
+async def end_backoffs(context: Context, shards: Shards, subjects: set[bytes]) -> None:
     """Does for these tenants (`destination NUL tenant`) what RetryStuckQueues does. A shard that changes hands meanwhile keeps its
     backoffs."""
-    for destination in sorted(set(map(destination_of, scopes))):
+    for destination in sorted(set(map(destination_of, subjects))):
         for shard in shards.led():
-            names = [name for name in shard.stuck.names(destination + b"\0") if tenant_scope_of(name) in scopes]
+            names = [name for name in shard.stuck.names(destination + b"\0") if tenant_subject_of(name) in subjects]
             for at in range(0, len(names), PAGE):
                 await _end_in(context, shard, names[at:at + PAGE])
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from spillway.broker.core.scheduler import Pick, Scheduler
-from spillway.broker.runtime.base.lease_buffers import Sink
+from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.broker.runtime.base.lease_frames import extend_run
 
 
 class Bundle:
     """Collects runs until every lease is granted or refused."""
 
-    def __init__(self, pick: Pick, sink: Sink, leases: int, scheduler: Scheduler, release: Callable[[int, int], None]) -> None:
+    def __init__(self, pick: Pick, sink: LeaseBuffer, leases: int, scheduler: Scheduler, release: Callable[[int, int], None]) -> None:
         """`release` gives back a lease, by its shard and token."""
         self._pick = pick
         self._sink = sink

@@ -1,6 +1,6 @@
 """Merges everything that stops the deliveries of a destination or a tenant: failures, operators, and other nodes.
 
-A scope (`destination`, or `destination NUL tenant`) has one gate in the scheduler for failures and one for all others. This is the one
+A subject (`destination`, or `destination NUL tenant`) has one gate in the scheduler for failures and one for all others. This is the one
 place that opens and closes them:
 
 - Failures: a shard's log says that the gate closed. After a while it is half open and lets a probe through; that one opens or closes it.
@@ -19,7 +19,7 @@ from spillway.broker.core.directory import Hold
 from spillway.broker.core.gates import CLOSED, FOR_EVER, HALF_OPEN, OPEN, Event, after
 from spillway.broker.core.policy import park_ms
 from spillway.broker.core.scheduler import Pick, Scheduler
-from spillway.broker.core.subjects import destination_of, tenant_scope_of
+from spillway.broker.core.subjects import destination_of, tenant_subject_of
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.timers import Timers
 
@@ -60,10 +60,10 @@ class GateShard(Protocol):
     def gates(self) -> Mapping[bytes, tuple[int, int]]:
         """The gates that its log keeps closed."""
 
-    def open_gate(self, scope: bytes) -> None:
+    def open_gate(self, subject: bytes) -> None:
         """Proposes to open one of them."""
 
-    def has_messages(self, scope: bytes) -> bool:
+    def has_messages(self, subject: bytes) -> bool:
         """Returns whether a destination or a tenant has messages in it."""
 
 
@@ -94,7 +94,7 @@ class Gates:
         self._take_turn = take_turn
 
         self.failed: dict[bytes, tuple[int, int]] = {}
-        """Closed by failures, of all shards that this node leads: scope -> (until in ms since 1970, how often in a row)."""
+        """Closed by failures, of all shards that this node leads: subject -> (until in ms since 1970, how often in a row)."""
         self._stepped_ms: dict[bytes, int] = {}  # those of them whose steps are counted here -> when the last one was
         self._emptied: set[bytes] = set()  # those of them that may have no messages left
         self._followed: dict[bytes, Hold] = {}  # operators' gates that the scheduler knows
@@ -107,121 +107,122 @@ class Gates:
 
     # Failures
 
-    def park_until(self, scope: bytes, now: int, delay_ms: int, granted_ms: int) -> int:
-        """Returns until when a lease parks a scope that was throttled or down; with `delay_ms` < 0 the policy decides."""
-        until, step = self.failed.get(scope, (0, 0))
+    def park_until(self, subject: bytes, now: int, delay_ms: int, granted_ms: int) -> int:
+        """Returns until when a lease parks a subject that was throttled or down; with `delay_ms` < 0 the policy decides."""
+        until, step = self.failed.get(subject, (0, 0))
         if delay_ms >= 0:
             return max(until, now + delay_ms)
-        if until > now or (until and self._is_counted(scope, granted_ms)):
+        if until > now or (until and self._is_counted(subject, granted_ms)):
             return until
-        return now + park_ms(self._context.policy(scope.split(b"\0")[0]), step, self._context.random())
+        return now + park_ms(self._context.policy(subject.split(b"\0")[0]), step, self._context.random())
 
-    def count_failure(self, scope: bytes, granted_ms: int) -> None:
+    def count_failure(self, subject: bytes, granted_ms: int) -> None:
         """Counts a step of a gate's backoff for a failed lease. All leases that were out together make one step, however late they end.
         Shards count steps, too, for their next leader; but each sees only its own leases."""
-        if not self._is_counted(scope, granted_ms):
-            until, step = self.failed.get(scope, (0, 0))
-            self.failed[scope] = (until, step + 1)
-            self._stepped_ms[scope] = self._context.now_ms()
+        if not self._is_counted(subject, granted_ms):
+            until, step = self.failed.get(subject, (0, 0))
+            self.failed[subject] = (until, step + 1)
+            self._stepped_ms[subject] = self._context.now_ms()
 
-    def _is_counted(self, scope: bytes, granted_ms: int) -> bool:
-        return scope in self._stepped_ms and granted_ms <= self._stepped_ms[scope]
+    def _is_counted(self, subject: bytes, granted_ms: int) -> bool:
+        return subject in self._stepped_ms and granted_ms <= self._stepped_ms[subject]
 
-    def close(self, scope: bytes, until: int, step: int) -> None:
+    def close(self, subject: bytes, until: int, step: int) -> None:
         """Closes a gate because of failures, here or in a shard that this node now leads."""
-        known_until, known_step = self.failed.get(scope, (0, 0))
+        known_until, known_step = self.failed.get(subject, (0, 0))
         until = max(until, known_until)
-        self.failed[scope] = (until, known_step if scope in self._stepped_ms else max(step, known_step))
-        self._overruled.discard(scope)
-        self._tell(scope, Event.FAILED)
-        self._timers.add(until, GATE, scope)
-        if self._elsewhere.get(scope):
-            self._hold_elsewhere(scope, 0)  # from now on this node probes, too
+        self.failed[subject] = (until, known_step if subject in self._stepped_ms else max(step, known_step))
+        self._overruled.discard(subject)
+        self._tell(subject, Event.FAILED)
+        self._timers.add(until, GATE, subject)
+        if self._elsewhere.get(subject):
+            self._hold_elsewhere(subject, 0)  # from now on this node probes, too
         self._news.set()
 
-    def due(self, scope: bytes, now: int) -> None:
+    def due(self, subject: bytes, now: int) -> None:
         """Half-opens a gate that is due: the scheduler lets one probe through."""
-        until, _ = self.failed.get(scope, (0, 0))
-        if until and until <= now and self._scheduler.gate(scope) == CLOSED:
-            self._tell(scope, Event.DUE)
+        until, _ = self.failed.get(subject, (0, 0))
+        if until and until <= now and self._scheduler.gate(subject) == CLOSED:
+            self._tell(subject, Event.DUE)
             self._take_turn()
 
     def probe_succeeded(self, pick: Pick) -> None:
         """Opens the gates that let a probe through, which was acknowledged."""
         destination = pick.tenant.destination.name
-        for scope in (destination, destination + b"\0" + pick.tenant.name):
-            state = self._scheduler.gate(scope)
-            if scope in self.failed and state != OPEN and after(state, Event.PROBE_ACKNOWLEDGED) == OPEN:
-                self.open(scope)
-                if scope in self._heard_ms:
-                    self._overruled.add(scope)
+        for subject in (destination, destination + b"\0" + pick.tenant.name):
+            state = self._scheduler.gate(subject)
+            if subject in self.failed and state != OPEN and after(state, Event.PROBE_ACKNOWLEDGED) == OPEN:
+                self.open(subject)
+                if subject in self._heard_ms:
+                    self._overruled.add(subject)
 
-    def open(self, scope: bytes) -> bool:
+    def open(self, subject: bytes) -> bool:
         """Opens a gate that failures closed, on this node; returns whether it was closed."""
-        found = self.failed.pop(scope, None) is not None
-        self._stepped_ms.pop(scope, None)
-        self._tell(scope, Event.RESET)
+        found = self.failed.pop(subject, None) is not None
+        self._stepped_ms.pop(subject, None)
+        self._tell(subject, Event.RESET)
         for shard in self._shards.values():
-            if shard.leading and scope in shard.gates:
-                shard.open_gate(scope)
+            if shard.leading and subject in shard.gates:
+                shard.open_gate(subject)
                 self._context.wake(shard.number)
-        self._opened_ms[scope] = self._context.now_ms()
+        self._opened_ms[subject] = self._context.now_ms()
         self._news.set()
         self._take_turn()
         return found
 
     def queue_removed(self, queue: bytes) -> None:
         """Notes that a queue is gone without a delivery, so that its gates may hold nothing back any more."""
-        self._emptied.update(scope for scope in (destination_of(queue), tenant_scope_of(queue)) if scope in self.failed)
+        self._emptied.update(subject for subject in (destination_of(queue), tenant_subject_of(queue)) if subject in self.failed)
 
     def open_unused(self) -> None:
         """Opens the gates that are due and have nothing to probe with, as after a purge. They would be remembered for ever."""
         now = self._context.now_ms()
-        for scope in [scope for scope, (until, _) in self.failed.items() if until <= now and not self._has_messages(scope)]:
-            self.open(scope)
+        for subject in [subject for subject, (until, _) in self.failed.items() if until <= now and not self._has_messages(subject)]:
+            self.open(subject)
         self._emptied &= self.failed.keys()
 
-    def _has_messages(self, scope: bytes) -> bool:
+    def _has_messages(self, subject: bytes) -> bool:
         led = [shard for shard in self._shards.values() if shard.leading]
         # A shard that closed the gate nearly always has some, and to ask the others may cost a read each.
-        return any(shard.has_messages(scope) for shard in led if scope in shard.gates) or any(shard.has_messages(scope) for shard in led)
+        return (any(shard.has_messages(subject) for shard in led if subject in shard.gates)
+                or any(shard.has_messages(subject) for shard in led))
 
-    def _tell(self, scope: bytes, event: Event) -> None:
-        self._scheduler.set_gate(scope, after(self._scheduler.gate(scope), event))
+    def _tell(self, subject: bytes, event: Event) -> None:
+        self._scheduler.set_gate(subject, after(self._scheduler.gate(subject), event))
 
-    def hand_over(self, scopes: Iterable[bytes]) -> None:
+    def hand_over(self, subjects: Iterable[bytes]) -> None:
         """Gives up the gates of a shard that another node leads now. A gate that no shard here keeps closed must not stay closed for
         failures, as nothing here would ever probe it. It counts as closed by the other node, which will report it in a moment."""
-        for scope in scopes:
-            if scope in self.failed and not any(shard.leading and scope in shard.gates for shard in self._shards.values()):
-                until, _ = self.failed.pop(scope)
-                self._stepped_ms.pop(scope, None)
-                self._tell(scope, Event.RESET)
+        for subject in subjects:
+            if subject in self.failed and not any(shard.leading and subject in shard.gates for shard in self._shards.values()):
+                until, _ = self.failed.pop(subject)
+                self._stepped_ms.pop(subject, None)
+                self._tell(subject, Event.RESET)
                 if not self._alone():
                     now = self._context.now_ms()
-                    self._heard_ms[scope] = now
-                    self._hold_elsewhere(scope, max(until, now) + GRACE_MS)
+                    self._heard_ms[subject] = now
+                    self._hold_elsewhere(subject, max(until, now) + GRACE_MS)
 
     # Operators
 
     def follow_operators(self) -> None:
         """Tells the scheduler which operators' gates have changed."""
         holds = self._holds()
-        for scope in self._followed.keys() | holds.keys():
-            if self._followed.get(scope) != holds.get(scope):
-                self._hold(scope)
+        for subject in self._followed.keys() | holds.keys():
+            if self._followed.get(subject) != holds.get(subject):
+                self._hold(subject)
         self._followed = dict(holds)
 
-    def _hold(self, scope: bytes) -> None:
-        hold = self._holds().get(scope)
-        elsewhere = self._elsewhere.get(scope, 0)
+    def _hold(self, subject: bytes) -> None:
+        hold = self._holds().get(subject)
+        elsewhere = self._elsewhere.get(subject, 0)
         if hold is None:
             until = elsewhere
         elif hold.paused is not None:
             until = FOR_EVER
         else:
             until = max(hold.parked_until, elsewhere)
-        self._scheduler.hold(scope, until)
+        self._scheduler.hold(subject, until)
 
     # Other nodes
 
@@ -235,77 +236,77 @@ class Gates:
         no probe, so that each node can probe for itself."""
         now = self._context.now_ms()
         found = []
-        for scope, (until, _) in self.failed.items():
-            state = self._scheduler.gate(scope)
+        for subject, (until, _) in self.failed.items():
+            state = self._scheduler.gate(subject)
             if state != OPEN and not (state == HALF_OPEN and now > until + PROBE_MS):
-                found.append((scope, max(until, now) + GRACE_MS))
+                found.append((subject, max(until, now) + GRACE_MS))
         return found
 
     def opened_lately(self) -> Collection[bytes]:
         """Returns gates that were opened here, for the other nodes to hear of."""
         now = self._context.now_ms()
-        self._opened_ms = {scope: at for scope, at in self._opened_ms.items() if now - at < TOLD_MS and scope not in self.failed}
+        self._opened_ms = {subject: at for subject, at in self._opened_ms.items() if now - at < TOLD_MS and subject not in self.failed}
         return self._opened_ms
 
     def follow_others(self, closed: Mapping[bytes, int], opened: Collection[bytes]) -> None:
         """Closes the gates that other nodes keep `closed`, until the times that they give. Opens those that they have opened or no longer
         report."""
         now = self._context.now_ms()
-        for scope, at in list(self._heard_ms.items()):
-            if scope not in closed and (scope in opened or now - at > LINGER_MS):
-                del self._heard_ms[scope]
-                self._probed_ms.pop(scope, None)
-                self._overruled.discard(scope)
-                self._hold_elsewhere(scope, 0)
-        for scope, until in closed.items():
-            self._heard_ms[scope] = now
+        for subject, at in list(self._heard_ms.items()):
+            if subject not in closed and (subject in opened or now - at > LINGER_MS):
+                del self._heard_ms[subject]
+                self._probed_ms.pop(subject, None)
+                self._overruled.discard(subject)
+                self._hold_elsewhere(subject, 0)
+        for subject, until in closed.items():
+            self._heard_ms[subject] = now
             # A node that has closed the gate itself probes. Were it held by the others, nobody would.
-            held = self._scheduler.gate(scope) == OPEN and scope not in self._overruled
-            self._hold_elsewhere(scope, until if held else 0)
+            held = self._scheduler.gate(subject) == OPEN and subject not in self._overruled
+            self._hold_elsewhere(subject, until if held else 0)
             due = max(now, until - GRACE_MS)
-            if held and now - self._probed_ms.setdefault(scope, due) > ADOPT_MS and self._scheduler.has_ready(scope):
-                self._probed_ms[scope] = due
-                self.close(scope, due, 1)
+            if held and now - self._probed_ms.setdefault(subject, due) > ADOPT_MS and self._scheduler.has_ready(subject):
+                self._probed_ms[subject] = due
+                self.close(subject, due, 1)
 
-    def _hold_elsewhere(self, scope: bytes, until: int) -> None:
-        if until == self._elsewhere.get(scope, 0):
+    def _hold_elsewhere(self, subject: bytes, until: int) -> None:
+        if until == self._elsewhere.get(subject, 0):
             return
         if until:
-            self._elsewhere[scope] = until
+            self._elsewhere[subject] = until
         else:
-            del self._elsewhere[scope]
-        self._hold(scope)
+            del self._elsewhere[subject]
+        self._hold(subject)
         self._take_turn()
 
     # For people
 
     def failing(self) -> list[bytes]:
-        """Returns the scopes whose messages wait behind a gate that failures closed. What has no messages left does not fail."""
-        return [scope for scope in self.failed if scope not in self._emptied or self._has_messages(scope)]
+        """Returns the subjects whose messages wait behind a gate that failures closed. What has no messages left does not fail."""
+        return [subject for subject in self.failed if subject not in self._emptied or self._has_messages(subject)]
 
-    def closed_scopes(self) -> set[bytes]:
-        """Returns every scope that anybody keeps closed, as far as this node knows."""
+    def closed_subjects(self) -> set[bytes]:
+        """Returns every subject that anybody keeps closed, as far as this node knows."""
         now = self._context.now_ms()
-        return {*self.failing(), *self._elsewhere, *(scope for scope, hold in self._holds().items() if _holds_now(hold, now))}
+        return {*self.failing(), *self._elsewhere, *(subject for subject, hold in self._holds().items() if _holds_now(hold, now))}
 
     def closed_by_failures_or_operators(self) -> set[bytes]:
         """Returns the same without those that only other nodes keep closed."""
         now = self._context.now_ms()
-        return {*self.failing(), *(scope for scope, hold in self._holds().items() if _holds_now(hold, now))}
+        return {*self.failing(), *(subject for subject, hold in self._holds().items() if _holds_now(hold, now))}
 
-    def why_closed(self, scope: bytes) -> Closed | None:
+    def why_closed(self, subject: bytes) -> Closed | None:
         """Returns what keeps a gate closed: operators first, then failures, then other nodes."""
         now = self._context.now_ms()
-        hold = self._holds().get(scope)
+        hold = self._holds().get(subject)
         if hold is not None and hold.paused is not None:
             return Closed(Keeper.PAUSE, 0, hold.paused)
         if hold is not None and hold.parked_until > now:
             return Closed(Keeper.PARKING, hold.parked_until, hold.parked_why)
-        state = self._scheduler.gate(scope)
-        if scope in self.failed and state != OPEN:
-            until, step = self.failed[scope]
+        state = self._scheduler.gate(subject)
+        if subject in self.failed and state != OPEN:
+            until, step = self.failed[subject]
             return Closed(Keeper.FAILURES, until, "", step, state)
-        held = self._scheduler.waiting(scope).hold_until
+        held = self._scheduler.waiting(subject).hold_until
         return Closed(Keeper.OTHER_NODE, held) if held > now else None
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from typing import Final
 
-from spillway.broker.runtime.base.calls import Batch
+from spillway.broker.runtime.base.calls import RecordBatch
 
 LIGHT_BYTES: Final = 8 << 10  # a stream with no more than this for a shard, or with one batch, is light
 
@@ -15,7 +15,7 @@ class _Line:
     __slots__ = ("batches", "size")
 
     def __init__(self) -> None:
-        self.batches: deque[Batch] = deque()
+        self.batches: deque[RecordBatch] = deque()
         self.size = 0
 
 
@@ -30,7 +30,7 @@ class Inbox:
     def __bool__(self) -> bool:
         return bool(self._lines)
 
-    def add(self, stream: int, batch: Batch) -> None:
+    def add(self, stream: int, batch: RecordBatch) -> None:
         """Adds a batch behind the others of its stream."""
         line = self._lines.get(stream)
         if line is None:
@@ -39,9 +39,9 @@ class Inbox:
         line.size += batch.size
         self.size += batch.size
 
-    def take(self, budget: int) -> list[Batch]:
+    def take(self, budget: int) -> list[RecordBatch]:
         """Takes a batch of each stream in turn, as long as they fit into `budget` bytes. The first one always does."""
-        taken: list[Batch] = []
+        taken: list[RecordBatch] = []
         while self._lines:
             stream = next(iter(self._lines))
             line = self._lines[stream]
@@ -59,7 +59,7 @@ class Inbox:
                 del self._lines[stream]
         return taken
 
-    def take_light(self, budget: int) -> list[Batch]:
+    def take_light(self, budget: int) -> list[RecordBatch]:
         """Takes all batches of light streams, until they have `budget` bytes."""
         light: list[int] = []
         for stream, line in self._lines.items():
@@ -71,6 +71,6 @@ class Inbox:
                     break
         return [batch for stream in light for batch in self._lines.pop(stream).batches]
 
-    def batches(self) -> list[Batch]:
+    def batches(self) -> list[RecordBatch]:
         """Returns all that waits."""
         return [batch for line in self._lines.values() for batch in line.batches]

@@ -15,7 +15,7 @@ from spillway.broker.core.message import Message, count_before
 from spillway.broker.core.outbox import OUTBOX, copy_number, decode_promise
 from spillway.broker.core.redaction import told
 from spillway.broker.core.shard import Shard
-from spillway.broker.runtime.base.calls import Batch, Call, Reroutes
+from spillway.broker.runtime.base.calls import Call, RecordBatch, Reroutes
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.replica.chores import Chores
 from spillway.contract.hashing import PART
@@ -48,7 +48,7 @@ class Copier:
         self._done = 0  # sequence up to which everything is copied
         self._partial = 0  # copies made of the message behind it
         self._trimming = 0  # sequence up to which a removal is proposed; 0: none is
-        self._waiting: deque[tuple[int, Batch]] = deque()  # (sequence, batch whose call waits for it)
+        self._waiting: deque[tuple[int, RecordBatch]] = deque()  # (sequence, batch whose call waits for it)
         self._task: asyncio.Task[None] | None = None
 
     def start(self, term: int) -> None:
@@ -75,7 +75,7 @@ class Copier:
                                     f"shard {self._number}: the leader changed; the outcome is unknown")
                 batch.call.release()
 
-    def wait(self, sequence: int, batch: Batch) -> None:
+    def wait(self, sequence: int, batch: RecordBatch) -> None:
         """Answers the batch's call once everything up to a sequence is copied."""
         self._waiting.append((sequence, batch))
         self.wake()
@@ -124,8 +124,8 @@ class Copier:
         """Copies some of the messages; returns False if not all of these copies are certain to be stored."""
         context = self._context
         call = Call(CHUNK_COPIES, 0, asyncio.get_running_loop(), lambda call: None)
-        pieces: dict[int, Batch] = {}
-        closed: list[tuple[int, Batch]] = []
+        pieces: dict[int, RecordBatch] = {}
+        closed: list[tuple[int, RecordBatch]] = []
         chain = dict(self._chain)
         producer = f"\2{self._number}"
         done, partial = self._done, self._partial
@@ -145,7 +145,7 @@ class Copier:
                 if piece is None or piece.size > PIECE_BYTES:
                     if piece is not None:
                         closed.append((shard, piece))
-                    piece = pieces[shard] = Batch(call, producer, chain.get(shard, 0))
+                    piece = pieces[shard] = RecordBatch(call, producer, chain.get(shard, 0))
                     piece.epoch = self._epoch
                     piece.copies = []
                 assert piece.copies is not None

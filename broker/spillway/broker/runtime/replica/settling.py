@@ -167,9 +167,9 @@ class Settling:
             return outcome, position, now + wait, reason[:REASON_CHARACTERS_MAX]
         if outcome == e.DOWN and context.tenancy(queue.counters.name).traits & URLS:
             outcome = e.THROTTLED  # other tenants have other endpoints
-        if (scope_of := OUTCOMES[outcome].closes) is not None:
+        if (subject_of := OUTCOMES[outcome].closes) is not None:
             pick = self._leases.picks.get(queue.token)
-            until = self._gates.park_until(scope_of(queue.key), now, delay_ms, now if pick is None else pick.since_ms)
+            until = self._gates.park_until(subject_of(queue.key), now, delay_ms, now if pick is None else pick.since_ms)
             return outcome, position, until, reason[:REASON_CHARACTERS_MAX]
         if outcome == e.REJECT and context.policy(destination_of(queue.key)).discard:
             outcome = e.DISCARD

@@ -22,9 +22,9 @@ from spillway.broker.core.queue import Queue
 from spillway.broker.core.scheduler import Pick, Scheduler
 from spillway.broker.core.shard import Effects, SettleStatus, Shard
 from spillway.broker.errors import Unavailable
-from spillway.broker.runtime.base.calls import REPETITION, Batch, Call, Reroutes, joined
+from spillway.broker.runtime.base.calls import REPETITION, Call, RecordBatch, Reroutes, joined
 from spillway.broker.runtime.base.context import Context
-from spillway.broker.runtime.base.lease_buffers import Sink
+from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.broker.runtime.base.lease_frames import extend_run, run_parts
 from spillway.broker.runtime.base.timers import Timers
 from spillway.broker.runtime.base.topology import Topology
@@ -89,7 +89,7 @@ class InFlight:
 
     __slots__ = ("batches", "entry", "flight", "picks", "settlers")
 
-    def __init__(self, entry: Entry, batches: list[Batch], settlers: list[Asked], picks: list[Pick], flight: Flight) -> None:
+    def __init__(self, entry: Entry, batches: list[RecordBatch], settlers: list[Asked], picks: list[Pick], flight: Flight) -> None:
         self.entry = entry
         self.batches = batches
         self.settlers = settlers
@@ -147,7 +147,7 @@ class ShardRuntime:
     def _clear_pending(self) -> None:
         self.inbox = Inbox()
         self.hurried = False  # a small request has come; `pacing` takes note
-        self.staged: list[Batch] = []  # what `pacing` took from the inbox for the next entry
+        self.staged: list[RecordBatch] = []  # what `pacing` took from the inbox for the next entry
         self.arrivals: dict[bytes, Arrival] = {}  # queues that the scheduler knows already, until their entry is applied
         self._gate_changes: list[e.GateChange] = []
         self._grants: list[Granted] = []
@@ -160,19 +160,19 @@ class ShardRuntime:
 
     @property
     def gates(self) -> Mapping[bytes, tuple[int, int]]:
-        """The gates that its log keeps closed: scope -> (until in ms since 1970, how often in a row)."""
+        """The gates that its log keeps closed: subject -> (until in ms since 1970, how often in a row)."""
         return self.state.gates
 
-    def has_messages(self, scope: bytes) -> bool:
+    def has_messages(self, subject: bytes) -> bool:
         """Returns whether a destination or a tenant has messages here."""
-        if b"\0" in scope:
-            return self.state.tenant(scope)[0] > 0
-        counters = self.state.counters.get(scope)
+        if b"\0" in subject:
+            return self.state.tenant(subject)[0] > 0
+        counters = self.state.counters.get(subject)
         return counters is not None and counters.messages > 0
 
     # What waits for the next entry
 
-    def enqueue(self, stream: int, batch: Batch) -> None:
+    def enqueue(self, stream: int, batch: RecordBatch) -> None:
         """Takes messages of a producer's stream."""
         self.inbox.add(stream, batch)
         if batch.call.size <= SMALL_REQUEST_BYTES:
@@ -199,9 +199,9 @@ class ShardRuntime:
         """Takes a lease that the scheduler chose."""
         self._grants.append(Granted(pick, messages, deadline))
 
-    def open_gate(self, scope: bytes) -> None:
+    def open_gate(self, subject: bytes) -> None:
         """Proposes to open a gate that failures closed."""
-        self._gate_changes.append(e.GateChange(scope, 0, 0))
+        self._gate_changes.append(e.GateChange(subject, 0, 0))
 
     async def barrier(self) -> None:
         """Returns when an entry that is proposed after the call is applied here: everything that any leader acknowledged before the
@@ -351,8 +351,8 @@ class ShardRuntime:
         self.leases.take_over()
         for queue in self.state.queues.values():
             queue.granting = False
-        for scope, (until, step) in self.state.gates.items():
-            self._around.gates.close(scope, until, step)
+        for subject, (until, step) in self.state.gates.items():
+            self._around.gates.close(subject, until, step)
         self.rebuild = self.state.ready_queues(self.stuck.failed)
         self._around.unscheduled.append(self)
 
@@ -419,7 +419,7 @@ class ShardRuntime:
             around.gates.hand_over(self.state.gates)
         around.timers.remove_shard(self.number)
 
-    def _fail(self, batch: Batch, why: str) -> None:
+    def _fail(self, batch: RecordBatch, why: str) -> None:
         call = batch.call
         for position in batch.positions:
             call.fail(position, ERROR_CODE_UNAVAILABLE, "", f"shard {self.number}: {why}")
@@ -434,7 +434,7 @@ class ShardRuntime:
 
     # What comes of an entry
 
-    def _answer_producers(self, effects: Effects, batches: list[Batch]) -> None:
+    def _answer_producers(self, effects: Effects, batches: list[RecordBatch]) -> None:
         sequence = effects.base
         for batch, skipped in zip(batches, effects.enqueued, strict=True):
             call = batch.call
@@ -451,7 +451,7 @@ class ShardRuntime:
             else:
                 call.release()
 
-    def _tell_sequences(self, effects: Effects, batch: Batch, skipped: int, sequence: int) -> None:
+    def _tell_sequences(self, effects: Effects, batch: RecordBatch, skipped: int, sequence: int) -> None:
         """Notes the sequences of stored records, from `sequence` on. The first `skipped` were stored before."""
         call = batch.call
         results = call.results
@@ -531,9 +531,9 @@ class ShardRuntime:
                 if ended.probe and outcome == e.ACK:
                     gates.probe_succeeded(ended)
 
-        for scope, until, step in effects.gates:
+        for subject, until, step in effects.gates:
             if until:
-                gates.close(scope, until, step)
+                gates.close(subject, until, step)
         self._schedule_ready(effects.ready, parked)
         for due, name in effects.delayed:
             around.timers.add(due, self.number, name)
@@ -573,7 +573,7 @@ class ShardRuntime:
     def deliver(self, pick: Pick, queue: Queue) -> bool:
         """Sends a granted run to its consumer. Returns False if the consumer is gone, or its credit no longer covers the run."""
         sink = pick.consumer.sink
-        if not isinstance(sink, Sink) or sink.closed or (sink.admit is not None and not sink.admit(pick.credit, pick.bytes)):
+        if not isinstance(sink, LeaseBuffer) or sink.closed or (sink.admit is not None and not sink.admit(pick.credit, pick.bytes)):
             if isinstance(pick.bundle, Bundle):
                 pick.bundle.count_one()
             return False

@@ -45,24 +45,24 @@ class Shards(dict[int, ShardRuntime]):
 
     # For people: how a destination or a tenant (`destination NUL tenant`) stands in the shards that this node leads
 
-    def has_messages(self, scope: bytes) -> bool:
+    def has_messages(self, subject: bytes) -> bool:
         """Returns whether any message waits or is leased."""
-        return any(shard.has_messages(scope) for shard in self.led())
+        return any(shard.has_messages(subject) for shard in self.led())
 
-    def has_stuck(self, scope: bytes) -> bool:
+    def has_stuck(self, subject: bytes) -> bool:
         """Returns whether the first message of any queue has failed."""
-        return any(shard.stuck.has(scope) for shard in self.led())
+        return any(shard.stuck.has(subject) for shard in self.led())
 
-    def delayed(self, scope: bytes) -> int:
+    def delayed(self, subject: bytes) -> int:
         """Returns how many queues wait for the end of a backoff or a delay."""
-        return self.timers.waiting(scope)
+        return self.timers.waiting(subject)
 
-    def delivered_ms(self, scope: bytes, now_ms: int) -> int:
+    def delivered_ms(self, subject: bytes, now_ms: int) -> int:
         """Returns when a message was last acknowledged, in ms since 1970; 0 if that is not known."""
-        if b"\0" in scope:
-            return self.deliveries.last_ms(scope, now_ms)
-        return max((c.acked_ms for shard in self.led() if (c := shard.state.counters.get(scope)) is not None), default=0)
+        if b"\0" in subject:
+            return self.deliveries.last_ms(subject, now_ms)
+        return max((c.acked_ms for shard in self.led() if (c := shard.state.counters.get(subject)) is not None), default=0)
 
-    def last_failure(self, scope: bytes) -> Failure | None:
+    def last_failure(self, subject: bytes) -> Failure | None:
         """Returns the last failure of a destination, a tenant or a queue; None if none is known."""
-        return max((failure for shard in self.led() if (failure := shard.state.failures.of(scope)) is not None), default=None)
+        return max((failure for shard in self.led() if (failure := shard.state.failures.of(subject)) is not None), default=None)

@@ -75,7 +75,7 @@ class Noting:
         while self._settings and room > 0:
             put, future = self._settings.popleft()
             notes.settings.append(put)
-            room -= len(put.scope) + len(put.row)
+            room -= len(put.subject) + len(put.row)
             if future is not None:
                 done.append(future)
         while self._attempts and room > 0:
@@ -92,4 +92,4 @@ class Noting:
 
 def _size(attempted: Attempted) -> int:
     """Returns about how many bytes an operation takes, also if its attempts are empty."""
-    return 16 + len(attempted.scope) + sum([4 + len(one) for one in attempted.succeeded + attempted.failed])
+    return 16 + len(attempted.subject) + sum([4 + len(one) for one in attempted.succeeded + attempted.failed])

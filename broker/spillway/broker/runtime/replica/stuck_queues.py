@@ -11,7 +11,7 @@ from itertools import islice
 
 from spillway.broker.core.diagnosis.last_failures import Failures
 from spillway.broker.core.outbox import OUTBOX
-from spillway.broker.core.subjects import destination_of, tenant_scope_of
+from spillway.broker.core.subjects import destination_of, tenant_subject_of
 from spillway.contract.hashing import BULK, PART
 
 STUCK_MAX = 65_536  # queues of a shard; if there are more, `complete` is False
@@ -65,9 +65,9 @@ class Stuck:
         """Returns how many queues of a destination are stuck."""
         return len(self._since.get(destination, ()))
 
-    def has(self, scope: bytes) -> bool:
+    def has(self, subject: bytes) -> bool:
         """Returns whether a destination or a tenant has a stuck queue."""
-        prefix = scope + b"\0"
+        prefix = subject + b"\0"
         return any(queue.startswith(prefix) for queue in self._since.get(destination_of(prefix), ()))
 
     def longest(self, destination: bytes) -> int:
@@ -82,8 +82,8 @@ class Stuck:
         """Returns tenants (`destination NUL tenant`) with stuck queues, and since when. Looks at the first `most` queues on the list."""
         found: dict[bytes, int] = {}
         for queue, since in islice(self._since.get(destination, {}).items(), most):
-            scope = tenant_scope_of(queue)
-            found[scope] = min(since, found.get(scope, since))
+            subject = tenant_subject_of(queue)
+            found[subject] = min(since, found.get(subject, since))
         return found
 
     def since(self, queue: bytes) -> int:

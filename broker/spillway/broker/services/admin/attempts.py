@@ -41,7 +41,7 @@ class Attempts:
 
         elsewhere: defaultdict[str, pb.RecordAttemptsRequest] = defaultdict(pb.RecordAttemptsRequest)
         for one, attempted in known if meta.feature(features.NOTES) else ():
-            number = shard_of_tenant(attempted.scope, shards.count)
+            number = shard_of_tenant(attempted.subject, shards.count)
             if (shard := shards.shards.leading(number)) is not None:
                 shard.noting.add_attempts(attempted)
                 shards.wake(number)
@@ -56,14 +56,14 @@ class Attempts:
 
     async def ListAttempts(self, request: pb.ListAttemptsRequest, context: Any) -> pb.ListAttemptsResponse:
         """See admin_service.proto."""
-        await self._leader.check_scope(request.destination, request.tenant)
-        scope = f"{request.destination}\0{request.tenant}".encode()
-        number = shard_of_tenant(scope, self._shards.count)
+        await self._leader.check_subject(request.destination, request.tenant)
+        subject = f"{request.destination}\0{request.tenant}".encode()
+        number = shard_of_tenant(subject, self._shards.count)
         if (leader := await self._shards.find(number)) != self._shards.own:
             answer: pb.ListAttemptsResponse = await self._shards.at(leader, "ListAttempts", request, timeout=CALL_SECONDS)
             return answer
 
-        succeeded, failed = self._shards.led_here(number).state.attempts.of(scope, self._now_ms())
+        succeeded, failed = self._shards.led_here(number).state.attempts.of(subject, self._now_ms())
         attempts = sorted(map(pb.Attempt.FromString, failed + succeeded), key=lambda one: one.start_unix_ms)
         for one in attempts:
             one.answer, one.key, one.message_id = map(printable, (one.answer, one.key, one.message_id))

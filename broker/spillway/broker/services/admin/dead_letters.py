@@ -28,7 +28,7 @@ from spillway.broker.services.rpc.shard_leaders import (
     is_unavailable,
     metadata_of,
 )
-from spillway.broker.services.rpc.subjects import scope_of_request
+from spillway.broker.services.rpc.subjects import subject_of_request
 from spillway.broker.services.rpc.visible_tenants import Seen, seen_in
 from spillway.contract.hashing import PART, queue_key
 from spillway.v1 import admin_service_pb2 as pb
@@ -144,7 +144,7 @@ class DeadLetters:
         yield pb.RedriveDeadLettersResponse(redriven=total, done=True)
 
     async def _check(self, request: pb.PurgeDeadLettersRequest | pb.RedriveDeadLettersRequest) -> None:
-        await self._leader.check_scope(*scope_of_request(request))
+        await self._leader.check_subject(*subject_of_request(request))
         if request.HasField("only") and not self._shards.peer:
             self._leader.meta.require(features.SINGLE_LETTERS)
 
@@ -246,7 +246,7 @@ class DeadLetters:
 
     async def _dead(self, runtime: ShardRuntime, request: Any) -> AsyncIterator[list[tuple[bytes, DeadRow]]]:
         """Yields the dead letters of a shard that fit a request, in pages."""
-        destination, tenant, key = scope_of_request(request)
+        destination, tenant, key = subject_of_request(request)
         wanted = None if key is None else queue_key(destination, tenant or "", key)
         only = request.only if request.HasField("only") else None
         after, size = b"", SCAN_PAGE if request.validate_only else PAGE

@@ -153,7 +153,7 @@ class Overview:
         if order == pb.DESTINATION_ORDER_RATE:
             return {name: sum(runtime.acked_per_second(name) for runtime in one.led) for name, one in levels.items()}
         if order == pb.DESTINATION_ORDER_TROUBLE:
-            closed = self._gates.closed_scopes()
+            closed = self._gates.closed_subjects()
             return {name: one.messages for name, one in levels.items() if one.messages and (name in closed or self._fails(name, one))}
         return {}
 

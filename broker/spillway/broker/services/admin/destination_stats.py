@@ -128,13 +128,13 @@ class Stats:
         """Adds what failures or operators have closed."""
         now = self._now_ms()
         until = 0
-        for scope in closed:
-            if scope != destination:
+        for subject in closed:
+            if subject != destination:
                 stats.parked_tenants += 1
                 continue
-            if scope in self._gates.failed:
-                until = max(self._gates.failed[scope][0], now)
-            hold = self._leader.meta.directory.holds.get(scope)
+            if subject in self._gates.failed:
+                until = max(self._gates.failed[subject][0], now)
+            hold = self._leader.meta.directory.holds.get(subject)
             if hold is not None:
                 stats.paused = hold.paused is not None
                 until = max(until, hold.parked_until if hold.parked_until > now else 0)
@@ -149,9 +149,9 @@ class NodeFacts:
         """`deadline` ends the search for the oldest messages, by the loop's clock."""
         self.deadline = deadline
         self.gates: dict[bytes, set[bytes]] = {}
-        """Destination -> scopes in it that failures or operators keep closed."""
-        for scope in gates.closed_by_failures_or_operators():
-            self.gates.setdefault(scope.partition(b"\0")[0], set()).add(scope)
+        """Destination -> subjects in it that failures or operators keep closed."""
+        for subject in gates.closed_by_failures_or_operators():
+            self.gates.setdefault(subject.partition(b"\0")[0], set()).add(subject)
         self._listeners = scheduler.listeners
         self._named: Counter[bytes] = Counter()
         self._patterns: list[Subscription] = []

@@ -83,20 +83,20 @@ class OperatedGates:
     async def _hold(self, method: str, request: Any, context: Any, **change: Any) -> None:
         """Checks the names, then makes a change (see MetaRuntime.hold) or has the meta group's leader make it. Raises RequestError,
         NotFound, Unavailable, or what the leader answers."""
-        await self._leader.check_scope(request.destination, request.tenant if request.HasField("tenant") else None)
+        await self._leader.check_subject(request.destination, request.tenant if request.HasField("tenant") else None)
         if (stub := await self._leader.stub()) is not None:
             await self._leader.make(getattr(stub, method)(request, timeout=CALL_SECONDS))
             return
         meta, now = self._meta, self._now_ms()
         if len(meta.directory.holds) >= HOLDS_MAX:  # nothing else removes parkings that have ended
-            expired = [scope for scope, hold in meta.directory.holds.items() if hold.paused is None and hold.parked_until <= now]
-            await asyncio.gather(*(meta.hold(scope, park_until=0) for scope in expired[:EXPIRED_PER_CALL_MAX]))
+            expired = [subject for subject, hold in meta.directory.holds.items() if hold.paused is None and hold.parked_until <= now]
+            await asyncio.gather(*(meta.hold(subject, park_until=0) for subject in expired[:EXPIRED_PER_CALL_MAX]))
         await meta.hold(gate_of(request), **change)
         self._leader.made(context)
 
     async def ListGates(self, request: pb.ListGatesRequest, context: Any) -> pb.ListGatesResponse:
         """See admin_service.proto. Other nodes get only the gates that this node keeps."""
-        await self._leader.check_scope(request.destination)
+        await self._leader.check_subject(request.destination)
         size = page_size(request.page_size)
         after = _key_of_token(request.page_token)
         seen = seen_in(request.destination, context, self._shards.peer)
@@ -127,14 +127,14 @@ class OperatedGates:
         """Returns the gates that THROTTLED or DOWN closed and that this node keeps."""
         name = destination.encode()
         found = []
-        for scope in self._gates.failing():
-            if scope == name or scope.startswith(name + b"\0"):
-                until, step = self._gates.failed[scope]
+        for subject in self._gates.failing():
+            if subject == name or subject.startswith(name + b"\0"):
+                until, step = self._gates.failed[subject]
                 gate = pb.Gate(cause=pb.GATE_CAUSE_FAILURES, step=step)
-                if (failure := self._shards.shards.last_failure(scope)) is not None:
+                if (failure := self._shards.shards.last_failure(subject)) is not None:
                     gate.last_failure.CopyFrom(failure_proto(failure))
-                if scope != name:
-                    gate.tenant = scope[len(name) + 1:].decode()
+                if subject != name:
+                    gate.tenant = subject[len(name) + 1:].decode()
                 gate.until_time.FromMilliseconds(until)
                 found.append(gate)
         return found
@@ -144,10 +144,10 @@ class OperatedGates:
         name = destination.encode()
         now = self._now_ms()
         found = []
-        for scope, hold in self._meta.directory.holds.items():
-            if scope != name and not scope.startswith(name + b"\0"):
+        for subject, hold in self._meta.directory.holds.items():
+            if subject != name and not subject.startswith(name + b"\0"):
                 continue
-            tenant = None if scope == name else scope[len(name) + 1:].decode()
+            tenant = None if subject == name else subject[len(name) + 1:].decode()
             if hold.paused is not None:
                 found.append(pb.Gate(tenant=tenant, cause=pb.GATE_CAUSE_PAUSED, reason=hold.paused))
             if hold.parked_until > now:

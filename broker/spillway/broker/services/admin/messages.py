@@ -11,7 +11,7 @@ from spillway.broker.services.auth.audit import note
 from spillway.broker.services.rpc.failures import failure_proto
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
-from spillway.broker.services.rpc.subjects import parts_of, prefixes_of, scope_of_request
+from spillway.broker.services.rpc.subjects import parts_of, prefixes_of, subject_of_request
 from spillway.contract.hashing import BULK, queue_key, shard_of
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.message_pb2 import Message
@@ -31,7 +31,7 @@ class Messages:
 
     async def PeekMessages(self, request: pb.PeekMessagesRequest, context: Any) -> pb.PeekMessagesResponse:
         """See admin_service.proto."""
-        await self._leader.check_scope(request.destination, request.tenant, request.key)
+        await self._leader.check_subject(request.destination, request.tenant, request.key)
         if request.limit > PEEK_MAX:
             raise RequestError("limit", f"is {request.limit}; at most {PEEK_MAX}")
         name = queue_key(request.destination, request.tenant, request.key)
@@ -56,7 +56,7 @@ class Messages:
                 total.messages += part.messages
                 total.queues += part.queues
 
-        await self._leader.check_scope(*scope_of_request(request))
+        await self._leader.check_subject(*subject_of_request(request))
         await self._shards.insist(once)
         note(messages=total.messages, queues=total.queues)
         return total

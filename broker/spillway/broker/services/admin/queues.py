@@ -34,7 +34,7 @@ class Queues:
     async def ListQueues(self, request: pb.ListQueuesRequest, context: Any) -> pb.ListQueuesResponse:
         """See admin_service.proto. Other nodes get only the queues of this node's shards."""
         response = pb.ListQueuesResponse()
-        await self._leader.check_scope(request.destination, request.tenant if request.HasField("tenant") else None)
+        await self._leader.check_subject(request.destination, request.tenant if request.HasField("tenant") else None)
         size = page_size(request.page_size)
         after = _place_of_token(request.page_token)
         seen = seen_in(request.destination, context, self._shards.peer)

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 from spillway.broker.core.rows import DeadRow
-from spillway.broker.core.subjects import tenant_scope_of
+from spillway.broker.core.subjects import tenant_subject_of
 from spillway.broker.errors import TooMuch
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.limits.budgets import Budgets
@@ -38,7 +38,7 @@ class Redrive:
         self._back = 0
         self._blocked: dict[tuple[ShardRuntime, bytes], list[_Letter]] = {}  # while a queue is leased, all its dead letters wait
         self._waiting = 0  # how many those are
-        self._full: dict[bytes, str] = {}  # why tenants are skipped, by scope
+        self._full: dict[bytes, str] = {}  # why tenants are skipped, by subject
         self._full_since: float | None = None  # since when nothing has fitted
 
     async def add(self, runtime: ShardRuntime, page: list[tuple[bytes, DeadRow]]) -> AsyncIterator[int]:
@@ -76,26 +76,26 @@ class Redrive:
             fitting: list[_Letter] = []
             while at < len(letters) and len(fitting) < self._slice:
                 letter = letters[at]
-                if (scope := tenant_scope_of(letter.queue)) in self._full:
+                if (subject := tenant_subject_of(letter.queue)) in self._full:
                     pass
                 elif (runtime, letter.queue) in self._blocked:
                     self._block(runtime, letter)
-                elif (refusal := self._budgets.refusal_of_copy(policy, self._destination, scope, letter.size)) is None:
+                elif (refusal := self._budgets.refusal_of_copy(policy, self._destination, subject, letter.size)) is None:
                     fitting.append(letter)
                 else:
                     if not fitting:
-                        await self._wait_for_room(scope, refusal)
+                        await self._wait_for_room(subject, refusal)
                     break
                 at += 1
             if fitting:
                 await self._store(runtime, fitting)
             yield self._back
 
-    async def _wait_for_room(self, scope: bytes, refusal: str) -> None:
+    async def _wait_for_room(self, subject: bytes, refusal: str) -> None:
         if self._full_since is None:
             self._full_since = self._time()
         if self._time() - self._full_since >= ROOM_SECONDS:
-            self._full[scope] = refusal
+            self._full[subject] = refusal
         else:
             await asyncio.sleep(SLICE_SECONDS)
 

@@ -13,9 +13,9 @@ import grpc
 from spillway.broker.core.entry import Option
 from spillway.broker.core.rows import KEPT, KeptRow, numbered_key, sequence_of
 from spillway.broker.core.shard.kept import REPLAYED
-from spillway.broker.core.subjects import tenant_scope_of
+from spillway.broker.core.subjects import tenant_subject_of
 from spillway.broker.errors import RequestError, TooMuch, Unavailable
-from spillway.broker.runtime.base.calls import Batch, Call
+from spillway.broker.runtime.base.calls import Call, RecordBatch
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.disk import Disk
 from spillway.broker.runtime.limits.budgets import Budgets
@@ -24,7 +24,7 @@ from spillway.broker.services.auth.quotas import current_quota
 from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders, is_exhausted, metadata_of
-from spillway.broker.services.rpc.subjects import gate_of, scope_of_request
+from spillway.broker.services.rpc.subjects import gate_of, subject_of_request
 from spillway.broker.services.traffic.produce import DIGEST_BYTES
 from spillway.contract.hashing import BULK, PART
 from spillway.v1 import history_pb2 as pb
@@ -72,7 +72,7 @@ class Replay:
         return total
 
     async def _check(self, request: pb.ReplayMessagesRequest) -> None:
-        await self._leader.check_scope(*scope_of_request(request))
+        await self._leader.check_subject(*subject_of_request(request))
         check_name("request_id", request.request_id, empty=True)
         check_name("message_id", request.message_id, empty=True)
         if self._shards.peer:
@@ -113,7 +113,7 @@ class Replay:
             _add(part, found)
             if chosen and not request.validate_only and (full := await self._queue(number, request, chosen)):
                 refusal = refusal or next(iter(full.values()))
-                if (last := tenant_scope_of(page[-1][1].queue)) in full:  # rows are sorted by tenant, so only the last one has more
+                if (last := tenant_subject_of(page[-1][1].queue)) in full:  # rows are sorted by tenant, so only the last one has more
                     after = numbered_key(KEPT, last, (1 << 64) - 1)
 
         if refusal:
@@ -125,9 +125,9 @@ class Replay:
             part.evicted_time.FromMilliseconds(evicted_ms)
         return part
 
-    def _page(self, number: int, scope: bytes, after: bytes) -> list[tuple[bytes, KeptRow]]:
+    def _page(self, number: int, subject: bytes, after: bytes) -> list[tuple[bytes, KeptRow]]:
         page, size = [], 0
-        for key, row in self._shards.led_here(number).state.kept.after(scope, after):
+        for key, row in self._shards.led_here(number).state.kept.after(subject, after):
             page.append((key, row))
             size += len(row.body)
             if len(page) == PAGE or size >= PAGE_BYTES:
@@ -135,7 +135,7 @@ class Replay:
         return page
 
     async def _queue(self, number: int, request: pb.ReplayMessagesRequest, chosen: list[tuple[str, KeptRow]]) -> dict[bytes, str]:
-        """Queues copies. Returns the scopes of the tenants for which some did not fit, each with the reason."""
+        """Queues copies. Returns the subjects of the tenants for which some did not fit, each with the reason."""
         if self._disk.full:
             raise TooMuch("the disk of a node is nearly full (disk_free_bytes_min); the replay has stopped")
         now, state = self._context.now_ms(), self._shards.led_here(number).state
@@ -149,15 +149,15 @@ class Replay:
 
         destination = request.destination.encode()
         policy = self._context.policy(destination)
-        batch = Batch(Call(len(chosen), 0, asyncio.get_running_loop(), lambda call: None), "", 0)
+        batch = RecordBatch(Call(len(chosen), 0, asyncio.get_running_loop(), lambda call: None), "", 0)
         batch.options = {}
         full: dict[bytes, str] = {}
         for place, row, digest in copies:
-            if (scope := tenant_scope_of(row.queue)) in full:  # a later copy must not overtake the one that was refused
+            if (subject := tenant_subject_of(row.queue)) in full:  # a later copy must not overtake the one that was refused
                 continue
             body = row.body + (b"" if Message.FromString(row.body).id else Message(id=place).SerializeToString()) + REPLAYED
-            if refusal := self._budgets.refusal_of_copy(policy, destination, scope, len(body)):
-                full[scope] = refusal
+            if refusal := self._budgets.refusal_of_copy(policy, destination, subject, len(body)):
+                full[subject] = refusal
                 continue
             i = len(batch.names)
             batch.options[i] = Option(0, 0, digest, now + REMEMBER_MS)
@@ -167,7 +167,7 @@ class Replay:
             await self._store(number, batch)
         return full
 
-    async def _store(self, number: int, batch: Batch) -> None:
+    async def _store(self, number: int, batch: RecordBatch) -> None:
         self._shards.led_here(number).enqueue(STREAM, batch)
         self._shards.wake(number)
         await batch.call.done

@@ -25,7 +25,7 @@ from spillway.broker.services.rpc.fields import check_reason, duration_ms
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import no_token, page_size, token, token_bytes
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
-from spillway.broker.services.rpc.subjects import gate_of, prefixes_of, scope_of_request
+from spillway.broker.services.rpc.subjects import gate_of, prefixes_of, subject_of_request
 from spillway.broker.services.rpc.visible_tenants import Seen, seen_in
 from spillway.contract.hashing import PART, queue_key
 from spillway.contract.limits import REASON_BYTES_MAX
@@ -51,7 +51,7 @@ class StuckQueues:
     async def ListStuckQueues(self, request: pb.ListStuckQueuesRequest, context: Any) -> pb.ListStuckQueuesResponse:
         """See admin_service.proto. Other nodes get only the queues of this node's shards."""
         response = pb.ListStuckQueuesResponse()
-        await self._leader.check_scope(request.destination, request.tenant if request.HasField("tenant") else None)
+        await self._leader.check_subject(request.destination, request.tenant if request.HasField("tenant") else None)
         size = page_size(request.page_size)
         after = _place_of_token(request.page_token)
         seen = seen_in(request.destination, context, self._shards.peer)
@@ -86,7 +86,7 @@ class StuckQueues:
                 total.queues += part.queues
                 total.gates = max(total.gates, part.gates)  # nodes keep the same gates, so they must not be added up
 
-        await self._leader.check_scope(*scope_of_request(request))
+        await self._leader.check_subject(*subject_of_request(request))
         self._levels.require(features.HEADS, "backoffs are ended by operators")
         await self._shards.insist(once)
         note(queues=total.queues, gates=total.gates)
@@ -97,8 +97,8 @@ class StuckQueues:
         gate."""
         if request.HasField("key"):
             return 0
-        scope = gate_of(request)
-        closed = [one for one in self._gates.failed if one == scope or one.startswith(scope + b"\0")]
+        subject = gate_of(request)
+        closed = [one for one in self._gates.failed if one == subject or one.startswith(subject + b"\0")]
         return sum(self._gates.open(one) for one in closed)
 
     async def DeadLetterStuckQueues(self, request: pb.DeadLetterStuckQueuesRequest, context: Any) -> pb.DeadLetterStuckQueuesResponse:
@@ -123,7 +123,7 @@ class StuckQueues:
                 total.dead_letters += part.dead_letters
                 total.leased += part.leased
 
-        await self._leader.check_scope(*scope_of_request(request))
+        await self._leader.check_subject(*subject_of_request(request))
         check_reason("reason", request.reason)
         if request.HasField("stuck_min"):
             stuck_ms = duration_ms("stuck_min", request.stuck_min, 0, STUCK_MS_MAX)

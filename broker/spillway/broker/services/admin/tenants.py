@@ -11,7 +11,7 @@ from spillway.broker.core.directory import Destination
 from spillway.broker.core.entry import PutSettings
 from spillway.broker.core.rows import encode_row
 from spillway.broker.errors import RequestError
-from spillway.broker.runtime.peers.tenant_cache import KnownSettings
+from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.services.admin.convert.differences import differences
 from spillway.broker.services.admin.convert.endpoints import hide_secrets, no_longer_signed, unreachable
 from spillway.broker.services.admin.convert.http_target import http_proto
@@ -35,7 +35,7 @@ SPREAD_SECONDS = 0.5  # for other nodes to hear of a destination's new traits
 class Tenants:
     """Handles the calls."""
 
-    def __init__(self, leader: MetaLeader, shards: ShardLeaders, known: KnownSettings) -> None:
+    def __init__(self, leader: MetaLeader, shards: ShardLeaders, known: TenantCache) -> None:
         self._leader = leader
         self._shards = shards
         self._known = known
@@ -43,7 +43,7 @@ class Tenants:
     async def UpdateTenants(self, request: pb.UpdateTenantsRequest, context: Any) -> pb.UpdateTenantsResponse:
         """See admin_service.proto."""
         tenants = list(request.tenants)
-        scopes = _scopes(request.destination, [one.name for one in tenants], ".name")
+        subjects = _subjects(request.destination, [one.name for one in tenants], ".name")
         destination = await self._leader.known("destination", request.destination)
         self._leader.meta.require(features.NOTES)
         rows, traits = await _parsed(tenants, destination)
@@ -53,7 +53,7 @@ class Tenants:
         http = None if destination.http is None else http_proto(destination.http, secrets=True)
 
         async def here(shard: int, positions: list[int]) -> None:
-            olds = await self._store(shard, [PutSettings(scopes[i], rows[i]) for i in positions], request.validate_only)
+            olds = await self._store(shard, [PutSettings(subjects[i], rows[i]) for i in positions], request.validate_only)
             for i, old in zip(positions, olds, strict=True):
                 changes[i] = _change(tenants[i], old, rows[i], http)
                 if len(changes) % AT_ONCE == 0:
@@ -65,25 +65,25 @@ class Tenants:
             answer = await self._shards.at(leader, "UpdateTenants", part, timeout=CALL_SECONDS)
             changes.update(zip(positions, answer.changes, strict=True))
 
-        await self._at_leaders(scopes, here, there)
+        await self._at_leaders(subjects, here, there)
         changed = [f"{tenants[i].name}: {'; '.join(one.differences)}" for i, one in changes.items() if one.differences]
         note(tenants=len(changed), changed=changed)
         return pb.UpdateTenantsResponse(changes=[changes[i] for i in range(len(tenants))])
 
     async def DeleteTenants(self, request: pb.DeleteTenantsRequest, context: Any) -> pb.DeleteTenantsResponse:
         """See admin_service.proto."""
-        scopes = _scopes(request.destination, request.tenants, "")
-        await self._leader.check_scope(request.destination)
+        subjects = _subjects(request.destination, request.tenants, "")
+        await self._leader.check_subject(request.destination)
         counts: list[int] = []
 
         async def here(shard: int, positions: list[int]) -> None:
-            counts.extend(map(bool, await self._store(shard, [PutSettings(scopes[i], b"") for i in positions], False)))
+            counts.extend(map(bool, await self._store(shard, [PutSettings(subjects[i], b"") for i in positions], False)))
 
         async def there(leader: str, positions: list[int]) -> None:
             part = pb.DeleteTenantsRequest(destination=request.destination, tenants=[request.tenants[i] for i in positions])
             counts.append((await self._shards.at(leader, "DeleteTenants", part, timeout=CALL_SECONDS)).tenants)
 
-        await self._at_leaders(scopes, here, there)
+        await self._at_leaders(subjects, here, there)
         note(tenants=sum(counts), names=list(request.tenants))
         return pb.DeleteTenantsResponse(tenants=sum(counts))
 
@@ -98,12 +98,12 @@ class Tenants:
         if link is not None or self._shards.others():
             await asyncio.sleep(SPREAD_SECONDS)
 
-    async def _at_leaders(self, scopes: list[bytes], here: Callable[[int, list[int]], Awaitable[None]],
+    async def _at_leaders(self, subjects: list[bytes], here: Callable[[int, list[int]], Awaitable[None]],
                           there: Callable[[str, list[int]], Awaitable[None]]) -> None:
         """Calls `here` for each shard of this node and `there` for each other leader, with the positions of their tenants."""
         by_shard: defaultdict[int, list[int]] = defaultdict(list)
-        for i, scope in enumerate(scopes):
-            by_shard[shard_of_tenant(scope, self._shards.count)].append(i)
+        for i, subject in enumerate(subjects):
+            by_shard[shard_of_tenant(subject, self._shards.count)].append(i)
         by_leader: defaultdict[str, list[int]] = defaultdict(list)
         for shard in list(by_shard):
             if (leader := await self._shards.find(shard)) != self._shards.own:
@@ -114,7 +114,7 @@ class Tenants:
         """Stores the rows that differ, and returns those that were there. Raises Unavailable."""
         await self._shards.led_here(number).barrier()
         shard = self._shards.led_here(number)
-        olds = [shard.state.settings.get(put.scope) for put in puts]
+        olds = [shard.state.settings.get(put.subject) for put in puts]
         changed = [put for put, old in zip(puts, olds, strict=True) if put.row != old]
         if changed and not validate_only:
             stored = shard.noting.put_settings(changed)
@@ -125,13 +125,13 @@ class Tenants:
 
     async def GetTenant(self, request: pb.GetTenantRequest, context: Any) -> pb.GetTenantResponse:
         """See admin_service.proto."""
-        await self._leader.check_scope(request.destination, request.tenant)
-        scope = f"{request.destination}\0{request.tenant}".encode()
-        number = shard_of_tenant(scope, self._shards.count)
+        await self._leader.check_subject(request.destination, request.tenant)
+        subject = f"{request.destination}\0{request.tenant}".encode()
+        number = shard_of_tenant(subject, self._shards.count)
         if (leader := await self._shards.find(number)) != self._shards.own:
             answer: pb.GetTenantResponse = await self._shards.at(leader, "GetTenant", request, timeout=CALL_SECONDS)
         else:
-            row = self._shards.led_here(number).state.settings.get(scope)
+            row = self._shards.led_here(number).state.settings.get(subject)
             answer = pb.GetTenantResponse(tenant=tenant_proto(request.tenant, row) if row else None)
         if answer.tenant.HasField("http"):
             note(secrets_of=[request.tenant])
@@ -139,7 +139,7 @@ class Tenants:
 
     async def ListTenants(self, request: pb.ListTenantsRequest, context: Any) -> pb.ListTenantsResponse:
         """See admin_service.proto."""
-        await self._leader.check_scope(request.destination)
+        await self._leader.check_subject(request.destination)
         response = await self._page(request, request.page_token)
         while not response.tenants and response.next_page_token and not self._shards.peer:
             response = await self._page(request, response.next_page_token)
@@ -162,20 +162,20 @@ class Tenants:
 
         response = pb.ListTenantsResponse(next_page_token=shard_token(number + 1) if number < self._shards.count else "")
         room = PAGE_BYTES_MAX
-        for scope, row in self._shards.led_here(number).state.settings.after(request.destination.encode(), after):
-            tenant = tenant_proto(scope.partition(b"\0")[2].decode(), row)
+        for subject, row in self._shards.led_here(number).state.settings.after(request.destination.encode(), after):
+            tenant = tenant_proto(subject.partition(b"\0")[2].decode(), row)
             if not request.secrets and tenant.HasField("http"):
                 hide_secrets(tenant.http)
             response.tenants.append(tenant)
             room -= len(row)
             if len(response.tenants) == size or room <= 0:
-                response.next_page_token = shard_token(number, scope)
+                response.next_page_token = shard_token(number, subject)
                 break
         return response
 
 
-def _scopes(destination: str, names: Sequence[str], suffix: str) -> list[bytes]:
-    """Returns the scopes of a request's tenants. `suffix` follows the path of one in errors. Raises RequestError."""
+def _subjects(destination: str, names: Sequence[str], suffix: str) -> list[bytes]:
+    """Returns the subjects of a request's tenants. `suffix` follows the path of one in errors. Raises RequestError."""
     if not 0 < len(names) <= TENANTS_PER_REQUEST_MAX:
         raise RequestError("tenants", f"has {len(names)} entries; it must have 1 to {TENANTS_PER_REQUEST_MAX}")
     seen: set[str] = set()

@@ -24,7 +24,7 @@ class TopTenants:
     async def ListTopTenants(self, request: pb.ListTopTenantsRequest, context: Any) -> pb.ListTopTenantsResponse:
         """See admin_service.proto."""
         only = request.tenant if request.HasField("tenant") else None
-        await self._leader.check_scope(request.destination, only)
+        await self._leader.check_subject(request.destination, only)
         if request.limit > TOP_MAX:
             raise RequestError("limit", f"is {request.limit}; at most {TOP_MAX}")
 
@@ -33,8 +33,8 @@ class TopTenants:
         for shard in self._shards.shards.led():
             async with self._shards.page():
                 # Take more of each shard than asked for: a tenant that is large in all of them may be first in none.
-                for messages, size, scope in _top(shard, request.destination, only, seen) if shard.leading else ():
-                    one = sums.setdefault(scope.split(b"\0")[1].decode(), [0, 0])
+                for messages, size, subject in _top(shard, request.destination, only, seen) if shard.leading else ():
+                    one = sums.setdefault(subject.split(b"\0")[1].decode(), [0, 0])
                     one[0] += messages
                     one[1] += size
         response = pb.ListTopTenantsResponse()
@@ -65,10 +65,10 @@ class TopTenants:
 
 
 def _top(shard: ShardRuntime, destination: str, only: str | None, seen: Seen) -> list[tuple[int, int, bytes]]:
-    """Returns (messages, their bytes, scope) for the tenants with the most messages in a shard, or for the one named `only`."""
+    """Returns (messages, their bytes, subject) for the tenants with the most messages in a shard, or for the one named `only`."""
     if only is None:
         ranked = shard.state.top_tenants(destination.encode(), TOP_MAX if seen.all else 1 << 30)
         return [one for one in ranked if seen.has(one[2])][:TOP_MAX]
-    scope = f"{destination}\0{only}".encode()
-    messages, size = shard.state.tenant(scope)
-    return [(messages, size, scope)] if messages and only in seen else []
+    subject = f"{destination}\0{only}".encode()
+    messages, size = shard.state.tenant(subject)
+    return [(messages, size, subject)] if messages and only in seen else []

@@ -56,10 +56,10 @@ class Explain:
         """Returns the answer. Raises RequestError, NotFound, Unavailable, or what another node answers."""
         tenant = request.tenant if request.HasField("tenant") else None
         key = request.key if request.HasField("key") else None
-        await self._leader.check_scope(request.destination, tenant, key)
+        await self._leader.check_subject(request.destination, tenant, key)
         problems = None if self._shards.peer else asyncio.ensure_future(self._resource_problems())
         try:
-            answer = await (self._queue(request) if key is not None else self._scope(request))
+            answer = await (self._queue(request) if key is not None else self._subject(request))
             if problems is not None:
                 answer.problems.extend(await problems)
         finally:
@@ -94,9 +94,9 @@ class Explain:
         """Explains a queue of a shard that this node leads. `queues` has the queue itself, or those of its parts that matter."""
         now = self._now_ms()
         messages = sum(q.count for q in queues)
-        scope = f"{request.destination}\0{request.tenant}".encode()
+        subject = f"{request.destination}\0{request.tenant}".encode()
         failed = any(q.attempts for q in queues)
-        cause = self._causes.closed_gate(scope)
+        cause = self._causes.closed_gate(subject)
         if not messages:
             cause = Cause(pb.STALL_CAUSE_EMPTY, "it is empty")
         elif cause is None:
@@ -105,9 +105,9 @@ class Explain:
                 if cause is None:
                     break
             if cause is None:
-                cause = self._causes.no_turn(scope, failed)
+                cause = self._causes.no_turn(subject, failed)
 
-        response = _response(request, cause, messages, now, 0.0 if failed else self._progress.per_second_and_queue(scope))
+        response = _response(request, cause, messages, now, 0.0 if failed else self._progress.per_second_and_queue(subject))
         failures = [failure for q in queues if (failure := runtime.state.failures.of(q.key)) is not None]
         if failures:
             response.last_failure.CopyFrom(failure_proto(max(failures)))
@@ -115,7 +115,7 @@ class Explain:
 
     # A tenant or a destination
 
-    async def _scope(self, request: pb.ExplainRequest) -> pb.ExplainResponse:
+    async def _subject(self, request: pb.ExplainRequest) -> pb.ExplainResponse:
         own = self._own_part(request)
         if self._shards.peer:
             return own
@@ -138,24 +138,24 @@ class Explain:
         """Returns the answer for the shards that this node leads."""
         now = self._now_ms()
         tenant = request.tenant if request.HasField("tenant") else None
-        scope = request.destination.encode() + (b"" if tenant is None else b"\0" + tenant.encode())
+        subject = request.destination.encode() + (b"" if tenant is None else b"\0" + tenant.encode())
         leading = self._shards.shards.led()
         if tenant is None:
-            messages = sum(c.messages for r in leading if (c := r.state.counters.get(scope)) is not None)
+            messages = sum(c.messages for r in leading if (c := r.state.counters.get(subject)) is not None)
         else:
-            messages = sum(r.state.tenant(scope)[0] for r in leading)
+            messages = sum(r.state.tenant(subject)[0] for r in leading)
 
-        cause = self._causes.closed_gate(scope)
+        cause = self._causes.closed_gate(subject)
         if not messages:
             cause = Cause(pb.STALL_CAUSE_EMPTY, "it has no messages")
         elif cause is None:
-            cause = self._causes.no_queue_ready(scope) or self._causes.no_turn(scope)
+            cause = self._causes.no_queue_ready(subject) or self._causes.no_turn(subject)
 
-        own = _response(request, cause, messages, now, self._progress.per_second(scope))
-        if (failure := self._shards.shards.last_failure(scope)) is not None:
+        own = _response(request, cause, messages, now, self._progress.per_second(subject))
+        if (failure := self._shards.shards.last_failure(subject)) is not None:
             own.last_failure.CopyFrom(failure_proto(failure))
         if tenant is None:
-            own.queues_stuck = sum(r.stuck.count(scope) for r in leading)
+            own.queues_stuck = sum(r.stuck.count(subject) for r in leading)
         return own
 
 

@@ -54,56 +54,56 @@ class Causes:
         self._progress = progress
         self._shard_count = shard_count
 
-    def closed_gate(self, scope: bytes) -> Cause | None:
+    def closed_gate(self, subject: bytes) -> Cause | None:
         """Returns the pause or parking that stops a destination or a tenant, or None."""
-        name = scope.split(b"\0")[0]
-        for one in dict.fromkeys((name, scope)):
+        name = subject.split(b"\0")[0]
+        for one in dict.fromkeys((name, subject)):
             if (closed := self._gates.why_closed(one)) is not None:
                 return self._of_gate(one, closed)
-        return self._of_settings(scope) if scope != name else None
+        return self._of_settings(subject) if subject != name else None
 
-    def _of_settings(self, scope: bytes) -> Cause | None:
+    def _of_settings(self, subject: bytes) -> Cause | None:
         """Returns what in its settings stops a tenant, or None."""
-        tenant = self._scheduler.known_tenant(scope)
+        tenant = self._scheduler.known_tenant(subject)
         if tenant is None or not tenant.waits_until:
             return None
         if tenant.waits_until != FOR_EVER:
             return Cause(pb.STALL_CAUSE_DELAYED, "its messages wait for their batch to fill") if tenant.blocked else None
-        if self._scheduler.settings.of(scope) is None:
+        if self._scheduler.settings.of(subject) is None:
             return Cause(pb.STALL_CAUSE_NO_QUORUM, "the shard with the tenant's settings has not answered yet",
                          "see which nodes to start: spillway cluster status")
-        command = f"spillway tenant apply {command_words(scope)}"
+        command = f"spillway tenant apply {command_words(subject)}"
         if tenant.settings.disabled:
             return Cause(pb.STALL_CAUSE_PAUSED, "the tenant is disabled", f"deliver again: {command} --enable")
         return Cause(pb.STALL_CAUSE_PAUSED, "the tenant has no URL", f"give it one: {command} --url URL")
 
-    def _of_gate(self, scope: bytes, closed: Closed, called: str = "") -> Cause:
-        what = called or ("the tenant" if b"\0" in scope else "the destination")
-        words = command_words(scope)
-        reason = _only_for(scope, _in_brackets(closed.reason))
+    def _of_gate(self, subject: bytes, closed: Closed, called: str = "") -> Cause:
+        what = called or ("the tenant" if b"\0" in subject else "the destination")
+        words = command_words(subject)
+        reason = _only_for(subject, _in_brackets(closed.reason))
         if closed.keeper is Keeper.PAUSE:
             return Cause(pb.STALL_CAUSE_PAUSED, f"{what} is paused by an operator{reason}",
-                         _only_for(scope, f"deliver again: spillway resume {words}", ASK))
+                         _only_for(subject, f"deliver again: spillway resume {words}", ASK))
         if closed.keeper is Keeper.PARKING:
             return Cause(pb.STALL_CAUSE_PARKED, f"{what} is parked by an operator until {moment(closed.until_ms)}{reason}",
-                         _only_for(scope, f"deliver at once: spillway unpark {words}", ASK), closed.until_ms)
+                         _only_for(subject, f"deliver at once: spillway unpark {words}", ASK), closed.until_ms)
         if closed.keeper is Keeper.OTHER_NODE:
             return Cause(pb.STALL_CAUSE_PARKED, f"{what} is parked by another node, which probes it", "", closed.until_ms)
 
-        last = self._shards.last_failure(scope)
-        word = _how_it_failed(scope, last)
+        last = self._shards.last_failure(subject)
+        word = _how_it_failed(subject, last)
         times = counted(closed.step, "time")
-        failure = _only_for(scope, _in_brackets(told(last)))
-        remedy = _only_for(scope, f"fix its receiver, then retry now: spillway retry {words}", ASK)
+        failure = _only_for(subject, _in_brackets(told(last)))
+        remedy = _only_for(subject, f"fix its receiver, then retry now: spillway retry {words}", ASK)
         if closed.state == CLOSED:
             return Cause(pb.STALL_CAUSE_PARKED, f"{what} is parked until {moment(closed.until_ms)}, as it {word} {times} in a row"
                          f"{failure}; then one message goes out as a probe", remedy, closed.until_ms)
         return Cause(pb.STALL_CAUSE_PARKED, f"{what} is parked, as it {word} {times} in a row{failure}, and a probe "
                      f"{'is out' if closed.state == PROBING else 'is due'}", remedy)
 
-    def no_turn(self, scope: bytes, head_failed: bool = False) -> Cause:
+    def no_turn(self, subject: bytes, head_failed: bool = False) -> Cause:
         """Returns why no consumer takes the messages that are ready. `head_failed`: they are of one queue, whose head has failed."""
-        name = scope.split(b"\0")[0]
+        name = subject.split(b"\0")[0]
         waiting = self._scheduler.waiting(name)
         words = command_words(name)
         http = self._http(name)
@@ -115,29 +115,30 @@ class Causes:
             return Cause(pb.STALL_CAUSE_NO_CONSUMER, "no consumer subscribes to the destination",
                          f"start the program that consumes it, or deliver to a URL: spillway destination apply {words} --url URL")
 
-        cause = self._limited(name, "the destination") or (self._limited(scope, "the tenant") if scope != name else self._of_tenants(name))
+        cause = (self._limited(name, "the destination")
+                 or (self._limited(subject, "the tenant") if subject != name else self._of_tenants(name)))
         if cause is not None:
             return cause
-        if (failure := self._progress.failing(scope)) is not None:
-            return self._of_failure(pb.STALL_CAUSE_NO_CREDIT if waiting.credit <= 0 else pb.STALL_CAUSE_BACKOFF, scope, failure)
+        if (failure := self._progress.failing(subject)) is not None:
+            return self._of_failure(pb.STALL_CAUSE_NO_CREDIT if waiting.credit <= 0 else pb.STALL_CAUSE_BACKOFF, subject, failure)
         if waiting.credit <= 0:
             return self._no_credit(name, waiting)
-        return Cause(pb.STALL_CAUSE_NONE, "it is moving" if self._progress.moving(scope) and not head_failed else "it waits for its turn")
+        return Cause(pb.STALL_CAUSE_NONE, "it is moving" if self._progress.moving(subject) and not head_failed else "it waits for its turn")
 
     def _http(self, name: bytes) -> HttpTarget | None:
         known = self._meta.get(name.decode())
         return None if known is None else known.http
 
     @staticmethod
-    def _of_failure(kind: int, scope: bytes, failure: Failure, called: str = "") -> Cause:
-        what = called or ("the tenant" if b"\0" in scope else "the destination")
-        return Cause(kind, f"the last deliveries of {what} failed{_only_for(scope, _in_brackets(told(failure)))}",
-                     _only_for(scope, f"fix its receiver, then retry now: spillway retry {command_words(scope)}", ASK))
+    def _of_failure(kind: int, subject: bytes, failure: Failure, called: str = "") -> Cause:
+        what = called or ("the tenant" if b"\0" in subject else "the destination")
+        return Cause(kind, f"the last deliveries of {what} failed{_only_for(subject, _in_brackets(told(failure)))}",
+                     _only_for(subject, f"fix its receiver, then retry now: spillway retry {command_words(subject)}", ASK))
 
-    def _limited(self, scope: bytes, what: str) -> Cause | None:
+    def _limited(self, subject: bytes, what: str) -> Cause | None:
         """Returns the limit that a destination or a tenant has reached, or None. `what` names it."""
-        name = scope.split(b"\0")[0]
-        limit, flow = self._scheduler.waiting(scope), self._scheduler.destinations.get(name)
+        name = subject.split(b"\0")[0]
+        limit, flow = self._scheduler.waiting(subject), self._scheduler.destinations.get(name)
         remedy = f"see its limits: spillway destination show {command_words(name)}"
         if limit.rate_wait_until_ms:
             return Cause(pb.STALL_CAUSE_LIMIT, f"the rate limit of {what} is used up until {moment(limit.rate_wait_until_ms)}",
@@ -145,18 +146,18 @@ class Causes:
         if not limit.leases_full or flow is None:
             return None
 
-        tenant, out = self._scheduler.known_tenant(scope) if scope != name else None, counted(limit.held, "lease")
+        tenant, out = self._scheduler.known_tenant(subject) if subject != name else None, counted(limit.held, "lease")
         chosen = (flow.policy.limit.leases_max, flow.policy.adaptive.pinned) if tenant is None else (tenant.leases_max,)
         if limit.leases_max in [slots(one, flow.limit_fraction) for one in chosen]:
             return Cause(pb.STALL_CAUSE_LIMIT, f"{what} has {out} out, as many as it may", remedy)
-        if tenant is not None and flow.tenancy.requests_auto and self._progress.recent_failure(scope) is None:
+        if tenant is not None and flow.tenancy.requests_auto and self._progress.recent_failure(subject) is None:
             return Cause(pb.STALL_CAUSE_LIMIT, f"{what} has {out} out, as many as its receiver is found to bear")
         if tenant is None or flow.tenancy.requests_auto or limit.leases_max < flow.tenancy.requests_max:
-            failure = _only_for(scope, _in_brackets(told(self._shards.last_failure(scope))))
+            failure = _only_for(subject, _in_brackets(told(self._shards.last_failure(subject))))
             return Cause(pb.STALL_CAUSE_LIMIT, f"failures have lowered the limit of {what} to {counted(limit.leases_max, 'lease')} at a "
                          f"time{failure}", "fix its receiver; the limit rises again as deliveries succeed", slots_full=True)
-        if (last := self._progress.failing(scope)) is not None:
-            return self._of_failure(pb.STALL_CAUSE_LIMIT, scope, last, what)
+        if (last := self._progress.failing(subject)) is not None:
+            return self._of_failure(pb.STALL_CAUSE_LIMIT, subject, last, what)
         return Cause(pb.STALL_CAUSE_LIMIT, f"{what} has as many requests in flight as concurrency_max allows ({limit.leases_max})",
                      _try_auto(name), slots_full=True)
 
@@ -194,29 +195,29 @@ class Causes:
 
         stopped = None
         for tenant in sorted(enabled, key=lambda tenant: -len(tenant.ready)):
-            scope = name + b"\0" + tenant.name
-            closed = self._gates.why_closed(scope)
-            if (closed is not None and stopped is not None) or not self._shards.has_messages(scope):  # the scheduler keeps purged queues
+            subject = name + b"\0" + tenant.name
+            closed = self._gates.why_closed(subject)
+            if (closed is not None and stopped is not None) or not self._shards.has_messages(subject):  # the scheduler keeps purged queues
                 continue
-            called = _only_for(scope, f"its tenant {command_words(tenant.name)}", "a tenant")
+            called = _only_for(subject, f"its tenant {command_words(tenant.name)}", "a tenant")
             if closed is None:
-                return self._of_settings(scope) or self._limited(scope, called)
-            stopped = self._of_gate(scope, closed, called)
+                return self._of_settings(subject) or self._limited(subject, called)
+            stopped = self._of_gate(subject, closed, called)
         return stopped
 
-    def no_queue_ready(self, scope: bytes) -> Cause | None:
+    def no_queue_ready(self, subject: bytes) -> Cause | None:
         """Returns what the queues of a destination or a tenant wait for; None if one of them can be leased."""
-        waiting = self._scheduler.waiting(scope)
+        waiting = self._scheduler.waiting(subject)
         if waiting.ready:
             return None
         if waiting.held:
             return Cause(pb.STALL_CAUSE_LEASED, f"all that can be delivered is leased ({counted(waiting.held, 'lease')})")
-        if not self._shards.delayed(scope):
+        if not self._shards.delayed(subject):
             return None
-        if self._shards.has_stuck(scope):
+        if self._shards.has_stuck(subject):
             return Cause(pb.STALL_CAUSE_BACKOFF, "all its queues wait for the end of a backoff or a delay"
-                         f"{_in_brackets(told(self._shards.last_failure(scope)))}",
-                         f"list what fails: spillway stuck {command_words(scope)}; retry now: spillway retry {command_words(scope)}")
+                         f"{_in_brackets(told(self._shards.last_failure(subject)))}",
+                         f"list what fails: spillway stuck {command_words(subject)}; retry now: spillway retry {command_words(subject)}")
         return Cause(pb.STALL_CAUSE_DELAYED, "all its queues wait for the end of a delay")
 
     @staticmethod
@@ -242,9 +243,9 @@ class Causes:
         return None
 
 
-def command_words(scope: bytes) -> str:
+def command_words(subject: bytes) -> str:
     """Returns a destination, tenant or queue as the arguments of a command."""
-    return " ".join(shlex.quote(printable(part)) for part in scope.partition(PART)[0].decode().split("\0"))
+    return " ".join(shlex.quote(printable(part)) for part in subject.partition(PART)[0].decode().split("\0"))
 
 
 def counted(count: int, what: str) -> str:
@@ -257,19 +258,19 @@ def moment(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
 
 
-def _only_for(scope: bytes, text: str, instead: str = "") -> str:
+def _only_for(subject: bytes, text: str, instead: str = "") -> str:
     """Marks a text for callers who may see all of a destination, or of a tenant. Others read `instead`."""
-    destination, _, tenant = scope.decode().partition("\0")
-    return only_for(destination, text, instead, tenant if b"\0" in scope else ANY) if text else ""
+    destination, _, tenant = subject.decode().partition("\0")
+    return only_for(destination, text, instead, tenant if b"\0" in subject else ANY) if text else ""
 
 
 def _try_auto(name: bytes) -> str:
     return f'set concurrency_max = "auto": spillway destination apply {command_words(name)} --concurrency-max auto'
 
 
-def _how_it_failed(scope: bytes, failure: Failure | None) -> str:
+def _how_it_failed(subject: bytes, failure: Failure | None) -> str:
     """Returns what closed a gate, as a verb."""
-    if b"\0" not in scope:
+    if b"\0" not in subject:
         return "was down"
     return "was throttled" if failure is not None and failure.outcome == THROTTLED and is_throttling(failure.reason) else "failed"
 

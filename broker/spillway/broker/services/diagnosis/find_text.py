@@ -155,8 +155,8 @@ def _elsewhere(receipt: str, request: pb.FindMessageRequest, asked: AskedNode) -
     """Returns where the message may be if the caller is wrong about where it went."""
     found = []
     if request.HasField("key"):
-        what, scope = ("tenant or key", (request.destination,)) if asked.whole else ("the key", (request.destination, request.tenant))
-        found.append(f"if {what} may be wrong, leave that out: spillway find {_typed(*scope)} --receipt {receipt}")
+        what, subject = ("tenant or key", (request.destination,)) if asked.whole else ("the key", (request.destination, request.tenant))
+        found.append(f"if {what} may be wrong, leave that out: spillway find {_typed(*subject)} --receipt {receipt}")
     if asked.source:
         found.append(f"if it came by a route, the receipt is from there: spillway find {_typed(asked.source)} --receipt {receipt}")
     return found
@@ -172,8 +172,8 @@ def _names(names: Sequence[str]) -> str:
 
 def _looks(request: pb.FindMessageRequest, destination: str) -> str:
     """Returns commands that show the queue and the dead letters where a message without a known sequence may be."""
-    scope = (destination, request.tenant) if request.HasField("tenant") else (destination,)
-    return f"spillway peek {_queue_of(request, destination)}; spillway dead-letter list {_typed(*scope)}"
+    subject = (destination, request.tenant) if request.HasField("tenant") else (destination,)
+    return f"spillway peek {_queue_of(request, destination)}; spillway dead-letter list {_typed(*subject)}"
 
 
 def _queue_of(request: pb.FindMessageRequest, destination: str) -> str:

@@ -17,7 +17,7 @@ MIXED_MS = 2_000  # for this long after a success, a failure is taken as one amo
 
 
 class Progress:
-    """Answers for scopes: `destination`, or `destination NUL tenant`."""
+    """Answers for subjects: `destination`, or `destination NUL tenant`."""
 
     def __init__(self, shards: Shards, scheduler: Scheduler, gates: Gates, now_ms: Callable[[], int]) -> None:
         self._shards = shards
@@ -25,30 +25,30 @@ class Progress:
         self._gates = gates
         self._now_ms = now_ms
 
-    def recent_failure(self, scope: bytes) -> Failure | None:
+    def recent_failure(self, subject: bytes) -> Failure | None:
         """Returns the last failure, if it is so recent that a later success would still be known."""
-        failure = self._shards.last_failure(scope)
+        failure = self._shards.last_failure(subject)
         return failure if failure is not None and self._now_ms() - failure.at_ms < GENERATION_MS else None
 
-    def failing(self, scope: bytes) -> Failure | None:
+    def failing(self, subject: bytes) -> Failure | None:
         """Returns the last failure, if it is recent and nothing has succeeded since, or just before."""
-        failure, now = self.recent_failure(scope), self._now_ms()
-        last_ms = self._shards.delivered_ms(scope, now)
+        failure, now = self.recent_failure(subject), self._now_ms()
+        last_ms = self._shards.delivered_ms(subject, now)
         return failure if failure is not None and failure.at_ms > last_ms and now - last_ms > MIXED_MS else None
 
-    def moving(self, scope: bytes) -> bool:
+    def moving(self, subject: bytes) -> bool:
         """Returns whether messages were delivered lately, and still are."""
         now = self._now_ms()
-        return now - self._shards.delivered_ms(scope, now) < 2 * GENERATION_MS and self.failing(scope) is None
+        return now - self._shards.delivered_ms(subject, now) < 2 * GENERATION_MS and self.failing(subject) is None
 
-    def per_second(self, scope: bytes) -> float:
-        """Returns the pace at which all messages of a scope go on; 0 if some of them do not."""
+    def per_second(self, subject: bytes) -> float:
+        """Returns the pace at which all messages of a subject go on; 0 if some of them do not."""
         shards = self._shards
-        if not self.moving(scope) or shards.delayed(scope) or shards.has_stuck(scope):
+        if not self.moving(subject) or shards.delayed(subject) or shards.has_stuck(subject):
             return 0.0
-        if b"\0" in scope:
-            return shards.deliveries.per_second(scope, self._now_ms())
-        return 0.0 if self._has_stopped_tenant(scope) else sum(shard.acked_per_second(scope) for shard in shards.led())
+        if b"\0" in subject:
+            return shards.deliveries.per_second(subject, self._now_ms())
+        return 0.0 if self._has_stopped_tenant(subject) else sum(shard.acked_per_second(subject) for shard in shards.led())
 
     def per_second_and_queue(self, tenant: bytes) -> float:
         """Returns the pace of one queue of a tenant, whose queues take turns."""
@@ -60,7 +60,7 @@ class Progress:
     def _has_stopped_tenant(self, name: bytes) -> bool:
         """Returns whether messages of a destination wait for their tenant's gate or settings."""
         flow, prefix = self._scheduler.destinations.get(name), name + b"\0"
-        stopped = [scope for scope in self._gates.closed_scopes() if scope.startswith(prefix)]
+        stopped = [subject for subject in self._gates.closed_subjects() if subject.startswith(prefix)]
         if flow is not None:
             stopped += [prefix + tenant.name for tenant in flow.tenants.values() if tenant.ready and tenant.waits_until == FOR_EVER]
         return any(map(self._shards.has_messages, stopped))

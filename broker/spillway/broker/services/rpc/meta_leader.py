@@ -105,7 +105,7 @@ class MetaLeader:
             await asyncio.sleep(POLL_SECONDS)
         return known
 
-    async def check_scope(self, destination: str, tenant: str | None = None, key: str | None = None) -> None:
+    async def check_subject(self, destination: str, tenant: str | None = None, key: str | None = None) -> None:
         """Checks the names of a destination, a tenant or a queue, and whether the destination exists. Raises as `known`."""
         check_destination("destination", destination)
         if tenant is not None:

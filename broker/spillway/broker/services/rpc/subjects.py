@@ -8,7 +8,7 @@ from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.contract.hashing import PART, queue_key
 
 
-def scope_of_request(request: Any) -> tuple[str, str | None, str | None]:
+def subject_of_request(request: Any) -> tuple[str, str | None, str | None]:
     """Returns the destination, tenant and key that a request names. None means all of them."""
     tenant = request.tenant if request.HasField("tenant") else None
     key = request.key if "key" in request.DESCRIPTOR.fields_by_name and request.HasField("key") else None
@@ -16,14 +16,14 @@ def scope_of_request(request: Any) -> tuple[str, str | None, str | None]:
 
 
 def gate_of(request: Any) -> bytes:
-    """Returns the scope of a gate: `destination`, or `destination NUL tenant`."""
+    """Returns the subject of a gate: `destination`, or `destination NUL tenant`."""
     name: str = request.destination
     return f"{name}\0{request.tenant}".encode() if request.HasField("tenant") else name.encode()
 
 
 def prefixes_of(request: Any) -> list[tuple[bytes, bool]]:
     """Returns (prefix, whether it is a whole name) for the names of the queues that a request means."""
-    destination, tenant, key = scope_of_request(request)
+    destination, tenant, key = subject_of_request(request)
     if tenant is None:
         return [(destination.encode() + b"\0", False)]
     if key is None:

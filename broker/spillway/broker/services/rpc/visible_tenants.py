@@ -29,7 +29,7 @@ class Seen:
         return self.all or any(pattern.covers(tenant) for pattern in self._patterns)
 
     def has(self, name: bytes) -> bool:
-        """Returns whether a queue or a tenant's scope may be seen."""
+        """Returns whether a queue or a tenant's subject may be seen."""
         return self.all or name.split(b"\0", 2)[1].decode() in self
 
     def next_from(self, name: bytes) -> bytes | None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-from spillway.broker.runtime.base.calls import Batch, Call
+from spillway.broker.runtime.base.calls import Call, RecordBatch
 from spillway.contract.hashing import BULK, shards_of
 from spillway.contract.limits import RECORDS_PER_REQUEST_MAX
 
@@ -40,16 +40,16 @@ class Plain:
         self.bulk: set[int] = set()  # records in the bulk lane
         self.unchecked: list[int] = []  # records whose message is more than a payload of an allowed size; it may not even parse
 
-    def batches(self, call: Call, shard_count: int, bytes_max: int) -> list[tuple[int, Batch]]:
+    def batches(self, call: Call, shard_count: int, bytes_max: int) -> list[tuple[int, RecordBatch]]:
         """Returns the records as (shard, batch). A batch ends once it has `bytes_max`, and where the producer's numbers have a gap."""
-        made: list[tuple[int, Batch]] = []
-        filling: dict[int, Batch] = {}
+        made: list[tuple[int, RecordBatch]] = []
+        filling: dict[int, RecordBatch] = {}
         numbered = bool(self.numbers)
         for i, shard in enumerate(shards_of(self.names, shard_count)):
             number = self.numbers[i] if numbered else 0
             batch = filling.get(shard)
             if batch is None or batch.size > bytes_max or (numbered and number != batch.first + len(batch.names)):
-                batch = filling[shard] = Batch(call, self.producer, number)
+                batch = filling[shard] = RecordBatch(call, self.producer, number)
                 made.append((shard, batch))
             batch.add(i, self.names[i] + BULK if self.bulk and i in self.bulk else self.names[i], self.bodies[i])
         return made

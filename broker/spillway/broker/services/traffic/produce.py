@@ -22,7 +22,7 @@ from spillway.broker.core.policy import UNBOUNDED, Policy
 from spillway.broker.core.redaction import named
 from spillway.broker.core.tenant_settings import BUDGETS
 from spillway.broker.errors import RequestError, Unavailable
-from spillway.broker.runtime.base.calls import Batch, Call, joined
+from spillway.broker.runtime.base.calls import Call, RecordBatch, joined
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.disk import Disk
 from spillway.broker.runtime.base.lease_frames import LENGTHS
@@ -165,8 +165,8 @@ class Intake:
         if not all(self._is_valid(records, i) for i in records.unchecked):
             return None
         if grants is not None:
-            for scope in {name.rpartition(b"\0")[0] for name in records.names}:
-                if not grants.allows(PRODUCE, *scope.decode().split("\0")):
+            for subject in {name.rpartition(b"\0")[0] for name in records.names}:
+                if not grants.allows(PRODUCE, *subject.decode().split("\0")):
                     return None
 
         call = self._call(len(records.names), len(data))
@@ -229,8 +229,8 @@ class Intake:
 
         known = self._known
         shard_count = context.config.shards
-        batches: dict[int, Batch] = {}
-        closed: list[tuple[int, Batch]] = []
+        batches: dict[int, RecordBatch] = {}
+        closed: list[tuple[int, RecordBatch]] = []
         unknown: set[str] = set()
         charges: Charges | None = None
         payload_max = context.config.payload_bytes_max
@@ -342,7 +342,7 @@ class Intake:
                     continue
                 if batch is not None:
                     closed.append((shard, batch))
-                batch = batches[shard] = Batch(call, origins.name(producer, shard, record) if origins else producer, first)
+                batch = batches[shard] = RecordBatch(call, origins.name(producer, shard, record) if origins else producer, first)
 
             if choices and i in choices and promised is None:
                 if batch.choices is None:
@@ -447,7 +447,7 @@ class Intake:
         RequestError for what no copier sends."""
         shard = self._shard_of_copies(view)
         call = self._call(len(view.records), size)
-        batch = Batch(call, view.producer_id, view.copy_previous)
+        batch = RecordBatch(call, view.producer_id, view.copy_previous)
         batch.epoch = view.copy_epoch
         batch.copies = []
         if self._context.instruments.tracing is not None:
@@ -487,7 +487,7 @@ class Intake:
 
     # Destinations that do not exist
 
-    async def _create_then_submit(self, stream: int, call: Call, batches: list[tuple[int, Batch]], unknown: set[str],
+    async def _create_then_submit(self, stream: int, call: Call, batches: list[tuple[int, RecordBatch]], unknown: set[str],
                                   data: bytes, grants: Grants | None, origins: Origins | None) -> Call:
         try:
             refused = await self._create(unknown)
@@ -531,8 +531,8 @@ class Intake:
         await asyncio.gather(*(some() for _ in range(min(len(unknown), CREATIONS_MAX))))
         return refused
 
-    def _submit(self, stream: int, call: Call, batches: list[tuple[int, Batch]]) -> None:
-        elsewhere: dict[int, list[Batch]] = {}
+    def _submit(self, stream: int, call: Call, batches: list[tuple[int, RecordBatch]]) -> None:
+        elsewhere: dict[int, list[RecordBatch]] = {}
         for shard, batch in batches:
             if not batch.names:
                 continue
@@ -560,11 +560,11 @@ def _promise(targets: _Targets, skipped: list[str], queue: bytes, body: bytes, o
     return encode_promise(Promise(copied, targets.failed + skipped, queue[queue.index(b"\0") + 1:], body, deliver, expire))
 
 
-def _without(batch: Batch, refused: dict[bytes, tuple[int, str]]) -> list[Batch]:
+def _without(batch: RecordBatch, refused: dict[bytes, tuple[int, str]]) -> list[RecordBatch]:
     """Returns what is left of a batch without the records of refused destinations, and reports the error of each of these. If a producer
     has records behind a refused one, the shard refuses them as out of sequence."""
     kept = []
-    left = Batch(batch.call, batch.producer, batch.first)
+    left = RecordBatch(batch.call, batch.producer, batch.first)
     for k, (name, body, position) in enumerate(zip(batch.names, batch.bodies, batch.positions, strict=True)):
         why = refused.get(name[:name.index(b"\0")])
         if why is not None:
@@ -572,7 +572,7 @@ def _without(batch: Batch, refused: dict[bytes, tuple[int, str]]) -> list[Batch]
             if batch.producer:
                 if left.names:
                     kept.append(left)
-                left = Batch(batch.call, batch.producer, batch.first + k + 1)
+                left = RecordBatch(batch.call, batch.producer, batch.first + k + 1)
             continue
 
         if batch.options and k in batch.options:

@@ -23,7 +23,7 @@ from spillway.broker.core.tenant_settings import LOGINS
 from spillway.broker.errors import PermissionDenied, RequestError, TooMuch
 from spillway.broker.runtime.base.calls import Call
 from spillway.broker.runtime.base.context import Context
-from spillway.broker.runtime.base.lease_buffers import Sink, session_of
+from spillway.broker.runtime.base.lease_buffers import LeaseBuffer, session_of
 from spillway.broker.runtime.base.load import Load
 from spillway.broker.runtime.leasing.granting import Granting
 from spillway.broker.runtime.leasing.on_demand import DemandStream, OnDemand
@@ -99,7 +99,7 @@ class QueueService:
         self._intake = intake
         self._settle = Acks(context, shards, network.reroute, self.peer).settle
         self._open_streams = 0
-        self._sinks: dict[Sink, None] = {}  # ordered by stream, so that a simulation can be replayed
+        self._sinks: dict[LeaseBuffer, None] = {}  # ordered by stream, so that a simulation can be replayed
 
     def handler(self) -> grpc.GenericRpcHandler:
         """Returns the service for `server.add_generic_rpc_handlers`. Requests and responses are bytes."""
@@ -159,7 +159,7 @@ class QueueService:
                          lambda: False, parcels)
 
     def _note_denied(self, call: Call, context: Any, method: str) -> None:
-        """Writes to the audit log which records or settlements were refused for lack of a scope."""
+        """Writes to the audit log which records or settlements were refused for lack of a subject."""
         for why, times in Counter(why for _, code, _, why in call.errors if code == ERROR_CODE_PERMISSION_DENIED).items():
             self._audit.refused(current().name, context, "QueueService/" + method, "", "PERMISSION_DENIED", why, times)
 
@@ -235,7 +235,7 @@ class QueueService:
     async def lease(self, requests: AsyncIterator[bytes], context: Any) -> None:
         """Serves a Lease stream: subscribes the consumer, then sends what the scheduler grants, within its credit."""
         await self._admit(context)
-        sink: Sink | None = None
+        sink: LeaseBuffer | None = None
         proxy: LeaseProxy | None = None
         reader: asyncio.Task[None] | None = None
         unsent: deque[bytes] = deque()
@@ -275,7 +275,7 @@ class QueueService:
             session = session_of(subscribe.session, subscribe.stream) if subscribe.session else "~" + secrets.token_hex(8)
 
             consumer = Consumer(subscribe.consumer, subscribe.run_messages_max, lease_ms, session)
-            sink = Sink(consumer)
+            sink = LeaseBuffer(consumer)
             sink.endpoints = subscribe.endpoints
             consumer.sink = sink
             self._sinks[sink] = None
@@ -334,7 +334,7 @@ class QueueService:
         """Ends a consumer's subscription, so that it gets no more leases."""
         if proxy is not None:
             proxy.stop()
-        if isinstance(consumer.sink, Sink):
+        if isinstance(consumer.sink, LeaseBuffer):
             self._on_demand.remove(consumer.sink)
         self._granting.hints.remove(consumer)
         self._scheduler.unsubscribe(consumer)
@@ -347,7 +347,7 @@ class QueueService:
                 self._network.reroute.give_back(runs[i:i + RUNS_PER_TURN])
                 await asyncio.sleep(0)
 
-    async def _read_credit(self, requests: AsyncIterator[bytes], consumer: Consumer, sink: Sink, proxy: LeaseProxy | None,
+    async def _read_credit(self, requests: AsyncIterator[bytes], consumer: Consumer, sink: LeaseBuffer, proxy: LeaseProxy | None,
                            on_demand: bool) -> None:
         try:
             async for data in requests:
@@ -373,7 +373,7 @@ class QueueService:
             self._shards.take_turn()
 
 
-def _hint(sink: Sink, dry: bool) -> None:
+def _hint(sink: LeaseBuffer, dry: bool) -> None:
     data = LeaseResponse(dry=dry).SerializeToString()
     sink.push([data], len(data))
 

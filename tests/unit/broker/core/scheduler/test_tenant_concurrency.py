@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import pytest
 from spillway.broker.core.scheduler import Consumer, Scheduler
-from spillway.broker.core.tenant_settings import SOME, URLS, Settings, SettingsSource, Tenancy
+from spillway.broker.core.tenant_settings import SOME, URLS, SettingsSource, Tenancy, TenantSettings
 
 
 class OwnUrls(SettingsSource):
@@ -13,8 +13,8 @@ class OwnUrls(SettingsSource):
     def tenancy(self, destination):
         return Tenancy(SOME | URLS, 16, self.auto)
 
-    def of(self, scope):
-        return Settings(1, has_url=True)
+    def of(self, subject):
+        return TenantSettings(1, has_url=True)
 
 
 @pytest.mark.parametrize(("auto", "failed", "most"), [(True, False, 512), (True, True, 16), (False, False, 16)])

@@ -34,7 +34,7 @@ def test_a_burst_drops_its_own_oldest_messages(log):
     bodies = burst(log, b"loud", 200, NOW + 5)
     left = kept(log, b"d\0loud")
     assert kept(log, b"d\0") == [b"1", b"2"] and 30 < len(left) < 40 and left == bodies[-len(left):]
-    assert [log.shard.kept.dropped_ms(scope) for scope in (b"d\0", b"d\0loud", b"d")] == [0, NOW + 5, NOW + 5]
+    assert [log.shard.kept.dropped_ms(subject) for subject in (b"d\0", b"d\0loud", b"d")] == [0, NOW + 5, NOW + 5]
 
 
 def test_a_tenant_that_has_become_idle_makes_room_for_others(log):

@@ -11,7 +11,7 @@ from spillway.broker.core.entry import ACK, EXPIRED, EXTEND, REJECT, RELEASE, RE
 from spillway.broker.core.shard import SettleStatus
 from spillway.broker.core.shard import leases as leases_module
 from spillway.broker.core.shard import queues as queues_module
-from spillway.broker.core.subjects import destination_of, tenant_scope_of
+from spillway.broker.core.subjects import destination_of, tenant_subject_of
 
 from tests.unit.broker.core.shard_log import NOW, OTHER, QUEUE, Log
 
@@ -60,10 +60,10 @@ def test_producers_rank_alike_after_a_restart(log: Log) -> None:
 
 
 def test_names_come_apart(log: Log) -> None:
-    """A queue's name tells its destination and its tenant's scope."""
+    """A queue's name tells its destination and its tenant's subject."""
     assert destination_of(b"d\0t\0k") == b"d"
-    assert tenant_scope_of(b"d\0t\0k") == b"d\0t"
-    assert tenant_scope_of(b"d\0\0") == b"d\0"
+    assert tenant_subject_of(b"d\0t\0k") == b"d\0t"
+    assert tenant_subject_of(b"d\0\0") == b"d\0"
 
 
 def test_sequences_grow(log: Log) -> None:

@@ -9,11 +9,11 @@ from spillway.broker.core.entry import ACK, RETRY, Attempted, Keep, Notes, PutSe
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.shard.attempts import KEPT_MS
 from spillway.broker.core.shard.tenant_settings import RECENT_MAX
-from spillway.broker.core.tenant_settings import Settings
+from spillway.broker.core.tenant_settings import TenantSettings
 
 from tests.unit.broker.core.shard_log import NOW, OTHER, QUEUE, Log
 
-OFF, HEAVY = rows.encode_row(Settings(1, disabled=True)), rows.encode_row(Settings(1, weight=2.0))
+OFF, HEAVY = rows.encode_row(TenantSettings(1, disabled=True)), rows.encode_row(TenantSettings(1, weight=2.0))
 MINUTE = Keep(b"d", 60_000, 1 << 20)
 
 
@@ -29,8 +29,8 @@ def deliver(log, *bodies, name=QUEUE, keep=MINUTE, now=NOW):
     log.apply(settles=[Settle(token, len(bodies), queue.front[-1].sequence, ACK, 0, "")], notes=Notes([], [], [keep]), now=now)
 
 
-def kept(log, scope=b"d"):
-    return [row.body for _, row in log.shard.kept.after(scope, b"")]
+def kept(log, subject=b"d"):
+    return [row.body for _, row in log.shard.kept.after(subject, b"")]
 
 
 def keys(log, *kinds):

@@ -6,15 +6,15 @@ import asyncio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from spillway.broker.core.scheduler import Consumer
-from spillway.broker.runtime.base.lease_buffers import Sink
+from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
 
 LONG = 30.0  # limit in seconds; a test that reaches it fails
 
 
-def sink() -> Sink:
+def sink() -> LeaseBuffer:
     """Returns the sink of a consumer."""
-    return Sink(Consumer("c"))
+    return LeaseBuffer(Consumer("c"))
 
 
 async def test_runs_of_one_turn_leave_as_one_frame() -> None:

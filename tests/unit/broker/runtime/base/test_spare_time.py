@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from spillway.broker.core.directory import Target
-from spillway.broker.runtime.base.calls import Batch, Call
+from spillway.broker.runtime.base.calls import Call, RecordBatch
 from spillway.broker.runtime.base.spare_time import AT_ONCE_SECONDS, SpareTime
 from spillway.broker.runtime.peers import reroute
 from spillway.broker.services.traffic.fanout import FILTERS_MICROSECONDS_MAX, Fanout
@@ -133,7 +133,7 @@ async def test_the_first_node_asks_the_filters(tmp_path: Path, monkeypatch: pyte
     world = World(tmp_path)
     world.know("a", "b")
     world.route("route", Target("a", "headers.kind == 'a'"), Target("b", "headers.kind != 'x'", True), Target("a2", "headers.none == ''"))
-    passed: list[Batch] = []
+    passed: list[RecordBatch] = []
     monkeypatch.setattr(world.node.reroute, "produce", lambda shard, batch: passed.append(batch))
     world.ingest(*(ProduceRecord(destination="route", tenant="t", key=str(i), message=Message(payload=b"x", headers={"kind": "ab"[i % 2]}))
                    for i in range(20)))

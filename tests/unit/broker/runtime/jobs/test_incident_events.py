@@ -146,10 +146,10 @@ async def test_another_node_remembers(world: Watched) -> None:
     """Nodes share what they know about incidents. So when another node takes over, it continues where the last one stopped."""
     world.know(EVENTS)
     await world.fail("d", OUTCOME_DOWN)
-    incident = pb.Incident(scope=b"d", since_ms=world.now - 10 * MINUTE, seen_ms=world.now, due=1, told=1)
+    incident = pb.Incident(subject=b"d", since_ms=world.now - 10 * MINUTE, seen_ms=world.now, due=1, told=1)
     memory = pb.Memory(looks=7, incidents=[incident], losses=[pb.Losses(destination=b"ops", told=3)])
     answer = await world.events.asked(pb.GetStandingsRequest(memory=memory))
-    assert list(answer.shards) == [1, 2] and [(one.scope, one.fails) for one in answer.standings] == [(b"d", True)]
+    assert list(answer.shards) == [1, 2] and [(one.subject, one.fails) for one in answer.standings] == [(b"d", True)]
     assert not answer.HasField("memory")
     assert (await world.events.asked(pb.GetStandingsRequest())).memory == memory
     await world.look(8)
@@ -162,7 +162,7 @@ async def test_a_node_that_has_just_started_learns_from_the_others(world: Watche
     """A node that has just started first asks the others what they know, and only then decides about events."""
     world.know(EVENTS)
     await world.fail("d", OUTCOME_DOWN)
-    incident = pb.Incident(scope=b"d", since_ms=world.now - 10 * MINUTE, seen_ms=world.now, due=1, told=1)
+    incident = pb.Incident(subject=b"d", since_ms=world.now - 10 * MINUTE, seen_ms=world.now, due=1, told=1)
     asked: list[pb.GetStandingsRequest] = []
 
     async def ask(name: str, request: pb.GetStandingsRequest) -> pb.GetStandingsResponse:

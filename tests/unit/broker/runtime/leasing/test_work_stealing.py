@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from spillway.broker.core.scheduler import Consumer
-from spillway.broker.runtime.base.lease_buffers import Sink
+from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.v1.queue_service_pb2 import OUTCOME_RELEASE, LeaseResponse
 
 from tests.unit.broker.node_world import World
@@ -32,7 +32,7 @@ def look(world: World) -> None:
 
 async def wanted(consumer: Consumer) -> int:
     """Returns how many leases a consumer was asked to give back since the last call."""
-    assert isinstance(consumer.sink, Sink)
+    assert isinstance(consumer.sink, LeaseBuffer)
     return sum(LeaseResponse.FromString(frame).wanted for frame in await consumer.sink.frames(0.001))
 
 

@@ -14,7 +14,7 @@ from spillway.broker.core.limit_parts import DEMAND_MIN, part_of_limit
 from spillway.broker.core.policy import Limit, Policy, Retention
 from spillway.broker.runtime.limits import peer_reports
 from spillway.broker.runtime.replica import gates
-from spillway.peer.v1.share_service_pb2 import SharedScope, ShareRequest
+from spillway.peer.v1.share_service_pb2 import SharedSubject, ShareRequest
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_DOWN
 
 from tests.unit.broker.node_world import Problem, World, payloads
@@ -34,9 +34,9 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
     made.store.close()
 
 
-def tell(world: World, number: int, *scopes: SharedScope, node: str = "n2", asked: tuple[bytes, ...] = ()) -> Any:
+def tell(world: World, number: int, *subjects: SharedSubject, node: str = "n2", asked: tuple[bytes, ...] = ()) -> Any:
     """Delivers the report of another node. Returns the answer."""
-    return world.node.reports.told(ShareRequest(node_id=node, number=number, scopes=scopes, asked=asked))
+    return world.node.reports.told(ShareRequest(node_id=node, number=number, subjects=subjects, asked=asked))
 
 
 @given(st.lists(st.floats(0, 1e6), min_size=2, max_size=9))
@@ -53,14 +53,14 @@ def test_parts_of_a_limit_add_up_to_no_more_than_it(demands: list[float]) -> Non
 async def test_a_gate_that_another_node_keeps_closed_is_closed_here(world: World) -> None:
     """A gate that another node closed is closed here, too, until that node reports it open, or has reported nothing for a while."""
     consumer = world.consumer(100)
-    tell(world, 1, SharedScope(scope=b"d", parked_until_unix_ms=world.now + 60 * SECOND))
+    tell(world, 1, SharedSubject(subject=b"d", parked_until_unix_ms=world.now + 60 * SECOND))
     await world.put("d", b"x")
     assert not await world.take(consumer)
     tell(world, 2)
     assert not await world.take(consumer)
-    tell(world, 3, SharedScope(scope=b"d", opened=True))
+    tell(world, 3, SharedSubject(subject=b"d", opened=True))
     assert payloads(await world.take(consumer)) == [b"x"]
-    tell(world, 4, SharedScope(scope=b"d\0t", parked_until_unix_ms=world.now + 60 * SECOND))
+    tell(world, 4, SharedSubject(subject=b"d\0t", parked_until_unix_ms=world.now + 60 * SECOND))
     await world.put("d", b"y", key="other")
     assert not await world.take(consumer)
     world.now += gates.LINGER_MS + 1
@@ -75,12 +75,12 @@ async def test_a_node_that_closed_a_gate_itself_probes_though_another_has_closed
     run, = await world.take(consumer)
     world.settle(run, OUTCOME_DOWN)
     until, _ = world.node.gates.failed[b"d"]
-    tell(world, 1, SharedScope(scope=b"d", parked_until_unix_ms=world.now + 60 * SECOND))
+    tell(world, 1, SharedSubject(subject=b"d", parked_until_unix_ms=world.now + 60 * SECOND))
     world.tick(until - world.now)
     run, = await world.take(consumer)
     world.settle(run, OUTCOME_ACK)
     request = await world.node.reports.report()
-    assert [(s.scope, s.opened) for s in request.scopes] == [(b"d", True)]
+    assert [(s.subject, s.opened) for s in request.subjects] == [(b"d", True)]
 
 
 async def test_a_half_open_gate_without_a_probe_holds_up_no_other_node(world: World) -> None:
@@ -94,7 +94,7 @@ async def test_a_half_open_gate_without_a_probe_holds_up_no_other_node(world: Wo
 
     async def closed() -> bool:
         report = await world.node.reports.report()
-        return any(scope.scope == b"d" and scope.parked_until_unix_ms > world.now for scope in report.scopes)
+        return any(subject.subject == b"d" and subject.parked_until_unix_ms > world.now for subject in report.subjects)
 
     assert await closed()
     until, _ = world.node.gates.failed[b"d"]
@@ -124,7 +124,7 @@ async def test_a_gate_handed_over_stays_closed_until_the_new_keeper_speaks(world
 
 async def test_old_news_is_no_news(world: World) -> None:
     """A report is ignored if a newer one was faster, or if it comes from an unknown node or from this node itself."""
-    closed = SharedScope(scope=b"d", parked_until_unix_ms=world.now + 60 * SECOND)
+    closed = SharedSubject(subject=b"d", parked_until_unix_ms=world.now + 60 * SECOND)
     tell(world, 5)
     tell(world, 4, closed)
     tell(world, 9, closed, node="stranger")
@@ -137,16 +137,16 @@ async def test_a_budget_counts_what_others_have_until_they_fall_silent(world: Wo
     """A destination's budget counts what the other nodes hold, until they have reported nothing for a while. Nodes ask each other for the
     bytes of a tenant when they need them."""
     world.know("d", policy=Policy(retention=Retention(bytes_max=1000), tenant_retention=Retention(bytes_max=500)))
-    tell(world, 1, SharedScope(scope=b"d", message_bytes=950))
+    tell(world, 1, SharedSubject(subject=b"d", message_bytes=950))
     with pytest.raises(Problem):
         await world.put("d", bytes(98))
     world.now += peer_reports.FORGET_MS + 1
     await world.put("d", bytes(98))
     request = await world.node.reports.report()
     assert list(request.asked) == [b"d\0t"]
-    assert [(s.scope, s.message_bytes) for s in request.scopes] == [(b"d", 100)]
+    assert [(s.subject, s.message_bytes) for s in request.subjects] == [(b"d", 100)]
     answer = tell(world, 2, asked=(b"d\0t", b"d\0nobody", b"d"))
-    assert [(s.scope, s.message_bytes) for s in answer.scopes] == [(b"d\0t", 100)]
+    assert [(s.subject, s.message_bytes) for s in answer.subjects] == [(b"d\0t", 100)]
 
 
 async def test_an_old_message_stops_producers_of_its_destination_or_tenant(world: World) -> None:
@@ -172,10 +172,10 @@ async def test_a_limit_is_divided_as_others_tell_their_demand(world: World) -> N
     for key in range(30):
         await world.put("d", b"x", key=str(key))
     world.consumer(0)
-    tell(world, 1, SharedScope(scope=b"d", demand=30.0))
+    tell(world, 1, SharedSubject(subject=b"d", demand=30.0))
     await world.node.reports.divide_limits()
     assert world.node.scheduler.leases_limit(b"d") == 5
-    tell(world, 2, SharedScope(scope=b"d", demand=270.0))
+    tell(world, 2, SharedSubject(subject=b"d", demand=270.0))
     await world.node.reports.divide_limits()
     assert world.node.scheduler.leases_limit(b"d") == 1
 
@@ -193,7 +193,7 @@ async def test_a_node_without_news_says_so_once_a_second(world: World, monkeypat
         return await report()
 
     async def tell_it(peer: str, request: ShareRequest) -> None:
-        told.append(len(request.scopes))
+        told.append(len(request.subjects))
 
     monkeypatch.setattr(world.node.reports, "report", reported)
     monkeypatch.setattr(world.node.reports, "_tell", tell_it)
@@ -247,7 +247,7 @@ async def test_a_probe_is_the_latest_message_of_a_tenant_that_has_not_failed(wor
 
 async def test_a_node_probes_for_itself_if_the_probes_of_another_keep_failing(world: World) -> None:
     """The other node may have only messages that are always refused. After a success, its gate no longer holds this node."""
-    consumer, closed = world.consumer(100), SharedScope(scope=b"d\0t")
+    consumer, closed = world.consumer(100), SharedSubject(subject=b"d\0t")
     for number in range(1, 7):
         closed.parked_until_unix_ms = world.now + SECOND + gates.GRACE_MS
         tell(world, number, closed)

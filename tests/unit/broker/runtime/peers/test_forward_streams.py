@@ -11,8 +11,8 @@ import pytest
 from spillway.broker.config import Peer
 from spillway.broker.core.scheduler import Consumer
 from spillway.broker.errors import Unavailable
-from spillway.broker.runtime.base.calls import Batch, Call
-from spillway.broker.runtime.base.lease_buffers import Sink
+from spillway.broker.runtime.base.calls import Call, RecordBatch
+from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.broker.runtime.peers import links
 from spillway.broker.runtime.peers.leaders import Leaders
 from spillway.broker.runtime.peers.lease_proxy import LeaseProxy, Network
@@ -78,9 +78,9 @@ def stream(answers: Any) -> OrderedStream:
     return OrderedStream(link, "Produce", Node())
 
 
-def batch(records: int) -> Batch:
+def batch(records: int) -> RecordBatch:
     """Returns records without a producer id, which must not be sent twice."""
-    made = Batch(Call(records, 0, asyncio.get_running_loop(), lambda call: None), "", 0)
+    made = RecordBatch(Call(records, 0, asyncio.get_running_loop(), lambda call: None), "", 0)
     made.names, made.bodies, made.positions = [b"d\0t\0k"] * records, [b""] * records, list(range(records))
     return made
 
@@ -284,7 +284,8 @@ async def test_leases_of_a_node_that_moves_are_asked_for_where_it_is(leaders: tu
     here, there = leaders
     node = Node(n2=here.address)
     consumer = Consumer("c")
-    proxy = LeaseProxy(node.network, Subscribe(destinations=["d"]), False, consumer, Sink(consumer), lambda consumer, messages, size: None)
+    proxy = LeaseProxy(node.network, Subscribe(destinations=["d"]), False, consumer, LeaseBuffer(consumer),
+                       lambda consumer, messages, size: None)
     proxy.start()
     await asyncio.wait_for(here.leased.wait(), 30)
     node.members.know(n2=there.address)
@@ -324,7 +325,7 @@ async def test_a_node_that_hangs_keeps_no_credit_from_others(monkeypatch: pytest
     def give_local(consumer: Consumer, messages: int, size: int) -> None:
         given[0] += messages
     proxy = LeaseProxy(node.network, Subscribe(destinations=["d"], credit=Credit(messages=8, bytes=1 << 20)), False, consumer,
-                       Sink(consumer), give_local)
+                       LeaseBuffer(consumer), give_local)
     proxy.start()
     for _ in range(20):  # the client takes all that this node has, and gives new credit for it
         async with asyncio.timeout(10):

@@ -8,7 +8,7 @@ from typing import Any
 import grpc
 import pytest
 from spillway.broker.core.scheduler import Consumer
-from spillway.broker.runtime.base.lease_buffers import Sink
+from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.broker.runtime.peers import lease_proxy
 from spillway.broker.runtime.peers.lease_proxy import LeaseProxy, Network
 from spillway.contract.credits import CreditSplitter
@@ -91,10 +91,10 @@ class Others:
         """See Reroute."""
         self.given_back += [lease.fencing_token for lease in leases]
 
-    def proxy(self, credit: int, size: int = 1 << 20, numbered: bool = True) -> tuple[LeaseProxy, Sink]:
+    def proxy(self, credit: int, size: int = 1 << 20, numbered: bool = True) -> tuple[LeaseProxy, LeaseBuffer]:
         """Returns the proxy of a client with this credit, and its sink."""
         consumer = Consumer("c")
-        sink = Sink(consumer)
+        sink = LeaseBuffer(consumer)
         network = Network(Members("n1", *self.peers), self, self, SCHEDULER)  # type: ignore[arg-type]
         subscribe = Subscribe(destinations=["d"], session="s", stream=7, credit=Credit(messages=credit, bytes=size))
         made = LeaseProxy(network, subscribe, numbered, consumer, sink, lambda consumer, messages, size: None)
@@ -102,7 +102,7 @@ class Others:
         return made, sink
 
 
-def tokens(sink: Sink) -> list[int]:
+def tokens(sink: LeaseBuffer) -> list[int]:
     """Returns the fencing tokens of the leases that go to the client."""
     return [one.fencing_token for frame in sink.rest() for one in LeaseResponse.FromString(frame).runs]
 
@@ -231,7 +231,7 @@ async def test_a_client_without_credit_costs_nothing(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(CreditSplitter, "wake_time", lambda self, now: asked.append(now) or wake_time(self, now))
     consumer, nobody = Consumer("c"), Others()
     network = Network(Members("n1"), nobody, nobody, SCHEDULER)  # type: ignore[arg-type]
-    proxy = LeaseProxy(network, Subscribe(destinations=["d"], credit=Credit(messages=1, bytes=99)), False, consumer, Sink(consumer),
+    proxy = LeaseProxy(network, Subscribe(destinations=["d"], credit=Credit(messages=1, bytes=99)), False, consumer, LeaseBuffer(consumer),
                        lambda consumer, messages, size: None)
     proxy.start()
     await asyncio.sleep(0.02)

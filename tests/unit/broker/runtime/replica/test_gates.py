@@ -14,7 +14,7 @@ from spillway.cluster.machine import Role
 from spillway.cluster.state_store import StateStore
 from spillway.contract.processes import ONLY
 
-SCOPE = b"d\0t"
+SUBJECT = b"d\0t"
 FAR = 1 << 44  # ms since 1970, long after any test
 
 
@@ -68,9 +68,9 @@ def node(tmp_path: Path) -> Iterator[Node]:
 
 
 def park(node: Node, *shards: int) -> None:
-    """Parks a scope in some shards, and then makes the node the leader of all."""
+    """Parks a subject in some shards, and then makes the node the leader of all."""
     for shard in shards:
-        node.shards[shard].apply(1, 1, encode_entry(Entry(VERSION, 1, gates=[GateChange(SCOPE, FAR, 1)])))
+        node.shards[shard].apply(1, 1, encode_entry(Entry(VERSION, 1, gates=[GateChange(SUBJECT, FAR, 1)])))
     for runtime in node.shards.values():
         runtime.role_changed(Role.LEADER, 2, "n1")
 
@@ -81,9 +81,9 @@ def lose(node: Node, shard: int) -> None:
 
 
 def parked(node: Node) -> bool:
-    """Returns whether the node counts the scope as parked. The scheduler must agree."""
-    assert (SCOPE in node.gates.failed) == (node.scheduler.gate(SCOPE) == CLOSED)
-    return SCOPE in node.gates.failed
+    """Returns whether the node counts the subject as parked. The scheduler must agree."""
+    assert (SUBJECT in node.gates.failed) == (node.scheduler.gate(SUBJECT) == CLOSED)
+    return SUBJECT in node.gates.failed
 
 
 def test_a_gate_goes_with_the_leadership_of_its_shard(node: Node) -> None:
@@ -95,7 +95,7 @@ def test_a_gate_goes_with_the_leadership_of_its_shard(node: Node) -> None:
 
 
 def test_a_gate_stays_while_another_shard_keeps_it(node: Node) -> None:
-    """If two shards have parked the same scope, it stays parked when the node loses one of them."""
+    """If two shards have parked the same subject, it stays parked when the node loses one of them."""
     park(node, 1, 2)
     lose(node, 1)
     assert parked(node)
@@ -108,4 +108,4 @@ def test_a_leader_that_comes_back_parks_again(node: Node) -> None:
     park(node, 1)
     lose(node, 1)
     node.shards[1].role_changed(Role.LEADER, 4, "n1")
-    assert parked(node) and node.gates.failed[SCOPE][0] == FAR
+    assert parked(node) and node.gates.failed[SUBJECT][0] == FAR

@@ -12,7 +12,7 @@ from spillway.broker.core.message import Message as QueuedMessage
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.policy import Policy, Retention
 from spillway.broker.core.shard import queues
-from spillway.broker.runtime.base.calls import Batch
+from spillway.broker.runtime.base.calls import RecordBatch
 from spillway.broker.runtime.replica import outbox_copier
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.cluster.machine import Role
@@ -163,10 +163,10 @@ async def test_pieces_that_are_lost_on_the_way_are_sent_again(world: World, monk
     monkeypatch.setattr(outbox_copier, "RETRY_SECONDS", 0.0)
     pieces = 0
 
-    def lossy(runtime: ShardRuntime) -> Callable[[int, Batch], None]:
+    def lossy(runtime: ShardRuntime) -> Callable[[int, RecordBatch], None]:
         deliver = runtime.enqueue
 
-        def enqueue(stream: int, batch: Batch) -> None:
+        def enqueue(stream: int, batch: RecordBatch) -> None:
             nonlocal pieces
             if stream < 0:
                 pieces += 1

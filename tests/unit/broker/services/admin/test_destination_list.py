@@ -57,7 +57,7 @@ async def fill(world: World) -> None:
     (pb.DESTINATION_ORDER_TROUBLE, ["c", "a", "b", "empty", "x"])])
 async def test_what_is_asked_for_comes_first(world: World, order: pb.DestinationOrder, names: list[str]) -> None:
     """Destinations are sorted as asked, and equal ones by name. The counts are the same as for each destination alone, and also for a
-    caller whose answer is filtered by its scopes."""
+    caller whose answer is filtered by its subjects."""
     await fill(world)
     answer = await ask(world, order=order)
     assert [one.name for one in answer.destinations] == names

@@ -175,8 +175,8 @@ async def test_gates_are_listed_in_pages(world: World) -> None:
         for tenant in (None, "b", "a", ""):
             await world.admin("PauseDelivery", pb.PauseDeliveryRequest(destination=name, tenant=tenant))
             await world.admin("ParkDelivery", pb.ParkDeliveryRequest(destination=name, tenant=tenant, duration=Duration(seconds=60)))
-    for scope in (b"d", b"d\0a", b"da", b"da\0a"):
-        world.node.gates.failed[scope] = (world.now + 5000, 2)
+    for subject in (b"d", b"d\0a", b"da", b"da\0a"):
+        world.node.gates.failed[subject] = (world.now + 5000, 2)
     both = (pb.GATE_CAUSE_PAUSED, pb.GATE_CAUSE_PARKED)
     expected = [(None, c) for c in (*both, pb.GATE_CAUSE_FAILURES)] + [("", c) for c in both] + [
         ("a", c) for c in (*both, pb.GATE_CAUSE_FAILURES)] + [("b", c) for c in both]

@@ -72,9 +72,9 @@ async def test_peek_into_an_unordered_queue(world: World) -> None:
     assert sorted(m.message.payload for m in answer.messages) == [b"0", b"1", b"2"] and answer.count == 3
 
 
-@pytest.mark.parametrize(("scope", "left"), [
+@pytest.mark.parametrize(("subject", "left"), [
     ({}, 0), ({"tenant": "a"}, 30), ({"tenant": "a", "key": "k1"}, 58), ({"tenant": "none"}, 60)])
-async def test_purge_removes_what_it_names_and_nothing_else(world: World, scope: dict[str, str], left: int) -> None:
+async def test_purge_removes_what_it_names_and_nothing_else(world: World, subject: dict[str, str], left: int) -> None:
     """A purge removes exactly the messages of the queue, tenant or destination that it names, leased or not, in memory or not. A dry run
     only counts them."""
     await world.put("other", b"stays")
@@ -85,15 +85,15 @@ async def test_purge_removes_what_it_names_and_nothing_else(world: World, scope:
             runtime.checkpoint()
     runs = await world.take(world.consumer(7))
     assert runs
-    counted = await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d", validate_only=True, **scope))
+    counted = await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d", validate_only=True, **subject))
     assert counted.messages == 60 - left and world.totals("d").messages == 60
-    done = await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d", **scope))
+    done = await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d", **subject))
     assert (done.messages, done.queues) == (60 - left, (60 - left) // 2)
     totals = world.totals("d")
     assert (totals.messages, totals.purged, totals.queues) == (left, 60 - left, left // 2)
     assert world.totals("other").messages == 1
     refused = [bool(world.settle(run).errors) for run in runs]
-    assert all(refused) == (not scope) or scope
+    assert all(refused) == (not subject) or subject
 
 
 async def test_purge_of_more_queues_than_an_entry_holds(world: World) -> None:
@@ -296,9 +296,9 @@ async def test_purge_of_dead_letters(world: World) -> None:
 # Explain
 
 
-async def explain(world: World, destination: str = "d", **scope: str) -> pb.ExplainResponse:
+async def explain(world: World, destination: str = "d", **subject: str) -> pb.ExplainResponse:
     """Returns the answer, whose sentence must be a single one."""
-    answer: pb.ExplainResponse = await world.admin("Explain", pb.ExplainRequest(destination=destination, **scope))
+    answer: pb.ExplainResponse = await world.admin("Explain", pb.ExplainRequest(destination=destination, **subject))
     assert answer.sentence.endswith(".") and "\n" not in answer.sentence
     return answer
 

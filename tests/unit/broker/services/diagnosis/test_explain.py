@@ -72,8 +72,8 @@ async def test_what_does_not_go_on_has_no_forecast_despite_earlier_successes(lea
         await deliver(leader, "t", 1, OUTCOME_RETRY if trouble == "retry" else OUTCOME_THROTTLED, delay=HOUR)
     await fill(leader, "neighbour", 3)
     leader.consumer(0)
-    for scope in ((), ("t",), ("t", "k0")):
-        assert not (await explain(leader, *scope)).HasField("drain_time"), scope
+    for subject in ((), ("t",), ("t", "k0")):
+        assert not (await explain(leader, *subject)).HasField("drain_time"), subject
 
 
 async def test_nothing_moves_without_a_success(leader, monkeypatch):

@@ -4,7 +4,7 @@ from __future__ import annotations
 from spillway.broker.core.filters import FilterError, compile_filter
 from spillway.broker.core.policy import TenantPolicy
 from spillway.broker.core.rows import decode_settings
-from spillway.broker.core.tenant_settings import UNSET, Settings
+from spillway.broker.core.tenant_settings import UNSET, TenantSettings
 from spillway.broker.errors import RequestError
 from spillway.broker.services.admin.convert.destination import parse_tenant_policy, tenant_policy_proto
 from spillway.broker.services.admin.convert.endpoints import check_endpoint
@@ -16,7 +16,7 @@ FILTER_MICROSECONDS_MAX = 1000  # by `Filter.cost`; it runs while the node grant
 _NO_POLICY = TenantPolicy()
 
 
-def parse_tenant(field: str, tenant: pb.Tenant) -> Settings:
+def parse_tenant(field: str, tenant: pb.Tenant) -> TenantSettings:
     """Returns a tenant's settings as they are stored. Raises RequestError naming the field."""
     check_name(f"{field}.name", tenant.name, empty=True)
     if tenant.ByteSize() > TENANT_BYTES_MAX:
@@ -25,8 +25,8 @@ def parse_tenant(field: str, tenant: pb.Tenant) -> Settings:
     if tenant.filter:
         _check_filter(f"{field}.filter", tenant.filter)
     policy = parse_tenant_policy(f"{field}.policy", tenant.policy) if tenant.HasField("policy") else _NO_POLICY
-    return Settings(UNSET.version, tenant.http.SerializeToString(deterministic=True), bool(tenant.http.url), tenant.disabled, tenant.filter,
-                    tenant.policy.weight, policy.limit, policy.retention)
+    return TenantSettings(UNSET.version, tenant.http.SerializeToString(deterministic=True), bool(tenant.http.url), tenant.disabled,
+                          tenant.filter, tenant.policy.weight, policy.limit, policy.retention)
 
 
 def tenant_proto(name: str, row: bytes) -> pb.Tenant:
