@@ -85,16 +85,16 @@ protos: dev  ## generate the Python code of protos/, and the OpenAPI file
 	@$(PY) scripts/protos.py
 	@$(PY) scripts/openapi.py
 
-cli-page: dev  ## write docs/cli.md from the commands and their help
+cli-page: dev  ## write docs/reference/cli.md from the commands and their help
 	@$(PY) scripts/cli_page.py
 
-settings-page: dev  ## write docs/settings.md from the settings of a node
+settings-page: dev  ## write docs/reference/settings.md from the settings of a node
 	@$(PY) scripts/settings_page.py
 
-policies: dev  ## write docs/policies.md and the client's policy classes from the table of policy fields
+policies: dev  ## write docs/reference/policies.md and the client's policy classes from the table of policy fields
 	@$(PY) scripts/policies.py
 
-screenshots: dev  ## run commands on a new cluster, and write what they print into docs/cli.md
+screenshots: dev  ## run commands on a new cluster, and write what they print into docs/reference/cli.md
 	@$(PY) scripts/screenshots.py
 
 bench: venv  ## run all benchmarks (ARGS="a b --quick" to choose, ARGS=peers to compare with other systems)
@@ -104,7 +104,7 @@ endif
 	@$(PY) scripts/native.py --if-possible
 	@$(PY) -m bench $(ARGS)
 
-plots: venv  ## measure again and draw the plots of docs/performance.md, on a quiet machine (ARGS="--dir DIR" for the nodes' data)
+plots: venv  ## measure again and draw the plots of docs/reference/performance.md, on a quiet machine (ARGS="--dir DIR" for the nodes' data)
 	@$(PY) scripts/native.py --if-possible
 	@$(PY) -m bench c e g --out build/plots/results.json $(ARGS)
 	@$(PY) -m bench.plots build/plots/results.json docs/plots

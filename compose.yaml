@@ -1,4 +1,4 @@
-# Three nodes, a dispatcher and the console, for trying things out: there is no TLS, and there are no tokens. See docs/docker.md.
+# Three nodes, a dispatcher and the console, for trying things out: there is no TLS, and there are no tokens. See docs/operate/cluster.md.
 name: spillway
 
 x-program: &program

@@ -1,4 +1,4 @@
-"""Writes the generated parts of docs/cli.md from the commands; `--check` only says whether they are up to date.
+"""Writes the generated parts of docs/reference/cli.md from the commands; `--check` only says whether they are up to date.
 
 Each part is between the lines `<!-- begin NAME -->` and `<!-- end NAME -->`. The text around them is written by hand.
 """
@@ -17,7 +17,7 @@ from spillway.cli.options.arguments import CONNECTION
 from spillway.cli.plugins import PLUGINS
 from spillway.client.programs.exit_codes import EXIT_CODES
 
-PAGE = Path(__file__).parents[1] / "docs" / "cli.md"
+PAGE = Path(__file__).parents[1] / "docs" / "reference/cli.md"
 
 
 class Leaf(NamedTuple):

@@ -1,4 +1,4 @@
-"""Writes the tables of docs/observability.md and Grafana's dashboards from the definitions of metrics.
+"""Writes the tables of docs/operate/observability.md and Grafana's dashboards from the definitions of metrics.
 
 `--check` writes nothing, and only names the files that are not up to date.
 """
@@ -14,7 +14,7 @@ from spillway.dispatcher.monitor import metrics
 from spillway.web.monitor import metrics as web_metrics
 
 ROOT = Path(__file__).resolve().parents[1]
-PAGE = ROOT / "docs/observability.md"
+PAGE = ROOT / "docs/operate/observability.md"
 BOARDS_AT = ROOT / "helm/spillway/dashboards"
 END = "<!-- end -->"
 

@@ -1,5 +1,5 @@
-"""Writes the fields of the classes in `client/policy.py`, and the tables of `docs/policies.md`, from the table of policy fields in
-`spillway/contract/policy.py`. `--check` only names the files that are not up to date.
+"""Writes the fields of the classes in `client/policy.py`, and the tables of `docs/reference/policies.md`, from the table of policy fields
+in `spillway/contract/policy.py`. `--check` only names the files that are not up to date.
 
 Each table of the page is between the lines `<!-- begin NAME -->` and `<!-- end NAME -->`, where NAME is a topic or a class. The text around
 them, and the docstrings of the classes, are written by hand.
@@ -13,7 +13,7 @@ from textwrap import wrap
 from spillway.contract.policy import BYTES, COUNT, FIELDS, NUMBER, SECONDS, SWITCH, TENANTS, Field, duration_text
 
 ROOT = Path(__file__).resolve().parents[1]
-PAGE = ROOT / "docs/policies.md"
+PAGE = ROOT / "docs/reference/policies.md"
 CLASSES = ROOT / "client/spillway/client/policy.py"
 LINE_CHARACTERS = 140
 TYPES = {COUNT: "int", BYTES: "int", NUMBER: "float", SECONDS: "float", SWITCH: "bool"}

@@ -1,4 +1,4 @@
-"""Takes the text screenshots of docs/cli.md: starts three nodes with some traffic, and writes what commands print into the page.
+"""Takes the text screenshots of docs/reference/cli.md: starts three nodes with some traffic, and writes what commands print into the page.
 
 Each screenshot is between the lines `<!-- begin screenshot NAME -->` and `<!-- end screenshot NAME -->`.
 """
@@ -17,7 +17,7 @@ from pathlib import Path
 from spillway.client import Client, DeliveryPolicy, Destination, Limit, Retention, TenantPolicy
 
 ROOT = Path(__file__).parents[1]
-PAGE = ROOT / "docs" / "cli.md"
+PAGE = ROOT / "docs" / "reference/cli.md"
 sys.path.insert(0, str(ROOT))
 from demo.ports import free_ports  # noqa: E402
 

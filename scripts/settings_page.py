@@ -1,4 +1,4 @@
-"""Writes the tables of docs/settings.md from the settings of a node; `--check` only says whether they are up to date.
+"""Writes the tables of docs/reference/settings.md from the settings of a node; `--check` only says whether they are up to date.
 
 The tables are between the lines `<!-- begin settings -->` and `<!-- end settings -->`. The text around them is written by hand.
 """
@@ -13,7 +13,7 @@ from typing import Any, get_args, get_type_hints
 import msgspec
 from spillway.broker.config import NodeConfig
 
-PAGE = Path(__file__).parents[1] / "docs" / "settings.md"
+PAGE = Path(__file__).parents[1] / "docs" / "reference/settings.md"
 HEADINGS = {  # first setting of each table -> the table's heading
     "node_id": "Node",
     "peers": "Cluster",

@@ -31,7 +31,7 @@ processes: auto
 shards: 16
 # -- Number of replicas of each shard. Never change it.
 shardReplicas: 3
-# -- Other settings of every node: names as in docs/settings.md, such as {payload_bytes_max: 1048576}.
+# -- Other settings of every node: names as in docs/reference/settings.md, such as {payload_bytes_max: 1048576}.
 config: {}
 
 # -- Domain of the Kubernetes cluster.
@@ -59,7 +59,7 @@ service:
   appProtocol: ""
 
 persistence:
-  # -- Size of each node's volume. The StatefulSet's template cannot change; docs/helm.md says how to grow volumes.
+  # -- Size of each node's volume. The StatefulSet's template cannot change; docs/operate/helm.md says how to grow volumes.
   size: 20Gi
   # -- Storage class of the volumes; empty: the cluster's default.
   storageClass: ""
@@ -216,7 +216,7 @@ metrics:
   prometheusRule:
     # -- Create a PrometheusRule from rules/*.yaml, for this release.
     enabled: false
-    # -- URL of your copy of docs/runbook.md, for the links of alerts: https://git.example.com/spillway/blob/main/docs/runbook.md. Empty: alerts name only the entry.
+    # -- URL of your copy of docs/operate/runbook.md, for the links of alerts: https://git.example.com/spillway/blob/main/docs/operate/runbook.md. Empty: alerts name only the entry.
     runbookUrl: ""
     # -- Labels by which your Prometheus selects the rules.
     labels: {}
@@ -289,7 +289,7 @@ web:
   behindProxy: false
   # -- Sites whose pages may send events from a browser (CORS), such as https://shop.example, https://*.shop.example or "*".
   allowOrigins: []
-  # -- Webhooks to take in, as in docs/incoming.md: a list of {name, destination, tenant, keyField, sender, secrets}. `secrets` is a list of {name, key} of Kubernetes secrets.
+  # -- Webhooks to take in, as in docs/deliver/incoming.md: a list of {name, destination, tenant, keyField, sender, secrets}. `secrets` is a list of {name, key} of Kubernetes secrets.
   hooks: []
   # -- Secret with the token (key `token`) that stores the events of hooks with secrets, required for those if auth.mode is tokens. Let it only produce to their destinations.
   tokenSecret: ""

@@ -107,11 +107,11 @@ def test_links_lead_to_the_runbook() -> None:
     link helps nobody."""
     def annotations(values: Values) -> list[dict[str, str]]:
         return [one["annotations"] for group in rules(values) for one in group["rules"]]
-    where = "https://git.example.com/spillway/blob/main/docs/runbook.md"
+    where = "https://git.example.com/spillway/blob/main/docs/operate/runbook.md"
     linked = annotations({"metrics": {"prometheusRule": {"enabled": True, "runbookUrl": where}}})
     entries = {"#" + re.sub(r"[^a-z-]", "", line.strip("# \n").lower().replace(" ", "-"))
-               for line in (PATH.parents[1] / "docs" / "runbook.md").read_text().splitlines() if line.startswith("## ")}
+               for line in (PATH.parents[1] / "docs" / "operate/runbook.md").read_text().splitlines() if line.startswith("## ")}
     assert len(linked) > 20 and {one["runbook_url"].removeprefix(where) for one in linked} <= entries
     named = annotations({})
-    assert [f"{where}{one['runbook'].removeprefix('docs/runbook.md')}" for one in named] == [one["runbook_url"] for one in linked]
+    assert [f"{where}{one['runbook'].removeprefix('docs/operate/runbook.md')}" for one in named] == [one["runbook_url"] for one in linked]
     assert not any("runbook_url" in one for one in named)

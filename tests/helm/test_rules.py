@@ -92,7 +92,7 @@ def test_every_alert_says_where_to_go_on_reading() -> None:
     """Every alert has a link to the runbook, a severity and a summary."""
     text = RULES.read_text()
     count = len(re.findall(r"- alert: Spillway\w+\n", text))
-    assert count == len(re.findall(r"runbook_url: docs/runbook\.md#[a-z-]+\n", text))
+    assert count == len(re.findall(r"runbook_url: docs/operate/runbook\.md#[a-z-]+\n", text))
     assert count == len(re.findall(r"severity: (critical|warning)\n", text)) == len(re.findall(r" summary: '.+'\n", text))
 
 

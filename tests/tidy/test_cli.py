@@ -1,4 +1,4 @@
-"""Checks the command line as a whole: help, start time, docs/cli.md, and a real test for every command."""
+"""Checks the command line as a whole: help, start time, docs/reference/cli.md, and a real test for every command."""
 from __future__ import annotations
 
 import ast
@@ -102,7 +102,7 @@ def test_every_command_has_the_same_options(script: ModuleType) -> None:
 
 
 def test_the_page_is_up_to_date(script: ModuleType) -> None:
-    """docs/cli.md says what the help of the commands says."""
+    """docs/reference/cli.md says what the help of the commands says."""
     assert script.page(script.PAGE.read_text()) == script.PAGE.read_text(), "run: .venv/bin/python scripts/cli_page.py"
 
 

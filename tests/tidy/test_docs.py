@@ -19,10 +19,10 @@ from tests.scripts import load
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
-SERVICES = ROOT / "broker" / "spillway" / "broker" / "services"
+SERVICES = ROOT / "broker" / "spillway" / "broker" / "services" / "diagnosis"
 PAGES = [str(p.relative_to(ROOT)) for p in sorted(ROOT.rglob("*.md"))
-         if not {".venv", "build", "node_modules", ".pytest_cache"} & set(p.relative_to(ROOT).parts)]
-ALERTS = set(re.findall(r"runbook_url: docs/runbook\.md#([a-z-]+)", (ROOT / "helm" / "spillway" / "rules" / "spillway.yaml").read_text()))
+         if p.relative_to(ROOT).parts[0] not in (".venv", "build", ".pytest_cache") and "node_modules" not in p.parts]
+ALERTS = set(re.findall(r"runbook_url: docs/operate/runbook\.md#([a-z-]+)", (ROOT / "helm/spillway/rules/spillway.yaml").read_text()))
 
 
 def prose(text: str) -> str:
@@ -65,12 +65,12 @@ def test_anchors_are_as_github_makes_them(tmp_path: Path) -> None:
 def test_the_readme_names_every_page() -> None:
     """The README links to every page of docs/, so that readers can find it."""
     index = (ROOT / "README.md").read_text()
-    assert not [page.name for page in DOCS.glob("*.md") if f"(docs/{page.name})" not in index]
+    assert not [page for page in PAGES if page.startswith("docs/") and f"({page})" not in index]
 
 
 def test_the_page_of_settings_is_up_to_date() -> None:
-    """docs/settings.md has every flag of `spillway serve`, as `broker/config.py` defines it."""
-    script, text = load("settings_page"), (DOCS / "settings.md").read_text()
+    """docs/reference/settings.md has every flag of `spillway serve`, as `broker/config.py` defines it."""
+    script, text = load("settings_page"), (DOCS / "reference/settings.md").read_text()
     assert script.page(text) == text, "run: .venv/bin/python scripts/settings_page.py"
     flags = {action.option_strings[0] for action in plugged_parser("serve")._actions} - {"-h", "--config"}
     assert {f"--{name}" for name in re.findall(r"^\| `\w+` \| `--([a-z-]+)` \|", text, re.MULTILINE)} == flags
@@ -123,7 +123,7 @@ def short(text: str) -> str:
     return re.sub(r"…(?:[ /,:]*…)+", "…", " ".join(text.split())).rstrip(".").strip("… ")
 
 
-@pytest.mark.parametrize(("file", "least"), [("cluster_status.py", 22), ("explain.py", 6), ("causes.py", 27)])
+@pytest.mark.parametrize(("file", "least"), [("cluster_status.py", 22), ("explain.py", 6), ("explain_text.py", 27)])
 def test_the_runbook_knows_everything_that_is_said(file: str, least: int) -> None:
     """Each sentence about a problem, and each remedy, that `spillway cluster status` and `spillway explain` can print is in the runbook."""
     nodes = [*ast.walk(ast.parse((SERVICES / file).read_text()))]
@@ -131,13 +131,13 @@ def test_the_runbook_knows_everything_that_is_said(file: str, least: int) -> Non
     assigned = {n.targets[0].id: n.value for n in nodes if isinstance(n, ast.Assign) and isinstance(n.targets[0], ast.Name)}
     told = {short(one) for expression in said(file) for one in wordings(expression, functions, assigned)} - {""}
     assert len(told) >= least, told
-    runbook = " ".join((DOCS / "runbook.md").read_text().split())
+    runbook = " ".join((DOCS / "operate/runbook.md").read_text().split())
     assert not sorted(one for one in told if one not in runbook)
 
 
 def test_the_runbook_has_what_alerts_link_to() -> None:
     """Every anchor to which an alert of the chart links exists in the runbook."""
-    assert len(ALERTS) > 10 and anchors(DOCS / "runbook.md") >= ALERTS
+    assert len(ALERTS) > 10 and anchors(DOCS / "operate/runbook.md") >= ALERTS
 
 
 # Commands

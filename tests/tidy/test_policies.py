@@ -32,7 +32,7 @@ TYPES = {
 
 
 def test_what_follows_from_the_table_is_up_to_date() -> None:
-    """The tables of docs/policies.md and the Python classes are what the table of fields gives."""
+    """The tables of docs/reference/policies.md and the Python classes are what the table of fields gives."""
     assert not [path for path, text in load("policies").wanted().items() if path.read_text() != text], "run: make policies"
 
 
@@ -106,6 +106,6 @@ def test_a_new_field_takes_three_lines(tmp_path: Path) -> None:
     run("scripts/policies.py")
     without = encode_command([PutDestination("n", 1, destination("d", Policy()), True, True, 0)])
     run(str(ROOT / "tests" / "tidy" / "new_fields.py"), without.hex())
-    assert "| `grace` | none | 1 s to 1 h | Wait for this long |" in (tmp_path / "docs" / "policies.md").read_text()
+    assert "| `grace` | none | 1 s to 1 h | Wait for this long |" in (tmp_path / "docs" / "reference/policies.md").read_text()
     told = run("-m", "spillway.cli.main", "destination", "apply", "--help")
     assert "--grace DURATION" in told and "--loud / --quiet" in told and "--share" not in told

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tomllib
 import zipfile
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -75,7 +76,7 @@ def contracts(root: Path, *options: str) -> tuple[int, dict[str, str]]:
     roots, here = (":".join(str(r / folder) for folder in SOURCES) for r in (root, ROOT))
     done = subprocess.run([sys.executable, "-c", LINT, roots, here, *options], cwd=root, capture_output=True, text=True,
                           timeout=120)
-    verdicts = dict(re.findall(r"^(.+) (KEPT|BROKEN)$", done.stdout, re.MULTILINE))
+    verdicts = dict(re.findall(r"^(.+) (KEPT|BROKEN)(?: \(.*\))?$", done.stdout, re.MULTILINE))
     assert verdicts, done.stdout + done.stderr
     return done.returncode, verdicts
 
@@ -97,6 +98,10 @@ def test_no_contract_is_asleep(tmp_path: Path) -> None:
                        ("broker/spillway/broker/runtime/base/calls.py", "import spillway.broker.services.rpc.fields"),
                        ("broker/spillway/broker/runtime/replica/shard.py", "import spillway.broker.runtime.leasing.granting"),
                        ("broker/spillway/broker/services/rpc/fields.py", "import spillway.broker.runtime.node"),
+                       ("broker/spillway/broker/services/rpc/pages.py", "import spillway.broker.services.auth.audit"),
+                       ("client/spillway/client/model.py", "import spillway.client.errors"),
+                       ("web/spillway/web/errors.py", "import spillway.web.nodes"),
+                       ("cli/spillway/cli/plugins.py", "import spillway.cli.main"),
                        ("cluster/spillway/cluster/clock.py", "import pysyncobj")):
         with (tmp_path / path).open("a") as f:
             f.write(line + "\n")
@@ -104,6 +109,13 @@ def test_no_contract_is_asleep(tmp_path: Path) -> None:
     assert code and set(verdicts.values()) == {"BROKEN"}, verdicts
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
     assert verdicts.keys() == {c["name"] for c in declared}
+
+
+def test_no_folder_of_source_is_crowded() -> None:
+    """A reader can take in every folder: none has more than 25 files, if code that protoc writes is not counted."""
+    files = Counter(str(p.parent.relative_to(ROOT)) for top in (*SOURCES, "bench", "demo", "scripts") for p in (ROOT / top).rglob("*")
+                    if p.is_file() and "_pb2" not in p.name and not {"__pycache__", "_native", "results"} & set(p.parts))
+    assert len(files) > 50 and {folder: count for folder, count in files.items() if count > 25} == {}
 
 
 def test_only_the_raft_adapter_names_its_library() -> None:
@@ -244,8 +256,8 @@ def test_every_definition_of_the_protocol_has_a_comment(tmp_path: Path) -> None:
 
 
 def test_the_page_about_upgrades_has_every_feature_level() -> None:
-    """docs/upgrade.md lists every feature level with the version that introduced it."""
-    told = re.findall(r"^\| (\d+) \| (\S+) \| .+ \|$", (ROOT / "docs/upgrade.md").read_text(), re.MULTILINE)
+    """docs/operate/upgrade.md lists every feature level with the version that introduced it."""
+    told = re.findall(r"^\| (\d+) \| (\S+) \| .+ \|$", (ROOT / "docs/operate/upgrade.md").read_text(), re.MULTILINE)
     assert told == [(str(number), level.since) for number, level in LEVELS.items()]
 
 

@@ -20,6 +20,8 @@ FIRST = {"fan_out.py", "ordered_consumer.py", "produce.py", "redrive.py", "webho
 PROGRAMS = {"0.3.0": FIRST, "0.4.0": FIRST | {"customer_data.py", "pools.py", "app.py"}}  # earlier releases have those of 0.3.0
 ARGUMENTS = {"customer_data.py": ["--imported", "5000"]}
 ENDLESS = "receiver.py"  # uses nothing of Spillway
+# Parts of the programs that no page or example named, and that were rewritten.
+INTERNAL = {f"spillway.client.{name}" for name in ("commands.common", "commands.plugged", "dispatcher.lane", "dispatcher.refusals")}
 ADDRESS = "127.0.0.1:7070"  # where these programs look for a node
 
 
@@ -38,7 +40,7 @@ def released(release: Known, tmp_path: Path) -> Path:
         pytest.skip(f"OLD PROGRAMS ARE NOT TESTED: {error}")
     (tmp_path / "examples" / ENDLESS).unlink(missing_ok=True)
     (tmp_path / "programs").mkdir()
-    for page in (tmp_path / "docs").glob("*.md"):
+    for page in (tmp_path / "docs").rglob("*.md"):
         for block in blocks(page):
             if block.mark == "program":
                 with (tmp_path / "programs" / block.argument).open("a") as file:
@@ -76,6 +78,18 @@ def test_programs_of_a_release_run(release: Known, released: Path, address: str)
     examples, programs = (sorted((released / folder).glob("*.py")) for folder in ("examples", "programs"))
     assert {one.name for one in (*examples, *programs)} == PROGRAMS[release.version]
     assert failures([*examples, *programs], address) == {}
+
+
+def test_modules_of_a_release_can_be_imported(release: Known, tmp_path: Path) -> None:
+    """Every module that `spillway.client` had is still found by its path, as the very module that has its code now."""
+    write_source(release.commit, tmp_path, "client")
+    modules = {".".join(path.relative_to(tmp_path / "client").with_suffix("").parts).removesuffix(".__init__")
+               for path in (tmp_path / "client").rglob("*.py")}
+    assert len(modules) > 60
+    code = (f"import importlib, sys\nfor name in {sorted(modules - INTERNAL)}:\n"
+            "    module = importlib.import_module(name)\n    assert sys.modules[module.__spec__.name] is module, name")
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+    assert not done.returncode, done.stderr
 
 
 def test_programs_of_a_release_are_typed(released: Path) -> None:

@@ -1,5 +1,5 @@
 """Defines and reads the settings of a node. Flags win over environment variables (SPILLWAY_*), these over a TOML file, and that over the
-defaults. One definition gives all four, and also `spillway serve --help`, `spillway config` and docs/settings.md."""
+defaults. One definition gives all four, and also `spillway serve --help`, `spillway config` and docs/reference/settings.md."""
 from __future__ import annotations
 
 import argparse

@@ -1,6 +1,6 @@
 """The HTTP dispatcher, `spillway dispatch`: leases messages and sends each to its destination's URL, in order per queue.
 
-docs/webhooks.md says what a request has, what a response means, and how a receiver applies each message exactly once.
+docs/deliver/webhooks.md says what a request has, what a response means, and how a receiver applies each message exactly once.
 """
 from __future__ import annotations
 

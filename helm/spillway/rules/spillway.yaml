@@ -1,7 +1,7 @@
-# Alerts for Prometheus. Each links to the entry of docs/runbook.md that says what to do.
+# Alerts for Prometheus. Each links to the entry of docs/operate/runbook.md that says what to do.
 #
 # Without the chart, the rules expect that all programs are scraped by jobs with `spillway` in their names. The chart replaces
-# `job=~".*spillway.*"` by the release's namespace and pods, and `docs/runbook.md` by the value metrics.prometheusRule.runbookUrl.
+# `job=~".*spillway.*"` by the release's namespace and pods, and `docs/operate/runbook.md` by the value metrics.prometheusRule.runbookUrl.
 #
 # `promtool check rules` checks this file; tests/helm/rules.yaml and tests/helm/test_alerts.py test it. Another test compares the
 # metrics named here with those of a running node.
@@ -17,7 +17,7 @@ groups:
         annotations:
           summary: 'A node, dispatcher or web server cannot be scraped: {{ $labels.instance }}'
           description: 'The process is down or hangs, or Prometheus cannot reach it over the network.'
-          runbook_url: docs/runbook.md#node-down
+          runbook_url: docs/operate/runbook.md#node-down
       - alert: SpillwayGone
         expr: >-
           absent(spillway_node_info{job=~".*spillway.*"})
@@ -27,7 +27,7 @@ groups:
         annotations:
           summary: 'Prometheus sees no nodes at all{{ with $labels.namespace }} in namespace {{ . }}{{ end }}'
           description: 'All nodes are down, or none is scraped. If none is scraped, no other alert can fire.'
-          runbook_url: docs/runbook.md#node-down
+          runbook_url: docs/operate/runbook.md#node-down
       - alert: SpillwayShardsWithoutLeader
         expr: >-
           max by (namespace, job) (spillway_raft_leaderless_groups) > 0
@@ -37,7 +37,7 @@ groups:
         annotations:
           summary: '{{ $value }} shards have no leader'
           description: 'A majority of their replicas is down or cut off, so their queues neither take nor deliver messages.'
-          runbook_url: docs/runbook.md#no-quorum
+          runbook_url: docs/operate/runbook.md#no-quorum
       - alert: SpillwayPeersMissing
         expr: >-
           spillway_raft_peers_connected < spillway_cluster_members - 1
@@ -47,7 +47,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} is connected to only {{ $value }} other nodes'
           description: 'Other nodes are down, or the network between the nodes is broken.'
-          runbook_url: docs/runbook.md#node-down
+          runbook_url: docs/operate/runbook.md#node-down
       - alert: SpillwayProcessDown
         expr: >-
           spillway_processes - on (namespace, job, instance) count by (namespace, job, instance) (spillway_streams_limit) > 0
@@ -57,7 +57,7 @@ groups:
         annotations:
           summary: '{{ $value }} processes of {{ $labels.instance }} do not answer'
           description: 'The node starts them again, but they do not stay up. Its log says why.'
-          runbook_url: docs/runbook.md#node-down
+          runbook_url: docs/operate/runbook.md#node-down
       - alert: SpillwayLeadersChange
         expr: >-
           increase(spillway_raft_leader_changes_total[15m]) > 100
@@ -67,7 +67,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} saw {{ $value | humanize }} changes of leader in 15 minutes'
           description: 'Nodes keep restarting, or are too slow to send heartbeats. Check the lag of their event loops and their disks.'
-          runbook_url: docs/runbook.md#leader-flaps
+          runbook_url: docs/operate/runbook.md#leader-flaps
       - alert: SpillwayReplicaBehind
         expr: >-
           max by (namespace, job, instance) (spillway_raft_applied_lag_entries) > 1000
@@ -77,7 +77,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} is {{ $value }} entries behind'
           description: 'New log entries arrive faster than it applies them.'
-          runbook_url: docs/runbook.md#raft-lag
+          runbook_url: docs/operate/runbook.md#raft-lag
       - alert: SpillwayRestarts
         expr: >-
           changes(process_start_time_seconds{job=~".*spillway.*"}[1h]) > 3
@@ -86,7 +86,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} restarted {{ $value }} times in an hour'
           description: 'Its log says why it ended. Exit code 70 means an internal failure, 3 a problem with its data directory.'
-          runbook_url: docs/runbook.md#node-does-not-start
+          runbook_url: docs/operate/runbook.md#node-does-not-start
   - name: spillway-node
     rules:
       - alert: SpillwayDiskFull
@@ -98,7 +98,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} refuses messages: its disk is nearly full'
           description: 'Less space is free than disk_free_bytes_min. Consumers can still lease and acknowledge messages.'
-          runbook_url: docs/runbook.md#disk-low
+          runbook_url: docs/operate/runbook.md#disk-low
       - alert: SpillwayDiskFills
         expr: >-
           predict_linear(spillway_disk_free_bytes[1h], 4 * 3600) < 0
@@ -108,7 +108,7 @@ groups:
         annotations:
           summary: 'The disk of {{ $labels.instance }} will be full within four hours'
           description: 'This assumes that it goes on filling as fast as in the last hour.'
-          runbook_url: docs/runbook.md#disk-low
+          runbook_url: docs/operate/runbook.md#disk-low
       - alert: SpillwayFsyncSlow
         expr: >-
           histogram_quantile(0.99, sum by (namespace, job, instance, le) (rate(spillway_fsync_seconds_bucket[5m]))) > 0.1
@@ -118,7 +118,7 @@ groups:
         annotations:
           summary: 'One disk sync in a hundred takes {{ $value | humanizeDuration }} or longer on {{ $labels.instance }}'
           description: 'Every acknowledgement waits for a sync. The disk is slow, or another program keeps it busy.'
-          runbook_url: docs/runbook.md#fsync-slow
+          runbook_url: docs/operate/runbook.md#fsync-slow
       - alert: SpillwayCommitSlow
         expr: >-
           histogram_quantile(0.99, sum by (namespace, job, instance, le) (rate(spillway_commit_seconds_bucket[5m]))) > 0.5
@@ -128,7 +128,7 @@ groups:
         annotations:
           summary: 'One log entry in a hundred takes {{ $value | humanizeDuration }} or longer to commit on {{ $labels.instance }}'
           description: 'A majority of the replicas is slow, because of their disks, processors or network.'
-          runbook_url: docs/runbook.md#slow-produce
+          runbook_url: docs/operate/runbook.md#slow-produce
       - alert: SpillwayEventLoopLags
         expr: >-
           histogram_quantile(0.99, sum by (namespace, job, instance, le) (rate(spillway_event_loop_lag_seconds_bucket[5m]))) > 0.25
@@ -138,7 +138,7 @@ groups:
         annotations:
           summary: 'The event loop of {{ $labels.instance }} lags by {{ $value | humanizeDuration }}'
           description: 'The node needs more processor time than it gets. All latencies grow, and in the end it loses its leaderships.'
-          runbook_url: docs/runbook.md#loop-lag
+          runbook_url: docs/operate/runbook.md#loop-lag
       - alert: SpillwayIngressSaturated
         expr: >-
           spillway_ingress_bytes / spillway_ingress_limit_bytes > 0.9
@@ -148,7 +148,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} makes producers wait'
           description: 'Messages arrive faster than it commits them, and ingress_bytes_max is nearly reached.'
-          runbook_url: docs/runbook.md#slow-produce
+          runbook_url: docs/operate/runbook.md#slow-produce
       - alert: SpillwayStreamsNearLimit
         expr: >-
           spillway_streams / spillway_streams_limit > 0.9
@@ -158,7 +158,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} has nearly reached its limit of client streams'
           description: 'At streams_max it refuses further clients.'
-          runbook_url: docs/runbook.md#clients-refused
+          runbook_url: docs/operate/runbook.md#clients-refused
       - alert: SpillwayCertificateEnds
         expr: >-
           min by (namespace, job, instance, port) (spillway_certificate_end_timestamp_seconds) - time() < 7 * 86400
@@ -168,7 +168,7 @@ groups:
         annotations:
           summary: 'The certificate of {{ $labels.instance }} for {{ $labels.port }} expires in {{ $value | humanizeDuration }}'
           description: 'After that, no connection accepts it. Replace the files; the node loads the new ones by itself.'
-          runbook_url: docs/runbook.md#certificate-expiry
+          runbook_url: docs/operate/runbook.md#certificate-expiry
       - alert: SpillwayFilesNearLimit
         expr: >-
           process_open_fds{job=~".*spillway.*"} / process_max_fds{job=~".*spillway.*"} > 0.8
@@ -178,7 +178,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} has nearly reached its limit of open files'
           description: 'At the limit it refuses further connections.'
-          runbook_url: docs/runbook.md#clients-refused
+          runbook_url: docs/operate/runbook.md#clients-refused
   - name: spillway-destinations
     rules:
       - alert: SpillwayMessagesWait
@@ -190,7 +190,7 @@ groups:
         annotations:
           summary: '{{ $labels.destination }}: a message has been ready for {{ $value | humanizeDuration }}'
           description: 'Consumers are missing or too slow, or a limit holds them back.'
-          runbook_url: docs/runbook.md#oldest-message-age
+          runbook_url: docs/operate/runbook.md#oldest-message-age
       - alert: SpillwayNoConsumers
         expr: >-
           sum by (namespace, job, destination) (spillway_messages{state="waiting"}) > 0 and max by (namespace, job, destination) (spillway_consumers) == 0
@@ -200,7 +200,7 @@ groups:
         annotations:
           summary: '{{ $labels.destination }}: messages wait, but there is no consumer'
           description: 'No consumer is subscribed on any node.'
-          runbook_url: docs/runbook.md#consumer-gets-nothing
+          runbook_url: docs/operate/runbook.md#consumer-gets-nothing
       - alert: SpillwayBacklogGrows
         expr: >-
           sum by (namespace, job, destination) (spillway_messages{state=~"waiting|parked"}) > 10000 and sum by (namespace, job, destination) (rate(spillway_messages_enqueued_total[15m])) > 1.1 * sum by (namespace, job, destination) (rate(spillway_messages_acked_total[15m]))
@@ -210,7 +210,7 @@ groups:
         annotations:
           summary: '{{ $labels.destination }}: {{ $value | humanize }} messages wait, and the backlog grows'
           description: 'For half an hour, more messages have arrived than were acknowledged.'
-          runbook_url: docs/runbook.md#backlog-grows
+          runbook_url: docs/operate/runbook.md#backlog-grows
       - alert: SpillwayDestinationParked
         expr: >-
           max by (namespace, job, destination) (spillway_parked) == 1 or (max by (namespace, job, destination) (spillway_parked_tenants) > 0 unless sum by (namespace, job, destination) (rate(spillway_messages_acked_total[15m])) > 0)
@@ -220,7 +220,7 @@ groups:
         annotations:
           summary: '{{ $labels.destination }} has been parked for a quarter of an hour'
           description: 'The receiver throttles or is down, or an operator paused the destination. Or its tenants are parked, and nothing is delivered.'
-          runbook_url: docs/runbook.md#destination-parked
+          runbook_url: docs/operate/runbook.md#destination-parked
       # A counter appears with its first dead letter, and increase() does not count that one. So a new counter counts as growth if its node was
       # already scraped 15 minutes ago, or has just started. Otherwise Prometheus itself is new, and the dead letters may be old.
       - alert: SpillwayDeadLetters
@@ -231,7 +231,7 @@ groups:
         annotations:
           summary: '{{ $labels.destination }}: {{ $value | humanize }} new dead letters in 15 minutes'
           description: 'These messages could not be delivered. You can list them and put them back into their queues.'
-          runbook_url: docs/runbook.md#dead-letters-grow
+          runbook_url: docs/operate/runbook.md#dead-letters-grow
       - alert: SpillwayDeliveriesFail
         expr: >-
           sum by (namespace, job, destination) (rate(spillway_messages_retried_total[10m])) / sum by (namespace, job, destination) (rate(spillway_messages_leased_total[10m])) > 0.3
@@ -241,7 +241,7 @@ groups:
         annotations:
           summary: '{{ $labels.destination }}: {{ $value | humanizePercentage }} of deliveries fail'
           description: 'The receiver or the consumer''s handler returns errors.'
-          runbook_url: docs/runbook.md#deliveries-fail
+          runbook_url: docs/operate/runbook.md#deliveries-fail
       - alert: SpillwayLeasesExpire
         expr: >-
           sum by (namespace, job, destination) (increase(spillway_lease_expirations_total[15m])) > 10
@@ -250,7 +250,7 @@ groups:
         annotations:
           summary: '{{ $labels.destination }}: {{ $value | humanize }} leases expired in 15 minutes'
           description: 'Consumers died or hang, or their work takes longer than a lease.'
-          runbook_url: docs/runbook.md#lease-expiries
+          runbook_url: docs/operate/runbook.md#lease-expiries
       - alert: SpillwayStaleSettlements
         expr: >-
           sum by (namespace, job) (rate(spillway_stale_settlements_total[5m])) > 1
@@ -260,7 +260,7 @@ groups:
         annotations:
           summary: '{{ $value | humanize }} settlements per second arrive too late'
           description: 'Consumers work on messages after their leases have expired, so these messages are handled twice.'
-          runbook_url: docs/runbook.md#lease-expiries
+          runbook_url: docs/operate/runbook.md#lease-expiries
       - alert: SpillwayProduceRefused
         expr: >-
           sum by (namespace, job, code) (rate(spillway_produce_refused_total[5m])) > 0.1
@@ -270,7 +270,7 @@ groups:
         annotations:
           summary: '{{ $value | humanize }} messages per second are refused: {{ $labels.code }}'
           description: 'Producers get errors, and these messages are not stored.'
-          runbook_url: docs/runbook.md#produce-refused
+          runbook_url: docs/operate/runbook.md#produce-refused
       - alert: SpillwayUnfair
         expr: >-
           min by (namespace, job, destination) (spillway_fairness_index) < 0.5
@@ -280,7 +280,7 @@ groups:
         annotations:
           summary: '{{ $labels.destination }}: fairness index {{ $value }}'
           description: 'Tenants with a backlog get unequal service. If they have limits or weights of their own, that is intended.'
-          runbook_url: docs/runbook.md#a-tenant-starves
+          runbook_url: docs/operate/runbook.md#a-tenant-starves
   - name: spillway-dispatcher
     rules:
       - alert: SpillwayDispatcherLost
@@ -292,7 +292,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} cannot reach the cluster'
           description: 'This dispatcher delivers nothing.'
-          runbook_url: docs/runbook.md#dispatcher-delivers-nothing
+          runbook_url: docs/operate/runbook.md#dispatcher-delivers-nothing
       - alert: SpillwayTargetUnusable
         expr: >-
           max by (namespace, job) (spillway_dispatcher_destinations_unusable) > 0
@@ -302,7 +302,7 @@ groups:
         annotations:
           summary: '{{ $value }} destinations have a URL or a secret that cannot be used'
           description: 'The dispatcher''s log and its `GET /status` name them.'
-          runbook_url: docs/runbook.md#dispatcher-delivers-nothing
+          runbook_url: docs/operate/runbook.md#dispatcher-delivers-nothing
       - alert: SpillwayReceiverSlow
         expr: >-
           histogram_quantile(0.95, sum by (namespace, job, destination, le) (rate(spillway_dispatcher_http_seconds_bucket[10m]))) > 5
@@ -312,7 +312,7 @@ groups:
         annotations:
           summary: '{{ $labels.destination }}: one request in twenty takes {{ $value | humanizeDuration }} or longer'
           description: 'The receiver is slow. With concurrency_max requests at a time, fewer messages reach it.'
-          runbook_url: docs/runbook.md#backlog-grows
+          runbook_url: docs/operate/runbook.md#backlog-grows
   - name: spillway-web
     rules:
       - alert: SpillwayWebLost
@@ -324,7 +324,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} cannot reach the cluster'
           description: 'This instance of spillway web answers every call with 503.'
-          runbook_url: docs/runbook.md#http-calls-fail
+          runbook_url: docs/operate/runbook.md#http-calls-fail
       - alert: SpillwayWebErrors
         expr: >-
           sum by (namespace, job) (rate(spillway_web_requests_total{status=~"5.."}[5m])) / sum by (namespace, job) (rate(spillway_web_requests_total[5m])) > 0.05
@@ -334,7 +334,7 @@ groups:
         annotations:
           summary: '{{ $value | humanizePercentage }} of HTTP calls fail'
           description: 'Callers of spillway web get 5xx responses. Some senders, such as GitHub, do not repeat a webhook.'
-          runbook_url: docs/runbook.md#http-calls-fail
+          runbook_url: docs/operate/runbook.md#http-calls-fail
       - alert: SpillwayWebSlow
         expr: >-
           histogram_quantile(0.95, sum by (namespace, job, route, le) (rate(spillway_web_request_seconds_bucket{route!~"/v1/(receive|admin.*)"}[10m]))) > 2
@@ -344,7 +344,7 @@ groups:
         annotations:
           summary: '{{ $labels.route }}: one request in twenty takes {{ $value | humanizeDuration }} or longer'
           description: 'Senders of webhooks give up after 3 to 10 seconds.'
-          runbook_url: docs/runbook.md#http-calls-fail
+          runbook_url: docs/operate/runbook.md#http-calls-fail
       # Above a half, because a sender that waits for the Basic challenge gets a 401 before each webhook.
       - alert: SpillwayHookRefuses
         expr: >-
@@ -355,4 +355,4 @@ groups:
         annotations:
           summary: '{{ $labels.hook }}: {{ $value | humanizePercentage }} of webhooks are not stored'
           description: 'The secret differs from the sender''s, a budget is used up, or somebody else posts to the hook.'
-          runbook_url: docs/runbook.md#hook-refuses-webhooks
+          runbook_url: docs/operate/runbook.md#hook-refuses-webhooks

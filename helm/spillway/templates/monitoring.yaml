@@ -54,10 +54,10 @@ spec:
 {{- $groups := list }}
 {{- $pods := printf `namespace=%q, pod=~"%s-([0-9]+|dispatcher-.+|web-.+)"` .Release.Namespace (include "spillway.fullname" .) }}
 {{- /* Without runbookUrl, alerts name the page and the entry instead of linking to them. */}}
-{{- $runbook := "runbook: docs/runbook.md" }}
+{{- $runbook := "runbook: docs/operate/runbook.md" }}
 {{- with $m.prometheusRule.runbookUrl }}{{ $runbook = printf "runbook_url: %s" . }}{{ end }}
 {{- range $path, $_ := .Files.Glob "rules/*.yaml" }}
-{{- $rules := $.Files.Get $path | replace `job=~".*spillway.*"` $pods | replace "runbook_url: docs/runbook.md" $runbook }}
+{{- $rules := $.Files.Get $path | replace `job=~".*spillway.*"` $pods | replace "runbook_url: docs/operate/runbook.md" $runbook }}
 {{- $groups = concat $groups (default list ($rules | fromYaml).groups) }}
 {{- end }}
 {{- if and $m.prometheusRule.enabled $groups }}

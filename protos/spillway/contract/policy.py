@@ -1,7 +1,7 @@
 """The table of what a destination's policy can say: everything that clients and brokers know of each field, once.
 
 Policy files, exports, options of commands, and what the broker checks and fills in follow this table as they run. `make policies` writes
-what else follows from it: the classes in `client/policy.py`, and the tables of `docs/policies.md`.
+what else follows from it: the classes in `client/policy.py`, and the tables of `docs/reference/policies.md`.
 
 To add a number, a duration or a switch, write three lines: in `DeliveryPolicy` of `admin_service.proto`, at the end of "DeliveryPolicy"
 here, and at the end of `Policy` in `broker/core/policy.py`. The field in the protocol must be `optional` if 0 or false is a value that
@@ -26,7 +26,7 @@ SWITCH = "switch"  # true or false
 NACK_POLICY = "NackPolicy"
 TENANTS = "tenants"  # name of a tenant -> table "TenantPolicy"
 
-# Tables of docs/policies.md.
+# Tables of docs/reference/policies.md.
 LEASES, FAILURES, KEPT, PACE = "leases and order", "failures", "how old, how large, how much", "how fast"
 
 
@@ -39,9 +39,9 @@ class Field(NamedTuple):
     most: float = COUNT_MAX
     default: Any = None  # what the broker fills in; None: nothing
     proto: str = ""  # name in the protocol, with a dot where it is inside another message; "": the same name
-    topic: str = ""  # the table of docs/policies.md that has it; "": the table of its class
+    topic: str = ""  # the table of docs/reference/policies.md that has it; "": the table of its class
     option: str = ""  # its option of `destination apply` or `tenant limits`; "": it has none
-    level: int = 1  # feature level from which it may be stored; see docs/formats.md
+    level: int = 1  # feature level from which it may be stored; see docs/internals/formats.md
     help: str = ""  # what it makes the broker do, for the docs and for the help of commands
 
     @property

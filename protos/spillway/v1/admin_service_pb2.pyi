@@ -904,7 +904,7 @@ class HttpTarget(_message.Message):
 
     @_builtins.property
     def statuses(self) -> _containers.ScalarMap[_builtins.str, Global___StatusOutcome.ValueType]:
-        """What HTTP statuses mean, where that differs from the defaults in docs/webhooks.md. Keys are a
+        """What HTTP statuses mean, where that differs from the defaults in docs/deliver/webhooks.md. Keys are a
         status from 300 to 999, as "404", or a class, as "5xx", which covers all others of it.
         UNAVAILABLE while a node of the cluster is too old to know this field.
         """

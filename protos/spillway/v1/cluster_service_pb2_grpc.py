@@ -141,7 +141,7 @@ class ClusterServiceServicer:
     def Backup(self, request, context):
         """Sends the state of one group as of one moment. That moment is after everything that was
         acknowledged before the call, and later changes do not show. A whole backup has all groups; see
-        docs/backup.md. UNAVAILABLE if the stream breaks or the group has no leader: begin that group
+        docs/operate/backup.md. UNAVAILABLE if the stream breaks or the group has no leader: begin that group
         again. INVALID_ARGUMENT if there is no such group.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

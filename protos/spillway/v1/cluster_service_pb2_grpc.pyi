@@ -62,7 +62,7 @@ class ClusterServiceStub:
     Backup: _grpc.UnaryStreamMultiCallable[_cluster_service_pb2.BackupRequest, _cluster_service_pb2.BackupResponse]
     """Sends the state of one group as of one moment. That moment is after everything that was
     acknowledged before the call, and later changes do not show. A whole backup has all groups; see
-    docs/backup.md. UNAVAILABLE if the stream breaks or the group has no leader: begin that group
+    docs/operate/backup.md. UNAVAILABLE if the stream breaks or the group has no leader: begin that group
     again. INVALID_ARGUMENT if there is no such group.
     """
 
@@ -100,7 +100,7 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     Backup: _aio.UnaryStreamMultiCallable[_cluster_service_pb2.BackupRequest, _cluster_service_pb2.BackupResponse]  # type: ignore[assignment]
     """Sends the state of one group as of one moment. That moment is after everything that was
     acknowledged before the call, and later changes do not show. A whole backup has all groups; see
-    docs/backup.md. UNAVAILABLE if the stream breaks or the group has no leader: begin that group
+    docs/operate/backup.md. UNAVAILABLE if the stream breaks or the group has no leader: begin that group
     again. INVALID_ARGUMENT if there is no such group.
     """
 
@@ -183,7 +183,7 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_cluster_service_pb2.BackupResponse], _abc.AsyncIterator[_cluster_service_pb2.BackupResponse]]:
         """Sends the state of one group as of one moment. That moment is after everything that was
         acknowledged before the call, and later changes do not show. A whole backup has all groups; see
-        docs/backup.md. UNAVAILABLE if the stream breaks or the group has no leader: begin that group
+        docs/operate/backup.md. UNAVAILABLE if the stream breaks or the group has no leader: begin that group
         again. INVALID_ARGUMENT if there is no such group.
         """
 

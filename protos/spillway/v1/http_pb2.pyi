@@ -238,7 +238,7 @@ class Batch(_message.Message):
     """
     failed: _builtins.str
     """An expression in CEL (cel.dev) over the answer's `body` and `status` that lists the messages
-    which failed; see docs/batches.md. Up to 4096 bytes. Implies `partial`.
+    which failed; see docs/deliver/batches.md. Up to 4096 bytes. Implies `partial`.
     """
     failed_item: _builtins.str
     """An expression that translates each `item` of that list, as `failed` may have no loops."""

@@ -1,5 +1,5 @@
-"""Tries each limit of docs/limits.md: at the limit, one past it, and at ten times the limit. Whatever is too much is refused soon, and
-costs the node no memory."""
+"""Tries each limit of docs/reference/settings.md: at the limit, one past it, and at ten times the limit. Whatever is too much is refused
+soon, and costs the node no memory."""
 from __future__ import annotations
 
 import re
@@ -171,7 +171,7 @@ def test_a_limit_holds(node: NodeProcess, name: str) -> None:
 
 
 def test_the_page_states_them() -> None:
-    """docs/limits.md has each limit with its number, and those that apply to a whole cluster."""
-    table = (Path(__file__).parents[3] / "docs" / "limits.md").read_text()
+    """docs/reference/settings.md has each limit with its number, and those that apply to a whole cluster."""
+    table = (Path(__file__).parents[3] / "docs" / "reference/settings.md").read_text()
     assert not [name for name, (stated, *_) in STATED.items() if f"\n| {name} | {stated} |" not in table]
     assert limits.SHARDS_MAX == 1024 and "| shards; replicas; nodes | 1 to 1,024; 1 to 7; up to 128 |" in table

@@ -32,7 +32,7 @@ from tests.integration.cluster_process import ClusterProcesses
 
 Make = Callable[..., ClusterProcesses]
 Run = Callable[..., tuple[int, str, str]]
-PAGE = (Path(__file__).resolve().parents[3] / "docs" / "policies.md").read_text()
+PAGE = (Path(__file__).resolve().parents[3] / "docs" / "reference/policies.md").read_text()
 EXAMPLE = re.findall(r"^```toml\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)[0]
 
 

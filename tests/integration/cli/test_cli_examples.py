@@ -26,7 +26,7 @@ from tests.scripts import load
 pytestmark = pytest.mark.xdist_group("cli-examples")  # one process runs all tests that share the cluster
 
 ROOT = Path(__file__).parents[3]
-PAGE = (ROOT / "docs" / "policies.md").read_text()
+PAGE = (ROOT / "docs" / "reference/policies.md").read_text()
 SECONDS_MAX = 90.0
 # These commands have examples that need messages.
 FILLED = {"consume", "dead-letter", "explain", "find", "gates", "park", "pause", "peek", "purge", "queues", "resume", "retry", "stuck",

@@ -187,9 +187,9 @@ async def test_a_customer_breaks_its_endpoint_mends_it_and_asks_for_a_replay(nod
     killed.start()
 
 
-@pytest.mark.parametrize("page", ["tenants", "batches", "logins"])
+@pytest.mark.parametrize("page", ["tenants", "batches", "dispatcher"])
 def test_the_files_of_the_manual_are_accepted(spillway, tmp_path, page):
-    blocks = [block.text for block in blocks_of(ROOT / "docs" / f"{page}.md") if block.language == "toml"]
+    blocks = [block.text for block in blocks_of(ROOT / f"docs/deliver/{page}.md") if block.language == "toml"]
     (tmp_path / "page.toml").write_text("\n".join(blocks))
     spillway("destination apply hooks --url-per-tenant")
     line = f"{'tenant apply hooks' if page == 'tenants' else 'destination apply'} -f {tmp_path / 'page.toml'}"

@@ -47,7 +47,7 @@ def test_the_services_form_a_cluster_and_deliver_an_event(tmp_path):
 
 
 def test_the_lines_of_the_page_start_the_same_and_ports_stay_on_loopback():
-    block, = blocks(ROOT / "docs" / "docker.md")
+    block, = blocks(ROOT / "docs" / "operate/cluster.md")
     lines = subprocess.check_output(["bash", "-ec", f'docker() {{ echo "$@"; }}\n{block.text}'], text=True).splitlines()
     started = {re.search(r"--name (\w+)", line)[1]: line for line in lines if line.startswith("run ")}
     assert started.keys() == SERVICES.keys()

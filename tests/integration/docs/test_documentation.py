@@ -10,7 +10,8 @@ import pytest
 
 from tests.integration.doc_page import ROOT, Block, Page, PageError, blocks, checkout, commands, matches
 
-RUN = {"client.md", "http.md", "migrating.md", "production.md", "protocol.md", "quickstart.md"}
+RUN = {"build/client.md", "build/languages.md", "start/migrating.md",
+       "operate/production.md", "build/protocol.md", "start/quickstart.md"}
 ENVIRONMENT = {"PATH": f"{Path(sys.executable).parent}:/usr/local/bin:/usr/bin:/bin"}
 
 
@@ -23,20 +24,20 @@ def test_the_quickstart(tmp_path: Path) -> None:
                                 "hatchling"], capture_output=True, text=True, timeout=120, check=False)
     if reachable.returncode:
         pytest.skip(f"no package registry can be reached: {reachable.stderr.strip().splitlines()[-1:]}")
-    page = Page(ROOT / "docs" / "quickstart.md", tmp_path, {"PATH": "/usr/local/bin:/usr/bin:/bin", "VIRTUAL_ENV": ""})
+    page = Page(ROOT / "docs" / "start/quickstart.md", tmp_path, {"PATH": "/usr/local/bin:/usr/bin:/bin", "VIRTUAL_ENV": ""})
     assert page.run() >= 12
 
 
 @pytest.mark.parametrize(("page", "commands", "programs"), [
-    ("client.md", 5, ["guide.py", "pools.py", "app.py"]),
-    ("protocol.md", 2, ["raw.py"]),
-    ("migrating.md", 7, ["bridge.py"]),
-    ("production.md", 2, []),
-    ("http.md", 10, []),
+    ("build/client.md", 5, ["guide.py", "pools.py", "app.py"]),
+    ("build/protocol.md", 2, ["raw.py"]),
+    ("start/migrating.md", 7, ["bridge.py"]),
+    ("operate/production.md", 2, []),
+    ("build/languages.md", 10, []),
 ])
 def test_a_page_says_what_happens(tmp_path: Path, page: str, commands: int, programs: list[str]) -> None:
     """The page's commands print what it says, and its programs pass mypy."""
-    if page == "http.md" and not shutil.which("curl"):
+    if page == "build/languages.md" and not shutil.which("curl"):
         pytest.skip("curl is not installed: apt-get install curl")
     assert Page(ROOT / "docs" / page, tmp_path, ENVIRONMENT).run() == commands
     if programs:
@@ -47,8 +48,9 @@ def test_a_page_says_what_happens(tmp_path: Path, page: str, commands: int, prog
 
 def test_every_page_with_marks_is_run() -> None:
     """Every page that has marks for commands or programs is run by a test."""
-    marked = {p.name for p in (ROOT / "docs").glob("*.md") if any(block.mark in ("run", "program") for block in blocks(p))}
-    assert marked >= {"client.md", "quickstart.md"} and marked == RUN
+    marked = {str(p.relative_to(ROOT / "docs")) for p in (ROOT / "docs").rglob("*.md")
+              if any(block.mark in ("run", "program") for block in blocks(p))}
+    assert marked >= {"build/client.md", "start/quickstart.md"} and marked == RUN
 
 
 def write(tmp_path: Path, text: str) -> Path:

@@ -21,7 +21,7 @@ from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.doc_page import ROOT
 
 APPS = Path(__file__).with_name("frameworks")
-PAGES = ("README.md", "docs/quickstart.md")
+PAGES = ("README.md", "docs/start/quickstart.md")
 SECONDS_MAX = 60.0  # limit for everything that must happen; a test that reaches it fails
 _COMMAND = re.compile(r"^(?:\$ )?((?:printf .* \| )?(?:\.venv/bin/)?spillway (?:destination apply|produce) billing .*)$", re.MULTILINE)
 _ARRIVED = re.compile(r"\border\W+1\b")

@@ -1,4 +1,4 @@
-"""Runs the command of each language in docs/languages.md against a real node."""
+"""Runs the command of each language in docs/build/languages.md against a real node."""
 from __future__ import annotations
 
 import os
@@ -35,7 +35,7 @@ def address(tmp_path_factory):
 
 @pytest.mark.parametrize(("language", "tool"), [("go", "go"), ("typescript", "npm"), ("java", "mvn")])
 def test_one_command_generates_builds_and_runs(address, tmp_path, language, tool):
-    found = list(blocks(ROOT / "docs" / "languages.md"))
+    found = list(blocks(ROOT / "docs" / "build/languages.md"))
     command, loop = next((found[i - 1].text, one) for i, one in enumerate(found) if one.language == language)
     assert loop.text in (ROOT / "docs" / loop.argument).read_text() and len(loop.text.splitlines()) <= 20
     if not shutil.which(tool):

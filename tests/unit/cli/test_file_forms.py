@@ -1,4 +1,4 @@
-"""Checks one file of each kind that docs/cli.md says is read."""
+"""Checks one file of each kind that docs/reference/cli.md says is read."""
 from __future__ import annotations
 
 import csv
@@ -17,7 +17,7 @@ from spillway.client.files.policy_file import load_destinations
 from spillway.client.net.security import Security
 from spillway.client.programs.contexts import Contexts
 
-SECTION = (Path(__file__).resolve().parents[3] / "docs" / "cli.md").read_text().partition("\n## Files\n")[2].partition("\n## ")[0]
+SECTION = (Path(__file__).resolve().parents[3] / "docs" / "reference/cli.md").read_text().partition("\n## Files\n")[2].partition("\n## ")[0]
 TABLES = [re.findall(r"^\| (.+?) \|", table, re.MULTILINE)[2:] for table in SECTION.split("\n\n") if table.startswith("|")]
 EVENTS = [{"user": {"id": 7, "name": "Zoë"}, "total": 12.5}, {"user": {"id": "b"}, "total": None}]
 CELLS = ("Zoë, B; C|D", 'a "b"', "two\nlines")

@@ -3,7 +3,7 @@
 A row, a log entry or a call that an older node cannot read belongs to a level. Each node says at which levels it can work. The meta group
 stores the cluster's level (`directory.Raise`), and its leader raises it when every node can follow. The level never goes down, because
 what was written at a level stays. Code asks `MetaRuntime.feature` before it writes something of a level; it reads without asking.
-docs/formats.md says how to add a format.
+docs/internals/formats.md says how to add a format.
 """
 from __future__ import annotations
 

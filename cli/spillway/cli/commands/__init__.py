@@ -51,7 +51,8 @@ def program(name: str = "") -> typer.Typer:
     made = typer.Typer(name=PROGRAM, cls=Program, no_args_is_help=True, add_completion=True, pretty_exceptions_enable=False,
                        rich_markup_mode=None, context_settings={"help_option_names": ["-h", "--help"]},
                        help=SUMMARY,
-                       epilog="`spillway COMMAND --help` shows options and examples. docs/cli.md also explains exit codes and contexts.")
+                       epilog="`spillway COMMAND --help` shows options and examples. "
+                              "docs/reference/cli.md also explains exit codes and contexts.")
     for module, names in {**COMMANDS, **GROUPS}.items():
         if not name or name in names:
             part = import_module(f"{__name__}.{module}").app

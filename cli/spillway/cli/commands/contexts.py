@@ -17,7 +17,7 @@ from spillway.client.programs.contexts import ContextError
 from spillway.contract.program import program
 
 app = typer.Typer(no_args_is_help=True, help=(
-    "Manages contexts: named ways to reach a cluster. Flags override them; see docs/cli.md."))
+    "Manages contexts: named ways to reach a cluster. Flags override them; see docs/reference/cli.md."))
 New = Annotated[str, typer.Argument(help="Name of the context.", metavar="NAME")]
 Name = Annotated[str, typer.Argument(help="Name of the context.", metavar="NAME", autocompletion=context_names)]
 HIDDEN = "…"

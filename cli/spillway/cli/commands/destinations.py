@@ -122,7 +122,7 @@ def stats(name: DestinationName, output: Format = Output.TABLE, connection: Conn
 def apply(
     name: Annotated[str | None, typer.Argument(help="The destination.", metavar="DESTINATION")] = None,
     file: Annotated[Path | None, typer.Option("--file", "-f", metavar="FILE", help=(
-        "Apply the destinations in this file, TOML or JSON, instead of a name and options; see docs/policies.md."))] = None,
+        "Apply the destinations in this file, TOML or JSON, instead of a name and options; see docs/reference/policies.md."))] = None,
     dry_run: DryRun = False,
     policy: Given = NOTHING,
     url: Annotated[str | None, typer.Option(help="Send the messages to this URL; '' stops that.")] = None,

@@ -83,7 +83,7 @@ def create(
     "spillway route apply -f policy.toml --dry-run",
     "spillway route apply -f policy.toml"))
 def apply(
-    file: Annotated[Path, typer.Option("--file", "-f", metavar="FILE.toml", help="File with routes; see docs/policies.md.")],
+    file: Annotated[Path, typer.Option("--file", "-f", metavar="FILE.toml", help="File with routes; see docs/reference/policies.md.")],
     dry_run: DryRun = False,
     output: Format = Output.TABLE,
     connection: Connection = HERE,

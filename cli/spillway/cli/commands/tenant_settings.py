@@ -56,7 +56,7 @@ def apply(
     """Gives tenants their own URL, credentials, filter or limits. Options that are not given keep their value.
 
     With --file, each tenant in it becomes exactly what the file says, and other tenants stay. If the file has an error, nothing is changed.
-    docs/tenants.md has the keys."""
+    docs/deliver/tenants.md has the keys."""
     from spillway.client import Endpoint, InvalidArgument, Tenant
 
     if file is not None and (tenant, url, wanted, disabled) != (None,) * 4:

@@ -14,7 +14,7 @@ from spillway.cli.output.tables import print_table
 if TYPE_CHECKING:
     from spillway.client import Admin, Token
 
-app = typer.Typer(no_args_is_help=True, help="Manages tokens, which say what clients may do. See docs/security.md.")
+app = typer.Typer(no_args_is_help=True, help="Manages tokens, which say what clients may do. See docs/operate/security.md.")
 PATTERN = "PATTERN"
 
 

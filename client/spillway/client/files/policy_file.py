@@ -1,8 +1,8 @@
 """Reads destinations and routes from TOML or JSON files, for `spillway destination apply -f` and `spillway route apply -f`.
 
 A file has a table `[[destination]]` or `[[route]]` for each, or is one of these tables itself. Keys are the names of the fields of
-`Destination`, with those of its policy beside `name` and `http`. Keys that are left out take the broker's defaults. docs/policies.md
-describes all of them.
+`Destination`, with those of its policy beside `name` and `http`. Keys that are left out take the broker's defaults.
+docs/reference/policies.md describes all of them.
 """
 from __future__ import annotations
 

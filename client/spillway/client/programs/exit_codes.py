@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 EXIT_FAILED, EXIT_USAGE, EXIT_NOT_FOUND, EXIT_UNAVAILABLE, EXIT_DENIED, EXIT_INTERRUPTED = 1, 2, 3, 4, 5, 130
-EXIT_CODES = {  # code -> what docs/cli.md says about it
+EXIT_CODES = {  # code -> what docs/reference/cli.md says about it
     0: "done",
     EXIT_FAILED: "failed: not confirmed, not stored, a conflict, or a damaged backup",
     EXIT_USAGE: "wrong usage, or the cluster refuses an argument; the message names it",

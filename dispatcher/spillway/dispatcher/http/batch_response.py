@@ -1,4 +1,4 @@
-"""Reads from the answer to a batch which of its messages failed. Pure. docs/batches.md has the forms.
+"""Reads from the answer to a batch which of its messages failed. Pure. docs/deliver/batches.md has the forms.
 
 An answer that cannot be understood is never taken for a success: that could lose messages.
 """

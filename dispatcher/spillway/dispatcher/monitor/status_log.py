@@ -82,7 +82,7 @@ class Reporter:
                  f"; troubled: {', '.join(troubled[:NAMES_SHOWN_MAX])}{more}" if troubled else "")
 
     def status(self, stopping: bool, reachable: bool) -> dict[str, object]:
-        """Returns what is going on now, ready for JSON; `docs/dispatcher.md` describes the fields."""
+        """Returns what is going on now, ready for JSON; `docs/deliver/dispatcher.md` describes the fields."""
         destinations = sorted(self._destinations.active.items())
         return {
             "time": _moment(self._outside.wall()),

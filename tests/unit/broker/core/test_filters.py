@@ -319,7 +319,7 @@ def test_time_zones_fail_on_every_message() -> None:
 
 
 def test_where_cel_is_different_here() -> None:
-    """Filters differ from CEL where docs/policies.md says so."""
+    """Filters differ from CEL where docs/reference/policies.md says so."""
     assert compile_filter("size(tenant) == 4").matches({}, "Zo\u00eb", "", "")
     with pytest.raises(FilterError):
         compile_filter('["kind", "type"].exists(h, headers[h] == "order")').matches({"type": "order"}, "", "", "")

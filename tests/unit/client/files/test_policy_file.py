@@ -34,7 +34,7 @@ from spillway.client.files.policy_file import (
 )
 from spillway.contract.policy import FIELDS
 
-PAGE = (Path(__file__).resolve().parents[4] / "docs" / "policies.md").read_text()
+PAGE = (Path(__file__).resolve().parents[4] / "docs" / "reference/policies.md").read_text()
 EXAMPLE = re.findall(r"^```toml\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)[0]
 KINDS = {"destination": Destination, "policy": DeliveryPolicy, "http": HttpTarget, "limit": Limit, "retention": Retention,
          "tenant": TenantPolicy, "adaptive": AdaptiveLimit, "route": Route, "target": RouteTarget}
@@ -83,7 +83,7 @@ def test_what_is_no_size_is_refused(text: Any) -> None:
 
 
 def test_the_example_of_the_page(tmp_path: Path) -> None:
-    """The example in docs/policies.md loads, and means what it seems to say."""
+    """The example in docs/reference/policies.md loads, and means what it seems to say."""
     billing, metrics = load_destinations(written(tmp_path, EXAMPLE)).values()
     assert billing == Destination("billing", DeliveryPolicy(
         run_messages_max=16, lease_seconds=30, backoff_base=0.25, backoff_cap=300, nack_policy=NackPolicy.BLOCK_UNTIL,
@@ -119,7 +119,7 @@ def test_the_page_tells_every_key() -> None:
 
 
 def test_the_page_tells_the_defaults() -> None:
-    """docs/policies.md states the defaults that the command compares with."""
+    """docs/reference/policies.md states the defaults that the command compares with."""
     told = dict(re.findall(r"^\| `(\w+)` \| ([^|]*?) \|", PAGE.partition("## Routes")[0].replace(" min |", " m |"), re.MULTILINE))
     for default in (DEFAULT_POLICY, DEFAULT_HTTP):
         for field in dataclasses.fields(default):

@@ -12,7 +12,7 @@ from spillway.dispatcher.http.result import Answer
 from spillway.dispatcher.http.signing import Signer
 from spillway.dispatcher.http.statuses import Action, decide
 
-PAGE = (Path(__file__).resolve().parents[4] / "docs" / "webhooks.md").read_text()
+PAGE = (Path(__file__).resolve().parents[4] / "docs" / "deliver/webhooks.md").read_text()
 NEW, OLD, OTHER = ("whsec_" + b64encode(bytes([i]) * 32).decode() for i in range(3))
 
 

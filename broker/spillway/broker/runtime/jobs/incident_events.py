@@ -214,7 +214,7 @@ class Events:
 
 
 def event(notice: Notice, explained: ExplainResponse, now: int) -> dict[str, Any]:
-    """Returns the payload of an event. docs/events.md describes it."""
+    """Returns the payload of an event. docs/deliver/failures.md describes it."""
     destination, is_tenant, tenant = notice.subject.decode().partition("\0")
     failure = explained.last_failure
     return {

@@ -1,6 +1,6 @@
 """Says in words why messages are not delivered, and what to do about it, as far as this node knows.
 
-Operators read these texts. docs/runbook.md lists every one of them, and a test checks that it does.
+Operators read these texts. docs/operate/runbook.md lists every one of them, and a test checks that it does.
 """
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Says in words what became of a message, and what to do about it.
 
 Pure. It gets what the shard's leader found, without what the caller may not see. If you change a text, change "A message is missing" in
-docs/runbook.md, too.
+docs/operate/runbook.md, too.
 """
 from __future__ import annotations
 
