@@ -100,7 +100,7 @@ class DeliveryPolicy:
     tenant_retention: Retention | None = None
     # Share of consumers that lease from several destinations, relative to the others (0.01 to 100, default 1)
     weight: float | None = None
-    # Give some tenants rules of their own, by name (1 to 1,000)
+    # Limits of single tenants, by name; prefer tenant settings (1 to 1,000)
     tenants: Mapping[str, TenantPolicy] = field(default_factory=dict, hash=False)
     # Allow the tenants that keep failing fewer leases at a time, together, and more again as they succeed
     adaptive_limit: AdaptiveLimit | None = None

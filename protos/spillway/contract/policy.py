@@ -134,7 +134,7 @@ _TABLE = {
         Field("weight", NUMBER, 0.01, 100, 1.0, topic=LEASES,
               help="Share of consumers that lease from several destinations, relative to the others"),
         Field("tenants", TENANTS, 1, 1000, topic=PACE,  # a destination stays well below what one entry of the log takes
-              help="Give some tenants rules of their own, by name"),
+              help="Limits of single tenants, by name; prefer tenant settings"),
         Field("adaptive_limit", "AdaptiveLimit", default={}, topic=PACE,
               help="Allow the tenants that keep failing fewer leases at a time, together, and more again as they succeed"),
         Field("dedup_window", SECONDS, DEDUP_MS_MIN // 1000, DEDUP_MS_MAX // 1000, 600.0, topic=KEPT,

@@ -33,7 +33,8 @@ from tests.integration.cluster_process import ClusterProcesses
 Make = Callable[..., ClusterProcesses]
 Run = Callable[..., tuple[int, str, str]]
 PAGE = (Path(__file__).resolve().parents[3] / "docs" / "reference/policies.md").read_text()
-EXAMPLE = re.findall(r"^```toml\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)[0]
+EXAMPLE = re.findall(r"^```toml\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)[0].replace(
+    "[destination.limit]", "[destination.tenants.acme]\nlimit = { leases_max = 16 }\n\n[destination.limit]")
 
 
 @pytest.fixture

@@ -137,10 +137,7 @@ def show_one(destination: DestinationName, tenant: Tenant, output: Format = Outp
     run_admin(connection, show)
 
 
-@command(app, "limits", examples=("spillway tenant limits billing acme --rate 50 --leases-max 4",
-                                  "spillway tenant limits billing acme --weight 2 --bytes-max 100MiB",
-                                  "spillway tenant limits billing acme",
-                                  "spillway tenant limits billing acme --clear"))
+@command(app, "limits", examples=("spillway tenant limits billing acme", "spillway tenant limits billing acme --clear"))
 @policy_options(limit="Limit", retention="Retention", own="TenantPolicy")
 def limits(
     destination: DestinationName,
@@ -155,7 +152,9 @@ def limits(
     output: Format = Output.TABLE,
     connection: Connection = HERE,
 ) -> None:
-    """Shows or changes the limits of one tenant. Options that are not given keep their value."""
+    """Shows or changes a tenant's entry in the destination's policy. Options that are not given keep their value.
+
+    This is the older way to limit a tenant. Prefer `tenant apply --file`, whose tenant settings win."""
     from spillway.client import Conflict, Limit, Retention
     from spillway.client import TenantPolicy as Policy
 

@@ -90,8 +90,6 @@ def test_the_example_of_the_page(tmp_path: Path) -> None:
         attempts_max=20, age_max=86_400, ordered=True, lease_seconds_max=3600, dead_letters_kept=True, ttl=604_800,
         message_bytes_max=256 << 10, limit=Limit(500, 100, 64), tenant_limit=Limit(50, None, 4),
         retention=Retention(10 << 30, 259_200), tenant_retention=Retention(500_000_000), weight=2,
-        tenants={"acme": TenantPolicy(5, Limit(200, None, 16), Retention(2 << 30, 259_200)),
-                 "tenant with a strange name": TenantPolicy(0.5)},
         adaptive_limit=AdaptiveLimit(False, 4), dedup_window=3600, backoff_factor=2, backoff_jitter=1),
         HttpTarget("https://billing.example.com/events", 5, 32, {"Authorization": "Bearer of-this-example", "X-Team": "billing"},
                    ("whsec_c2VjcmV0IG9mIHRoaXMgZXhhbXBsZSwgbm90IHlvdXJz",), False, 1, {"404": "dead_letter", "5xx": "throttle"},
@@ -103,10 +101,28 @@ def test_the_example_of_the_page(tmp_path: Path) -> None:
         RouteTarget("metrics", skip_over_budget=True)))]
 
 
+def test_a_policy_may_have_limits_of_single_tenants(tmp_path: Path) -> None:
+    """The table `tenants`, which came before tenant settings, loads with all its keys."""
+    billing, = load_destinations(written(tmp_path, """
+[[destination]]
+name = "billing"
+
+[destination.tenants.acme]
+weight = 5.0
+limit = { messages_per_second = 200, leases_max = 16 }
+retention = { bytes_max = "2GiB", age_max = "3d" }
+
+[destination.tenants."tenant with a strange name"]
+weight = 0.5
+""")).values()
+    assert billing.policy.tenants == {"acme": TenantPolicy(5, Limit(200, None, 16), Retention(2 << 30, 259_200)),
+                                      "tenant with a strange name": TenantPolicy(0.5)}
+
+
 def test_the_example_has_every_key_of_a_policy() -> None:
-    """The example has all keys that every version knows, and no others."""
+    """The example has all keys that every version knows, except `tenants`: the manual teaches tenant settings instead."""
     billing = tomllib.loads(EXAMPLE)["destination"][0]
-    assert {field.name for field in FIELDS["DeliveryPolicy"] if field.level == 1} | {"name", "http"} == set(billing)
+    assert {field.name for field in FIELDS["DeliveryPolicy"] if field.level == 1} | {"name", "http"} == {*billing, "tenants"}
     elsewhere = {"method", "oauth2", "tls", "secrets", "batch", "url_per_tenant", "withhold_from_tenants"}  # on pages of their own
     assert set(billing["http"]) | elsewhere == {f.name for f in dataclasses.fields(HttpTarget)}
 
