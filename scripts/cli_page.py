@@ -4,20 +4,48 @@ Each part is between the lines `<!-- begin NAME -->` and `<!-- end NAME -->`. Th
 """
 from __future__ import annotations
 
+import argparse
+import itertools
+import os
 import re
 import sys
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 import typer
+from spillway.broker import config
+from spillway.broker import main as node
 from spillway.cli.command_names import HEADINGS
 from spillway.cli.commands import program
 from spillway.cli.options.arguments import CONNECTION
 from spillway.cli.plugins import PLUGINS
 from spillway.client.programs.exit_codes import EXIT_CODES
+from spillway.dispatcher import program as dispatcher
+from spillway.web import program as web
 
 PAGE = Path(__file__).parents[1] / "docs" / "reference/cli.md"
+TAKE_SETTINGS = ("serve", "dev", "config", "restore")  # settings.md lists those flags
+INCOMPLETE = "Exit code 4 if some shards did not respond."  # the table of exit codes says it once
+
+
+class Option(NamedTuple):
+    """An argument or an option, as the page lists it."""
+
+    names: str
+    help: str
+
+    @property
+    def is_flag(self) -> bool:
+        """Returns whether it is an option, and not an argument."""
+        return self.names.startswith("-")
+
+    @property
+    def long(self) -> str:
+        """Returns the long flag of an option, or the name of an argument."""
+        return found[0] if (found := re.search(r"--[\w-]+", self.names)) else self.names
 
 
 class Leaf(NamedTuple):
@@ -54,16 +82,28 @@ def leaves(group: Any = None, path: tuple[str, ...] = ()) -> Iterator[Leaf]:
             yield Leaf((*path, name), command)
 
 
+def plugin_parser(name: str) -> argparse.ArgumentParser:
+    """Returns the parser of a command that parses its own arguments."""
+    parsers = {"dev": node.dev_parser, "restore": node.restore_parser, "dispatch": dispatcher.parser, "web": web.parser}
+    with mock.patch.dict(os.environ, clear=True):  # some defaults come from environment variables
+        return parsers.get(name, config.parser)()
+
+
 def overview() -> str:
-    """Returns a table of all commands, under the headings of the help, with links to their sections."""
-    first = {leaf.path[0]: "-".join(("spillway", *leaf.path)) for leaf in reversed([*leaves()])}
-    rows = [f"| {heading} | {', '.join(f'[{name}](#{first[name]})' for name in names)} |" for heading, names in HEADINGS.items()]
-    return "\n".join(("| to | use |", "| --- | --- |", *rows))
+    """Returns a list of all commands, under the headings of the help, with links to their sections."""
+    return "\n".join(f"- {heading}: {', '.join(f'[{name}](#{name})' for name in names)}" for heading, names in HEADINGS.items())
 
 
 def commands() -> str:
-    """Returns a section for each command."""
-    return "\n\n".join(_section(leaf) for leaf in leaves())
+    """Returns a section for each command or group of commands."""
+    shared = _shared()
+    groups = itertools.groupby(leaves(), lambda leaf: leaf.path[0])
+    return "\n\n".join(f"### {name}\n\n" + "\n\n".join(_entry(leaf, shared) for leaf in group) for name, group in groups)
+
+
+def shared_options() -> str:
+    """Returns the list of the arguments and options that several commands have."""
+    return _listed(sorted(_shared(), key=lambda one: (one.is_flag, one.long, one.help)))
 
 
 def exit_codes() -> str:
@@ -72,35 +112,63 @@ def exit_codes() -> str:
 
 
 def connection() -> str:
-    """Returns the table of the options of a connection."""
+    """Returns the list of the connection options."""
     leaf = next(leaf for leaf in leaves() if leaf.connects)
-    rows = [_option(one, _context(leaf.command)) for one in leaf.command.params if one.name in CONNECTION]
-    return "\n".join(("| option | meaning |", "| --- | --- |", *rows))
+    return _listed(_option(one, _context(leaf.command)) for one in leaf.command.params if one.name in CONNECTION)
 
 
-def _section(leaf: Leaf) -> str:
-    command = leaf.command
-    context = _context(command)
-    shown = [one for one in command.params if one.name not in {*CONNECTION, "help"} or not leaf.connects]
-    rows = [_option(one, context) for one in shown if one.name != "help"]
-    usage = " ".join((leaf.name, *command.collect_usage_pieces(context)))
-    told = [_joined(paragraph) for paragraph in (command.help or "").split("\n\n")]
-    parts = [f"### {leaf.name}", *told, f"```\n{usage}\n```"]
-    if rows:
-        parts.append("\n".join(("| | |", "| --- | --- |", *rows)))
+def _entry(leaf: Leaf, shared: set[Option]) -> str:
+    """Returns a command's usage, what it does, and its own options. Shared options are only named, in the usage."""
+    options = _options(leaf)
     if leaf.path[0] in PLUGINS:
-        parts.append(f"`{leaf.name} --help` lists its options.")
-    parts.append("```\n" + "\n".join(leaf.examples) + "\n```")
-    return "\n\n".join(parts)
+        parser = plugin_parser(leaf.path[0])
+        arguments = [str(one.metavar) for one in parser._actions if not one.option_strings]
+        told = leaf.command.help if leaf.path[0] == "config" else parser.description or ""
+    else:
+        arguments = [piece.replace("{", "").replace("}", "") for piece in leaf.command.collect_usage_pieces(_context(leaf.command))[1:]]
+        told = " ".join(one for one in map(_joined, leaf.command.help.split("\n\n")) if one != INCOMPLETE)
+    named = [f"[{one.long}]" for one in options if one in shared and one.is_flag]
+    own = [one for one in options if one not in shared]
+    return "\n\n".join(filter(None, (f"**`{' '.join((*leaf.path, *arguments, *named))}`** {told}", _listed(own))))
+
+
+def _options(leaf: Leaf) -> list[Option]:
+    """Returns a command's arguments and options, without those that have a section or a page of their own."""
+    if leaf.path[0] in PLUGINS:
+        parser = plugin_parser(leaf.path[0])
+        elsewhere = {one.dest for one in config.parser()._actions} if leaf.path[0] in TAKE_SETTINGS else {"help", *CONNECTION}
+        return [_flag(one) for one in parser._actions if one.dest not in elsewhere]
+    elsewhere = {"help", *(CONNECTION if leaf.connects else ())}
+    return [_option(one, _context(leaf.command)) for one in leaf.command.params
+            if one.name not in elsewhere and not ("--output" in one.opts and "--format" not in one.opts)]
+
+
+def _shared() -> set[Option]:
+    """Returns the arguments and options that several commands have with the same meaning."""
+    counts = Counter(one for leaf in leaves() for one in _options(leaf))
+    most = {one.long: one for one, _ in reversed(counts.most_common())}  # a flag that is only named must have one meaning
+    return {one for one, count in counts.items() if count > 1 and (not one.is_flag or one == most[one.long])}
 
 
 def _context(command: Any) -> Any:
     return command.make_context(command.name, [], resilient_parsing=True)
 
 
-def _option(one: Any, context: Any) -> str:
-    names, told = (_joined(text).replace("|", "\\|") for text in one.get_help_record(context))
-    return f"| `{names}` | {told} |"
+def _option(one: Any, context: Any) -> Option:
+    names, told = map(_joined, one.get_help_record(context))
+    if one.param_type_name == "argument":  # the usage shows whether it is required
+        return Option(names.partition(" <")[0], told.removesuffix(" [required]"))
+    return Option(re.sub(r"<(int|float)( range)?>", "N", names).replace("<str>", "TEXT").replace("<path>", "PATH"), told)
+
+
+def _flag(one: argparse.Action) -> Option:
+    value = "" if one.nargs == 0 else "|".join(one.choices) if one.choices else one.metavar or one.dest.upper()
+    told = (one.help or "") % vars(one)
+    return Option(f"{', '.join(one.option_strings)} {value}".strip(), f"{told[0].upper()}{told[1:]}.")
+
+
+def _listed(options: Iterable[Option]) -> str:
+    return "\n".join(f"- `{one.names}`: {one.help}" for one in options)
 
 
 def _joined(text: str) -> str:
@@ -109,7 +177,9 @@ def _joined(text: str) -> str:
 
 def page(text: str) -> str:
     """Returns the page with its generated parts up to date."""
-    for name, made in (("overview", overview()), ("commands", commands()), ("exit codes", exit_codes()), ("connection", connection())):
+    parts = {"overview": overview(), "commands": commands(), "exit codes": exit_codes(), "connection": connection(),
+             "shared options": shared_options()}
+    for name, made in parts.items():
         text, count = re.subn(rf"(?<=<!-- begin {name} -->\n).*?(?=<!-- end {name} -->)", lambda _, made=made: made + "\n", text,
                               flags=re.DOTALL)
         if count != 1:

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from spillway.client import Client, DeliveryPolicy, Destination, Limit, Retention, TenantPolicy
+from spillway.client import Client, Destination
 
 ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "docs" / "reference/cli.md"
@@ -24,11 +24,7 @@ from demo.ports import free_ports  # noqa: E402
 SETTLE_SECONDS = 8.0  # how long traffic runs before the first screenshot
 SHOWN = {
     "top": "spillway top --once",
-    "top tenants": "spillway top crm --once",
     "explain": "spillway explain crm globex",
-    "explain json": "spillway explain billing -o json",
-    "cluster status": "spillway cluster status",
-    "tenant list": "spillway tenant list crm",
 }
 
 
@@ -81,27 +77,22 @@ async def traffic(client: Client) -> None:
 
 
 def shown(command: str, addresses: Sequence[str]) -> str:
-    """Returns what a command prints, with the nodes' ports replaced by those that the README uses."""
+    """Returns what a command prints."""
     argv = ["bash", "-c", f"PATH={Path(sys.executable).parent}:$PATH {command}"]
     env = {**os.environ, "SPILLWAY_ADDRESS": " ".join(addresses), "COLUMNS": "140", "TZ": "UTC"}
     done = subprocess.run(argv, env=env, capture_output=True, text=True, timeout=60, check=False)
     if done.returncode not in (0, 4):
         raise SystemExit(f"{command}: {done.stderr}")
-    text = done.stdout
-    for address, told in zip(addresses, ("127.0.0.1:7070", "127.0.0.1:7080", "127.0.0.1:7090"), strict=True):
-        text = text.replace(address.ljust(len(told)), told.ljust(len(address)))
-    return "\n".join(line.rstrip() for line in text.strip("\n").splitlines() if line.strip())
+    return "\n".join(line.rstrip() for line in done.stdout.strip("\n").splitlines() if line.strip())
 
 
 async def take(addresses: Sequence[str]) -> dict[str, str]:
     """Returns the screenshots by name."""
     async with Client(list(addresses)) as client:
         await client.wait_ready(60)
-        large = {"acme": TenantPolicy(4.0, Limit(messages_per_second=200.0, leases_max=16), Retention(bytes_max=2 << 30))}
         for name in ("billing", "crm", "search", "warehouse"):
-            await client.admin.create_destination(Destination(name, DeliveryPolicy(tenants=large if name == "crm" else {})))
+            await client.admin.create_destination(Destination(name))
         await client.admin.park("crm", seconds=900, reason="their maintenance until 16:00")
-        await client.admin.pause("crm", "hooli", reason="contract ended")
         load = asyncio.ensure_future(traffic(client))
         try:
             done, _ = await asyncio.wait((load,), timeout=SETTLE_SECONDS)

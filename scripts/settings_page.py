@@ -18,11 +18,11 @@ HEADINGS = {  # first setting of each table -> the table's heading
     "node_id": "Node",
     "peers": "Cluster",
     "auto_create": "Messages and storage",
-    "tls_cert": "TLS and tokens",
-    "connection_streams_max": "Limits of a connection",
+    "tls_cert": "TLS and authentication",
+    "connection_streams_max": "Connections",
     "metrics_listen": "Metrics, traces, probes and logs",
 }
-HEAD = "| setting | flag | variable | default | meaning |\n| --- | --- | --- | --- | --- |"
+HEAD = "| setting | default | meaning |\n| --- | --- | --- |"
 
 
 def tables() -> str:
@@ -35,10 +35,10 @@ def _lines() -> Iterator[str]:
     for field in msgspec.structs.fields(NodeConfig):
         name = field.name
         if name in HEADINGS:
-            yield f"\n## {HEADINGS[name]}\n\n{HEAD}"
+            yield f"\n### {HEADINGS[name]}\n\n{HEAD}"
         _, meaning = get_args(kinds[name])
         default = _shown(name, getattr(NodeConfig(), name))
-        yield f"| `{name}` | `--{name.replace('_', '-')}` | `SPILLWAY_{name.upper()}` | {default} | {_escaped(meaning)} |"
+        yield f"| `{name}` | {default} | {_escaped(meaning)} |"
 
 
 def _shown(name: str, value: Any) -> str:

@@ -73,7 +73,7 @@ def test_the_page_of_settings_is_up_to_date() -> None:
     script, text = load("settings_page"), (DOCS / "reference/settings.md").read_text()
     assert script.page(text) == text, "run: .venv/bin/python scripts/settings_page.py"
     flags = {action.option_strings[0] for action in plugged_parser("serve")._actions} - {"-h", "--config"}
-    assert {f"--{name}" for name in re.findall(r"^\| `\w+` \| `--([a-z-]+)` \|", text, re.MULTILINE)} == flags
+    assert {f"--{name.replace('_', '-')}" for name in re.findall(r"^\| `(\w+)` \|", text, re.MULTILINE)} == flags
 
 
 # What the programs say
@@ -177,16 +177,9 @@ def commands() -> Any:
 
 def plugged_parser(name: str) -> Any:
     """Returns the parser of a command that parses its own arguments."""
-    from spillway.broker.companions import add_arguments
-    from spillway.broker.config import parser as settings
-    from spillway.dispatcher.program import parser as dispatch
-    from spillway.web.program import parser as web
-
-    found = dispatch() if name == "dispatch" else web() if name == "web" else settings(f"spillway {name}")
-    if name == "dev":
-        add_arguments(found)
-    if name == "restore":
-        found.add_argument("backup", nargs="?")
+    found = load("cli_page").plugin_parser(name)
+    for action in found._actions:
+        action.required = False  # a page may name a command without its arguments
     return found
 
 

@@ -45,10 +45,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Adds a flag for each of the Wishes."""
     group = parser.add_argument_group("beside the node")
     group.add_argument("--url", help=f"deliver the destination {HELLO!r} to this URL, even if its address is loopback or private")
-    group.add_argument("--apply", metavar="FILE", help="apply the destinations and routes of this file at the start")
+    group.add_argument("--apply", metavar="FILE", help="apply the destinations and routes of this policy file on startup")
     group.add_argument("--web-listen", metavar="HOST:PORT", default=os.environ.get("SPILLWAY_WEB_LISTEN") or WEB_LISTEN,
-                       help="where to serve the console and the HTTP calls; if the port is taken, a free one is used (default: "
-                            "%(default)s; variable SPILLWAY_WEB_LISTEN)")
+                       help="address of the console and the HTTP API; if the port is taken, a free one is used (default: "
+                            "%(default)s; env var: SPILLWAY_WEB_LISTEN)")
     group.add_argument("--no-web", action="store_true", help="do not start the console")
     group.add_argument("--no-dispatch", action="store_true", help="do not start a dispatcher")
 

@@ -26,62 +26,64 @@ from spillway.contract.telemetry.logs import FORMATS
 class NodeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """Holds all settings of a node. `load` validates them, once."""
 
-    node_id: Annotated[str, "this node's id, unique in the cluster; the data directory keeps it, so it cannot change later"] = "n1"
+    node_id: Annotated[str, "this node's id, unique in the cluster; cannot change later"] = "n1"
     cluster: Annotated[str, "the cluster's name; nodes of another cluster are refused"] = "spillway"
     listen: Annotated[str, "host:port for clients"] = "127.0.0.1:7070"
     peer_listen: Annotated[str, "host:port for the other nodes"] = "127.0.0.1:7071"
     data_dir: Annotated[str, "directory of the log and the state; each node needs its own"] = "spillway-data"
-    processes: Annotated[int | str, f"broker processes of this node, 1 to {PROCESSES_MAX}, or auto: one for each core and 512 MiB; "
-                                    f"each further one listens {PORT_STEP} ports higher"] = 1
-    peers: Annotated[list[str], "all nodes, this one included, as id=peerhost:port/clienthost:port; empty: a cluster of one"] = []
+    processes: Annotated[int | str, f"broker processes of this node, 1 to {PROCESSES_MAX}, or auto: one per core and 512 MiB; each "
+                                    f"additional one listens {PORT_STEP} ports higher"] = 1
+    peers: Annotated[list[str], "all nodes, this one included, as id=peerhost:port/clienthost:port; empty: a single-node cluster"] = []
     join: Annotated[list[str], "peerhost:port of some nodes of a cluster that this node joins; replaces peers"] = []
-    advertise: Annotated[str, "peerhost:port/clienthost:port at which other nodes and clients reach this node; empty: as peers says, else "
-                              "where it listens"] = ""
-    zone: Annotated[str, "zone that this node is in; a shard's replicas are in different zones, as far as there are enough"] = ""
-    host: Annotated[str, "machine that this node runs on; set it where one machine runs several nodes, so that they count as one host"] = ""
-    replace_after_seconds: Annotated[int, "after a node has been gone for this long, others take its replicas, if there are enough"] = 300
-    shards: Annotated[int, "Raft groups that share the queues, 1 to 1024; fixed when the cluster is created; unless you set it, a node "
-                           "takes the number of its cluster, and founds one with the default for each of its processes"] = 16
+    advertise: Annotated[str, "peerhost:port/clienthost:port at which other nodes and clients reach this node; empty: its entry in peers, "
+                              "else its listen addresses"] = ""
+    zone: Annotated[str, "this node's availability zone; a shard's replicas are spread over zones"] = ""
+    host: Annotated[str, "this node's machine; set it if one machine runs several nodes, so that they count as one host"] = ""
+    replace_after_seconds: Annotated[int, "after a node has been down this long, its replicas move to other nodes, if there are "
+                                          "enough"] = 300
+    shards: Annotated[int, "Raft groups that share the queues, 1 to 1024; fixed when the cluster is created; if unset, a node adopts its "
+                           "cluster's count, or creates a cluster with the default per process"] = 16
     replicas: Annotated[int, "replicas of each shard, at most the number of nodes; fixed when the cluster is created"] = 3
-    feature_level_max: Annotated[int, "hold the cluster at this feature level, so that nodes can go back to an older version; 0: no"] = 0
-    auto_create: Annotated[bool, "create a destination when something is produced to it for the first time"] = True
+    feature_level_max: Annotated[int, "hold the cluster at this feature level, so that nodes can be downgraded; 0: no limit"] = 0
+    auto_create: Annotated[bool, "create a destination on the first message produced to it"] = True
     events_after_seconds: Annotated[int, "after deliveries have failed for this long, send an event to spillway.events"] = 300
     payload_bytes_max: Annotated[int, f"largest payload, at most {PAYLOAD_BYTES_CEILING}"] = PAYLOAD_BYTES_MAX
-    ingress_bytes_max: Annotated[int, "most bytes accepted from producers and not yet committed; beyond it producers wait"] = 64 << 20
-    disk_free_bytes_min: Annotated[int, "below this much free disk, Produce is refused; leases and acks go on"] = 256 << 20
-    destination_disk_percent: Annotated[int, "most that a destination may hold, in percent of the free disk space, unless its policy has a "
+    ingress_bytes_max: Annotated[int, "maximum bytes accepted from producers and not yet committed; beyond it producers wait "
+                                      "(backpressure)"] = 64 << 20
+    disk_free_bytes_min: Annotated[int, "below this much free disk, Produce is refused; leases and acks continue"] = 256 << 20
+    destination_disk_percent: Annotated[int, "maximum backlog of a destination, in percent of the free disk space, unless its policy has a "
                                              "budget (retention.bytes_max); 0: no limit"] = 100
-    snapshot_bytes_per_second: Annotated[int, "most that this node sends of all snapshots together; a lower limit leaves more for traffic, "
-                                              "but replicas that are behind catch up later"] = SNAPSHOT_BYTES_PER_SECOND
-    streams_max: Annotated[int, "most open streams of clients; further ones are refused"] = 10_000
-    tls_cert: Annotated[str, "PEM file with the certificate chain of the clients' port; read again when it changes; empty: no TLS"] = ""
-    tls_key: Annotated[str, "PEM file with the key of tls_cert"] = ""
-    tls_client_ca: Annotated[str, "PEM file with authorities; clients must present a certificate from one; empty: they need none"] = ""
+    snapshot_bytes_per_second: Annotated[int, "bandwidth limit for all snapshots that this node sends; if lower, lagging replicas take "
+                                              "longer to catch up"] = SNAPSHOT_BYTES_PER_SECOND
+    streams_max: Annotated[int, "maximum open client streams; further ones are refused"] = 10_000
+    tls_cert: Annotated[str, "PEM file with the certificate chain of the client port; reloaded when it changes; empty: no TLS"] = ""
+    tls_key: Annotated[str, "PEM file with the private key of tls_cert"] = ""
+    tls_client_ca: Annotated[str, "PEM file with the CAs that must have signed client certificates (mutual TLS); empty: clients need "
+                                  "none"] = ""
     peer_tls_cert: Annotated[str, "PEM file with this node's certificate for other nodes; it must have node_id as a DNS name; empty: no "
                                   "TLS between nodes"] = ""
-    peer_tls_key: Annotated[str, "PEM file with the key of peer_tls_cert"] = ""
-    peer_tls_ca: Annotated[str, "PEM file with the authority that signs every node's peer_tls_cert, and nothing else"] = ""
-    auth: Annotated[str, "none, or tokens: clients must present one"] = "none"
+    peer_tls_key: Annotated[str, "PEM file with the private key of peer_tls_cert"] = ""
+    peer_tls_ca: Annotated[str, "PEM file with the CA that signs every node's peer_tls_cert, and nothing else"] = ""
+    auth: Annotated[str, "authentication of clients: none or tokens"] = "none"
     admin_token_file: Annotated[str, "file with a token that may administer everything, valid while the file exists; use it to create the "
                                      "first tokens"] = ""
-    jwt_jwks_file: Annotated[str, "file with a JSON Web Key Set; JWTs signed with its keys are valid tokens, too; read again when it "
-                                  "changes"] = ""
-    jwt_issuer: Annotated[str, "value that the claim iss of a JWT must have"] = ""
-    jwt_audience: Annotated[str, "value that the claim aud of a JWT must contain"] = ""
-    allow_insecure: Annotated[bool, "listen beyond loopback even without TLS, or without checking who clients are"] = False
-    connection_streams_max: Annotated[int, "most open streams of one client connection; further ones are refused; 0: no limit"] = 0
-    connection_messages_per_second: Annotated[int, "most messages produced over one client connection; beyond it requests wait; 0: no "
+    jwt_jwks_file: Annotated[str, "file with a JSON Web Key Set; JWTs signed with its keys are valid tokens; reloaded when it changes"] = ""
+    jwt_issuer: Annotated[str, "required iss claim of a JWT"] = ""
+    jwt_audience: Annotated[str, "value that a JWT's aud claim must contain"] = ""
+    allow_insecure: Annotated[bool, "listen beyond loopback even without TLS or authentication"] = False
+    connection_streams_max: Annotated[int, "maximum open streams of one client connection; further ones are refused; 0: no limit"] = 0
+    connection_messages_per_second: Annotated[int, "produce rate limit of one client connection; beyond it requests wait; 0: no "
                                                    "limit"] = 0
-    connection_bytes_in_flight_max: Annotated[int, "most bytes of unanswered produce requests on one client connection; beyond it further "
-                                                   "ones wait; 0: no limit"] = 0
+    connection_bytes_in_flight_max: Annotated[int, "maximum bytes of produce requests in flight on one client connection; further ones "
+                                                   "wait; 0: no limit"] = 0
     metrics_listen: Annotated[str, "host:port of the Prometheus endpoint /metrics; empty: none"] = ""
     metrics_auth: Annotated[str, "none, or tokens: scrapes need a token, and show the destinations that it may administer"] = "none"
-    otlp_endpoint: Annotated[str, "http://host:4318 of a collector that takes OTLP over HTTP, for metrics and traces; empty: none"] = ""
-    trace_sample_ratio: Annotated[float, "fraction, 0 to 1, of the messages without a trace for which the broker begins one; a message "
-                                         "that has a trace is sampled as its flag says"] = 0.0
+    otlp_endpoint: Annotated[str, "http://host:4318 of an OTLP/HTTP collector for metrics and traces; empty: none"] = ""
+    trace_sample_ratio: Annotated[float, "fraction of untraced messages that start a trace, 0 to 1; traced messages follow their sampled "
+                                         "flag"] = 0.0
     probe_listen: Annotated[str, "host:port of plaintext health checks for Kubernetes: startup, readiness, liveness; empty: none"] = ""
     log_level: Annotated[str, "debug, info, warning or error"] = "info"
-    log_format: Annotated[str, "text, or json: one object a line, with the ids of traces"] = "text"
+    log_format: Annotated[str, "text, or json: one object per line, with trace ids"] = "text"
 
 
 class Peer(msgspec.Struct, frozen=True):
@@ -105,11 +107,11 @@ def _fields() -> list[tuple[str, Any, Any, str]]:
 
 
 def parser(prog: str = "spillway serve",
-           description: str = "Run a Spillway node. Without flags: a cluster of one on loopback.") -> argparse.ArgumentParser:
+           description: str = "Runs a node; without flags, a single-node cluster on loopback.") -> argparse.ArgumentParser:
     """Returns a parser for the flags of `spillway serve`, also for other commands that take them."""
     out = argparse.ArgumentParser(
         prog=prog, description=description,
-        epilog="Every flag is also a variable SPILLWAY_<NAME> and a key of the TOML file; flags win, then variables.")
+        epilog="Every flag is also an environment variable SPILLWAY_<NAME> and a key of the TOML file, in that order of precedence.")
     out.add_argument("--config", metavar="FILE", help="a TOML file with any of these settings")
     for name, kind, default, doc in _fields():
         shown = ",".join(default) if isinstance(default, list) else default

@@ -27,6 +27,8 @@ from spillway.contract.telemetry import logs
 
 log = logging.getLogger(__name__)
 DEV_SHARDS = 4  # enough to see that there are several
+DEV = ("Runs a node, a dispatcher and the console, to try them. The data is deleted on exit unless you set --data-dir. Takes the same "
+       "settings as serve.")
 
 
 def serve(argv: list[str]) -> int:
@@ -43,7 +45,14 @@ def serve(argv: list[str]) -> int:
 
 def serve_with_companions(argv: list[str]) -> int:
     """Works like `serve`, with a dispatcher and the console beside the node."""
-    return _with_companions(parser("make run", "Run a node, a dispatcher and the console."), argv, {})
+    return _with_companions(dev_parser("make run", "Runs a node, a dispatcher and the console."), argv, {})
+
+
+def dev_parser(prog: str = "spillway dev", description: str = DEV) -> ArgumentParser:
+    """Returns the parser of `spillway dev`: the settings of a node, and flags for what runs beside it."""
+    flags = parser(prog, description)
+    add_arguments(flags)
+    return flags
 
 
 def dev(argv: list[str]) -> int:
@@ -52,14 +61,12 @@ def dev(argv: list[str]) -> int:
     The node works like that of `serve`, but with few shards and a quiet log. Its data is in a temporary directory, which is deleted at the
     end, unless `--data-dir` names another one.
     """
-    flags = parser("spillway dev", "Run a node, a dispatcher and the console for trying things out. The data is deleted at the end, unless "
-                   "--data-dir says where to keep it. Takes the same settings as serve.")
+    flags = dev_parser()
     with tempfile.TemporaryDirectory(prefix="spillway-dev-") as directory:
         return _with_companions(flags, argv, {"data_dir": directory, "shards": DEV_SHARDS, "replicas": 1, "log_level": "warning"})
 
 
 def _with_companions(flags: ArgumentParser, argv: list[str], defaults: dict[str, Any]) -> int:
-    add_arguments(flags)
     found = vars(flags.parse_args(argv))
     wishes = Wishes(**{name: found.pop(name) for name in Wishes._fields})
     try:
@@ -120,12 +127,17 @@ def show_config(argv: list[str]) -> int:
     return 0
 
 
+def restore_parser() -> ArgumentParser:
+    """Returns the parser of `spillway restore`."""
+    flags = parser("spillway restore", "Creates the data directory of a new cluster's first node from a backup. Takes the same settings as "
+                   "serve; cluster, shards and replicas default to those of the backup, and shards cannot differ.")
+    flags.add_argument("backup", metavar="BACKUP", help="a directory that `spillway backup` wrote")
+    return flags
+
+
 def restore(argv: list[str]) -> int:
     """Makes the data directory of a new cluster's first node from a backup. Returns the exit code."""
-    flags = parser("spillway restore", "Make the data directory of a new cluster's first node from a backup. Takes the same settings as "
-                   "serve; cluster, shards and replicas default to those of the backup, and shards cannot differ.")
-    flags.add_argument("backup", metavar="BACKUP", help="a directory that `spillway backup` made")
-    found = vars(flags.parse_args(argv))
+    found = vars(restore_parser().parse_args(argv))
     backup = Path(found.pop("backup"))
 
     try:

@@ -29,7 +29,7 @@ PLUGINS = {
                       ("spillway restore ./backup-1 --data-dir ./restored --node-id n1",)),
     "dispatch": Plugin("dispatch", "Delivers messages to the URLs of their destinations.",
                        ("spillway dispatch", "spillway dispatch --destination 'crm*' --status-port 7080")),
-    "web": Plugin("web", "Serves the console, and all calls over HTTP and JSON.", ("spillway web", "spillway web --hooks hooks.toml")),
+    "web": Plugin("web", "Serves the console and the HTTP/JSON API.", ("spillway web", "spillway web --hooks hooks.toml")),
 }
 
 

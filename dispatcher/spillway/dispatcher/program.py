@@ -40,31 +40,30 @@ def parser() -> argparse.ArgumentParser:
     """Returns the parser of `spillway dispatch`."""
     out = argparse.ArgumentParser(
         prog="spillway dispatch",
-        description="Deliver messages over HTTP: to all destinations that have a URL, or to those named. Any number of"
-                    " dispatchers may run; none gets what another has leased.")
+        description="Delivers messages over HTTP to the destinations that have a URL. Any number of dispatchers may run; they share the "
+                    "work.")
     add_arguments(out)
     out.add_argument("--destination", metavar="NAME", action="append", default=[],
-                     help="only this destination; '*' stands for anything; may be repeated (default: all)")
-    out.add_argument("--name", default="", help="name of this dispatcher, for people")
-    out.add_argument("--grace-seconds", type=float, default=GRACE_SECONDS,
-                     help="on SIGTERM, how long to wait for requests under way (default: %(default)s)")
+                     help="serve only this destination; * is a wildcard; repeatable (default: all)")
+    out.add_argument("--name", default="", help="display name of this dispatcher")
+    out.add_argument("--grace-seconds", metavar="SECONDS", type=float, default=GRACE_SECONDS,
+                     help="on SIGTERM, how long to wait for requests in flight (default: %(default)s)")
     out.add_argument("--secrets-dir", type=Path, metavar="DIR", default=os.environ.get("SPILLWAY_SECRETS_DIR") or None,
-                     help='folder of the secrets that targets name as "file:PATH" (variable SPILLWAY_SECRETS_DIR)')
+                     help='directory of the secrets that HTTP targets refer to as "file:PATH" (env var: SPILLWAY_SECRETS_DIR)')
     out.add_argument("--egress-proxy", type=_proxy, metavar="URL", default=os.environ.get("SPILLWAY_EGRESS_PROXY") or None,
-                     help="send all requests through this proxy, http://[user:password@]host:port (variable SPILLWAY_EGRESS_PROXY)")
+                     help="send all requests through this proxy, http://[user:password@]host:port (env var: SPILLWAY_EGRESS_PROXY)")
     out.add_argument("--status-port", type=int, metavar="PORT",
-                     help="serve GET /status as JSON on this port of 127.0.0.1; 0 takes a free one and logs it (default: do not)")
+                     help="serve GET /status as JSON on this port of 127.0.0.1; 0 picks a free port and logs it")
     out.add_argument("--metrics-listen", metavar="HOST:PORT", default=os.environ.get("SPILLWAY_METRICS_LISTEN", ""),
-                     help="serve GET /metrics for Prometheus there (default: do not; variable SPILLWAY_METRICS_LISTEN)")
+                     help="serve Prometheus metrics at /metrics on this address (env var: SPILLWAY_METRICS_LISTEN)")
     out.add_argument("--probe-listen", metavar="HOST:PORT", default="",
-                     help=f"serve GET {LIVE} and GET {READY} there, for Kubernetes and its like (default: do not)")
+                     help=f"serve the health probes {LIVE} and {READY} on this address")
     out.add_argument("--otlp-endpoint", metavar="URL", default=os.environ.get("SPILLWAY_OTLP_ENDPOINT", ""),
-                     help="collector for metrics and traces that takes OTLP over HTTP, such as http://host:4318 (default: none; variable"
-                          " SPILLWAY_OTLP_ENDPOINT)")
+                     help="OTLP/HTTP collector for metrics and traces, such as http://host:4318 (env var: SPILLWAY_OTLP_ENDPOINT)")
     out.add_argument("--log-format", choices=logs.FORMATS, default=os.environ.get("SPILLWAY_LOG_FORMAT", "text"),
-                     help="json writes one object a line, with the ids of traces (default: %(default)s; variable SPILLWAY_LOG_FORMAT)")
+                     help="format of log lines; json includes trace ids (default: %(default)s; env var: SPILLWAY_LOG_FORMAT)")
     out.add_argument("--log-level", choices=("debug", "info", "warning", "error"), default="info",
-                     help="(default: %(default)s)")
+                     help="lowest level that is logged (default: %(default)s)")
     return out
 
 

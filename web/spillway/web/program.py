@@ -43,32 +43,31 @@ CLOSE_SECONDS = 0.25  # after that; aiohttp waits up to twice as long
 def parser() -> argparse.ArgumentParser:
     """Returns the parser of `spillway web`."""
     out = argparse.ArgumentParser(prog="spillway web", description=(
-        "Serve the console, and the calls of a cluster over HTTP and JSON. Callers bring their own tokens; the one given here is used "
-        "only for signed webhooks."))
+        "Serves the console and the HTTP/JSON API. Callers send their own tokens; the one given here is used only for incoming webhooks."))
     add_arguments(out)
     out.add_argument("--listen", metavar="HOST:PORT", default=os.environ.get("SPILLWAY_WEB_LISTEN") or LISTEN,
-                     help="where to serve (default: %(default)s; variable SPILLWAY_WEB_LISTEN)")
-    out.add_argument("--hooks", type=Path, metavar="FILE", help="take in the webhooks of other services that this TOML file lists")
-    out.add_argument("--https-cert", metavar="FILE", help="serve https with this certificate (PEM)")
-    out.add_argument("--https-key", metavar="FILE", help="the key of that certificate (PEM)")
-    out.add_argument("--behind-proxy", action="store_true", help="a proxy in front of it serves https; callers still need tokens")
-    out.add_argument("--allow-insecure", action="store_true", help="listen beyond loopback even without https, or without tokens")
+                     help="address to listen on (default: %(default)s; env var: SPILLWAY_WEB_LISTEN)")
+    out.add_argument("--hooks", type=Path, metavar="FILE", help="accept the incoming webhooks that this TOML file lists")
+    out.add_argument("--https-cert", metavar="FILE", help="serve HTTPS with this certificate (PEM)")
+    out.add_argument("--https-key", metavar="FILE", help="private key of that certificate (PEM)")
+    out.add_argument("--behind-proxy", action="store_true", help="a reverse proxy terminates TLS; callers still need tokens")
+    out.add_argument("--allow-insecure", action="store_true", help="listen beyond loopback even without HTTPS or authentication")
     out.add_argument("--allow-origin", metavar="ORIGIN", action="append", default=[],
-                     help="let pages of this site send events (CORS): https://shop.example, https://*.shop.example or *; may be repeated")
+                     help="let pages of this site send events (CORS): https://shop.example, https://*.shop.example or *; repeatable")
     out.add_argument("--host", metavar="NAME", action="append", default=[], type=str.lower,
-                     help="a DNS name by which it is called, on loopback or with --allow-insecure; may be repeated")
-    out.add_argument("--grace-seconds", type=_up_to(3600), default=GRACE_SECONDS,
-                     help="on SIGTERM, how long to wait for requests under way (default: %(default)s)")
+                     help="accept this name in the Host header, on loopback or with --allow-insecure; repeatable")
+    out.add_argument("--grace-seconds", metavar="SECONDS", type=_up_to(3600), default=GRACE_SECONDS,
+                     help="on SIGTERM, how long to wait for requests in flight (default: %(default)s)")
     out.add_argument("--metrics-listen", metavar="HOST:PORT", default=os.environ.get("SPILLWAY_WEB_METRICS_LISTEN", ""),
-                     help="serve GET /metrics for Prometheus there (default: do not; variable SPILLWAY_WEB_METRICS_LISTEN)")
+                     help="serve Prometheus metrics at /metrics on this address (env var: SPILLWAY_WEB_METRICS_LISTEN)")
     out.add_argument("--otlp-endpoint", metavar="URL", default=os.environ.get("SPILLWAY_OTLP_ENDPOINT", ""),
-                     help="collector for metrics and traces that takes OTLP over HTTP, such as http://host:4318 (default: none; variable"
-                          " SPILLWAY_OTLP_ENDPOINT)")
+                     help="OTLP/HTTP collector for metrics and traces, such as http://host:4318 (env var: SPILLWAY_OTLP_ENDPOINT)")
     out.add_argument("--trace-sample-ratio", type=_up_to(1), metavar="RATIO", default=0.0,
-                     help="for how many of the requests without a trace it begins one, 0 to 1 (default: none)")
+                     help="fraction of untraced requests that start a trace, 0 to 1 (default: 0)")
     out.add_argument("--log-format", choices=logs.FORMATS, default=os.environ.get("SPILLWAY_LOG_FORMAT", "text"),
-                     help="json writes one object a line (default: %(default)s; variable SPILLWAY_LOG_FORMAT)")
-    out.add_argument("--log-level", choices=("debug", "info", "warning", "error"), default="info", help="(default: %(default)s)")
+                     help="format of log lines; json includes trace ids (default: %(default)s; env var: SPILLWAY_LOG_FORMAT)")
+    out.add_argument("--log-level", choices=("debug", "info", "warning", "error"), default="info",
+                     help="lowest level that is logged (default: %(default)s)")
     return out
 
 

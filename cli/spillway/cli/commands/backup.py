@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from spillway.client import BackupProgress, Manifest
 
 Directory = Annotated[Path, typer.Argument(metavar="DIRECTORY", help=(
-    "Directory for the backup. It must be empty, or not exist yet."))]
+    "A new or empty directory."))]
 Verify = Annotated[bool, typer.Option("--verify", help="Check every byte of an existing backup instead. Needs no cluster.")]
 
 app = typer.Typer()
@@ -24,7 +24,7 @@ app = typer.Typer()
 
 @command(app, examples=("spillway backup ./backup-1", "spillway backup --verify ./backup-1"))
 def backup(directory: Directory, verify: Verify = False, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
-    """Writes a backup of the whole cluster while it serves. It has everything that was acknowledged before it began. `spillway restore`
+    """Writes a backup of the whole cluster while it serves. It contains everything acknowledged before it began. `spillway restore`
     makes a new cluster from it."""
     from spillway.client import verify_backup
 

@@ -21,7 +21,7 @@ app = typer.Typer(name="cluster", no_args_is_help=True, help=(
     "Shows the cluster, and drains or removes nodes. A node joins by `spillway serve --join HOST:PORT`."))
 NodeId = Annotated[str, typer.Argument(help="The node's id.", metavar="NODE")]
 Wait = Annotated[float, typer.Option("--wait", parser=seconds, metavar="DURATION", help=(
-    "Wait at most this long for it to finish: 30s, 10m; 0 returns at once."))]
+    "Wait at most this long; 0 returns at once."))]
 POLL_SECONDS = 0.5
 
 
@@ -33,11 +33,11 @@ def status(
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Keep refreshing until interrupted.")] = False,
     until_healthy: Annotated[bool, typer.Option("--until-healthy", help="Wait until nothing is wrong.")] = False,
     timeout: Annotated[float, typer.Option(parser=seconds, metavar="DURATION", help="Let --until-healthy wait at most this long.")] = 600.0,
-    interval: Annotated[float, typer.Option(parser=seconds, metavar="DURATION", help="Time between two looks.")] = 2.0,
+    interval: Annotated[float, typer.Option(parser=seconds, metavar="DURATION", help="Refresh interval.")] = 2.0,
     output: StreamFormat = Stream.TABLE,
     connection: Connection = HERE,
 ) -> None:
-    """Shows nodes, shards, what is wrong and what to do. With --watch, -o jsonl prints a line for each look.
+    """Shows nodes, shards, what is wrong and what to do. With --watch, -o jsonl prints a line for each refresh.
 
     Exit code 4 if something is wrong."""
     if watch and until_healthy:
@@ -74,7 +74,7 @@ def undrain(node: NodeId, output: Format = Output.TABLE, connection: Connection 
 
 @command(app, "remove", examples=("spillway cluster remove n2 --yes",))
 def remove(node: NodeId, wait: Wait = 600.0, yes: Yes = False, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
-    """Drains a node, then removes it from the cluster. Also removes nodes that are dead for good. This cannot be undone."""
+    """Drains a node, then removes it from the cluster. Also removes permanently failed nodes. This cannot be undone."""
     confirmed(f"Remove node {node} from the cluster for good?", yes)
     _leave("remove", node, wait, output, connection)
 
@@ -118,9 +118,9 @@ async def _wait(client: Client, node: str, wait: float) -> int:
 def stoppable(
     node: Annotated[str, typer.Argument(help="The node's id.", metavar="NODE", envvar="SPILLWAY_NODE_ID")],
     wait: Annotated[float, typer.Option("--wait", parser=seconds, metavar="DURATION", help=(
-        "Wait at most this long until it can be stopped: 30s, 10m."))] = 0.0,
+        "Wait at most this long until it can."))] = 0.0,
     settle: Annotated[float, typer.Option("--settle", parser=seconds, metavar="DURATION", help=(
-        "Take at least this long, so that load balancers can notice that the node goes."))] = 0.0,
+        "Take at least this long, so that load balancers can take the node out."))] = 0.0,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
 ) -> None:

@@ -34,7 +34,7 @@ Wanted = Annotated[Shell | None, typer.Argument(help="The shell.", show_default=
 
 @command(app, "show", examples=("spillway completion show bash", "spillway completion show zsh > _spillway"))
 def show(shell: Wanted = None, output: Format = Output.TABLE) -> None:
-    """Prints the completion script, to install it in your own way."""
+    """Prints the completion script."""
     from typer.completion import get_completion_script  # type: ignore[attr-defined]
 
     chosen = _shell(shell)

@@ -66,7 +66,7 @@ def add(
 def select(name: Annotated[str, typer.Argument(help="Name of the context; - is the previous one, '' selects none.", metavar="NAME",
                                                 autocompletion=context_names)],
            output: Format = Output.TABLE) -> None:
-    """Selects the context that commands use by default. Flags, variables and --context override it."""
+    """Selects the context that commands use by default. Flags, environment variables and --context override it."""
     with _wrong_usage():
         chosen = contexts().select(name)
     print_done(f"selected context {chosen!r}" if chosen else "no context is selected", output, context=chosen or None)

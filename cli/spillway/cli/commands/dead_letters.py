@@ -43,7 +43,7 @@ def list_some(
 ) -> None:
     """Lists dead letters. The oldest of each shard come first.
 
-    Exit code 4 if some shards did not answer."""
+    Exit code 4 if some shards did not respond."""
 
     async def show(admin: Admin) -> int:
         found, left_out = await listed(admin.list_dead_letters(destination, tenant=tenant), limit)
@@ -69,15 +69,15 @@ def add(
     tenant: TenantName = None,
     key: KeyName = None,
     stuck_for: Annotated[float | None, typer.Option(parser=seconds, metavar="DURATION", help=(
-        "Only messages that first failed at least this long ago: 10m, 1h, or seconds."))] = None,
+        "Only messages that first failed at least this long ago."))] = None,
     attempts: Annotated[int | None, typer.Option(min=1, help="Only messages that failed at least this many times.")] = None,
-    reason: Annotated[str, typer.Option(help="Reason, shown to other people; up to 1024 bytes.")] = "",
+    reason: Annotated[str, typer.Option(help="Reason, shown to operators; up to 1024 bytes.")] = "",
     yes: Yes = False,
     dry_run: DryRun = False,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
 ) -> None:
-    """Makes the first message of stuck queues a dead letter. The queues then go on with their next message. `spillway stuck` lists such
+    """Makes the first message of stuck queues a dead letter. The queues then continue with their next message. `spillway stuck` lists such
     queues, and `dead-letter redrive` puts the messages back."""
 
     async def work(admin: Admin) -> int:

@@ -101,7 +101,7 @@ def delete(name: DestinationName, yes: Yes = False, output: Format = Output.TABL
 def stats(name: DestinationName, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
     """Shows the counts of a destination.
 
-    Exit code 4 if some shards did not answer."""
+    Exit code 4 if some shards did not respond."""
 
     async def show(admin: Admin) -> int:
         found = await admin.destination_stats(name)

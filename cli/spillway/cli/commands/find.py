@@ -44,7 +44,7 @@ def find(
     output: Format = Output.TABLE,
     connection: Connection = HERE,
 ) -> None:
-    """Finds a message that is missing, by its receipt. Says where it is waiting and why, who has leased it, or how it ended.
+    """Finds a message that is missing, by its receipt. Says where it waits and why, who has leased it, or how it ended.
 
     DESTINATION may be the source of a route. TENANT and KEY make the search faster.
 

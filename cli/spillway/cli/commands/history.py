@@ -39,7 +39,7 @@ def attempts(
     output: Format = Output.TABLE,
     connection: Connection = HERE,
 ) -> None:
-    """Shows a tenant's last HTTP requests and their answers. These are up to 20 that succeeded and 20 that failed, the newest first."""
+    """Shows a tenant's last HTTP requests and their responses. These are up to 20 that succeeded and 20 that failed, the newest first."""
 
     async def show(admin: Admin) -> int:
         found = [one for one in await admin.attempts(destination, tenant) if one.failed or not failed]
@@ -68,7 +68,7 @@ def replay(
     key: KeyName = None,
     message_id: Annotated[str | None, typer.Option("--id", help="Only the message with this id, as `spillway attempts` shows it.")] = None,
     since: Annotated[datetime | None, typer.Option(parser=moment_or_ago, metavar="TIME", help=(
-        "Only those produced from this time on: 2030-01-31T08:00:00Z, @1896076800 (Unix time), or 2h for two hours ago."))] = None,
+        "Only those produced since: 2030-01-31T08:00:00Z, @1896076800 (Unix time), or 2h (ago)."))] = None,
     until: Annotated[datetime | None, typer.Option(parser=moment_or_ago, metavar="TIME", help=(
         "Only those produced before this time."))] = None,
     request_id: Annotated[str, typer.Option(metavar="ID", help="Continue a replay that stopped within the last hour.")] = "",

@@ -37,9 +37,9 @@ def produce(
                                                   metavar="PAYLOAD", show_default=False)] = None,
     tenant: Annotated[str, typer.Option(help="Tenant that the messages belong to.")] = "",
     key: Annotated[str, typer.Option(help="Ordering key within the tenant.")] = "",
-    header: Annotated[list[str] | None, typer.Option(metavar="NAME=VALUE", help="Add a header; may be given several times.")] = None,
+    header: Annotated[list[str] | None, typer.Option(metavar="NAME=VALUE", help="Add a header; repeatable.")] = None,
     delay: Annotated[float | None, typer.Option(parser=seconds, metavar="DURATION", help=(
-        "Wait at least this long before delivery: 30s, 5m, or seconds."))] = None,
+        "Delay delivery by this long, such as 30s."))] = None,
     deliver_at: Annotated[datetime | None, typer.Option(parser=moment, metavar="TIME", help=(
         "Do not deliver before this time: 2030-01-31T08:00:00Z."))] = None,
     ttl: Annotated[float | None, typer.Option(parser=seconds, metavar="DURATION", help="Do not deliver after this long.")] = None,
@@ -47,13 +47,13 @@ def produce(
     lane: Annotated[str, typer.Option(metavar="live|bulk", help="Send an import as bulk, so that live messages overtake it.")] = "live",
     file: Annotated[Path | None, typer.Option("--file", "-f", help="Read this file instead of standard input.")] = None,
     json_lines: Annotated[bool, typer.Option("--json", help=(
-        "Read each line as a JSON object: payload (text, or JSON to send as such) or payload_base64, and optionally tenant, key, id, "
-        "headers, delay, deliver_at, ttl, dedup_id, lane. Without it, each line is a payload."))] = False,
+        "Read each line as a JSON record: payload (text or JSON) or payload_base64, and optionally tenant, key, id, headers, delay, "
+        "deliver_at, ttl, dedup_id, lane."))] = False,
     whole: Annotated[bool, typer.Option("--whole", help="Send the whole input as one message.")] = False,
-    table: Annotated[bool, typer.Option("--csv", help="Send each row of a spreadsheet as a JSON object; the header has its names."
+    table: Annotated[bool, typer.Option("--csv", help="Send each CSV row as a JSON object, with the header's names as keys."
                                         )] = False,
     delimiter: Annotated[str, typer.Option(metavar="CHARACTER", help=(
-        "Character between the values of --csv. Needed only if the header does not show it."))] = "",
+        "CSV delimiter; by default detected from the header."))] = "",
     tenant_field: Annotated[str, typer.Option(metavar="NAME", help=(
         "Read each message as JSON, and take its tenant from this field; user.name is name inside user."))] = "",
     key_field: Annotated[str, typer.Option(metavar="NAME", help="Take the ordering key from this field.")] = "",
@@ -119,9 +119,9 @@ def consume(
     destination: Annotated[list[str], typer.Argument(help="Destinations, or patterns with *.", metavar="DESTINATION")],
     count: Annotated[int, typer.Option("--count", "-n", help="Stop after this many messages; 0 never stops.")] = 0,
     no_ack: Annotated[bool, typer.Option("--no-ack", help=(
-        "Give messages back instead of acknowledging them. Shows only the first message of each queue."))] = False,
+        "Release messages instead of acknowledging them. Shows only the first message of each queue."))] = False,
     idle: Annotated[float, typer.Option(parser=seconds, metavar="DURATION", help=(
-        "Stop after this long without a message: 5s, or seconds; 0 never stops."))] = 0.0,
+        "Stop after this long without a message; 0 never stops."))] = 0.0,
     output: StreamFormat = Stream.TABLE,
     connection: Connection = HERE,
 ) -> None:

@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from spillway.client import Admin, Purged
 
 ParkFor = Annotated[float, typer.Option("--for", parser=seconds, metavar="DURATION", help=(
-    "Stop for this long: 30s, 10m, 1h30m, or seconds; up to 7d."))]
-Reason = Annotated[str, typer.Option(help="Reason, shown to other people; up to 1024 bytes.")]
+    "Stop for this long, such as 1h30m; up to 7d."))]
+Reason = Annotated[str, typer.Option(help="Reason, shown to operators; up to 1024 bytes.")]
 
 app = typer.Typer()
 
@@ -56,7 +56,7 @@ def gates(destination: DestinationName, output: Format = Output.TABLE, connectio
 @command(app, examples=("spillway pause billing --reason maintenance", "spillway pause billing acme"))
 def pause(destination: DestinationName, tenant: TenantName = None, reason: Reason = "", output: Format = Output.TABLE,
           connection: Connection = HERE) -> None:
-    """Stops deliveries of a destination or tenant until resumed. Consumers keep what they have leased, and producers can still send."""
+    """Stops deliveries of a destination or tenant until resumed. Leases continue, and producers can still send."""
 
     async def work(admin: Admin) -> int:
         await admin.pause(destination, tenant, reason=reason)

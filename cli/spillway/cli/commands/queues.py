@@ -26,9 +26,9 @@ def queues(
     output: Format = Output.TABLE,
     connection: Connection = HERE,
 ) -> None:
-    """Lists queues that have messages. Those that have waited longest come first.
+    """Lists queues that have messages. Longest waiting first.
 
-    Exit code 4 if some shards did not answer."""
+    Exit code 4 if some shards did not respond."""
 
     async def show(admin: Admin) -> int:
         found, left_out = await listed(admin.list_queues(destination, tenant, longest_waiting_first=limit > 0), limit)
@@ -56,7 +56,7 @@ def peek(
     """Shows the first messages of a queue, without taking them. Without KEY, shows the first message of each queue; those that have waited
     longest come first.
 
-    Exit code 4 if some shards did not answer."""
+    Exit code 4 if some shards did not respond."""
     if not 1 <= limit <= 100:
         raise typer.BadParameter(f"{limit} is not 1 to 100", param_hint="--limit")
 

@@ -26,9 +26,9 @@ def stuck(
     output: Format = Output.TABLE,
     connection: Connection = HERE,
 ) -> None:
-    """Lists queues whose first message keeps failing. Those that have been stuck longest come first.
+    """Lists queues whose first message keeps failing. Longest stuck first.
 
-    Exit code 4 if some shards did not answer."""
+    Exit code 4 if some shards did not respond."""
 
     async def show(admin: Admin) -> int:
         found, left_out = await listed(admin.list_stuck_queues(destination, tenant), limit)

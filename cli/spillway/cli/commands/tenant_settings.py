@@ -43,17 +43,18 @@ def apply(
     destination: DestinationName,
     tenant: Annotated[str | None, typer.Argument(help="The tenant.", metavar="TENANT")] = None,
     file: Annotated[Path | None, typer.Option("--file", "-f", metavar="FILE", help=(
-        "Apply the tenants in this file, TOML, JSON lines or CSV, instead of a name and options; - is standard input."))] = None,
+        "Apply this TOML, JSON lines or CSV file instead of a name and options; - is standard input."))] = None,
     delimiter: Annotated[str, typer.Option(metavar="CHARACTER", help=(
-        "Character between the values of CSV. Needed only if the header does not show it."))] = "",
+        "CSV delimiter; by default detected from the header."))] = "",
     url: Annotated[str | None, typer.Option(help="Send its messages to this URL; '' takes the destination's.")] = None,
-    wanted: Annotated[str | None, typer.Option("--filter", metavar="CEL", help="Deliver only messages that pass; '' delivers all.")] = None,
-    disabled: Annotated[bool | None, typer.Option("--disable/--enable", help="Let its messages wait, or deliver them.")] = None,
+    wanted: Annotated[str | None, typer.Option("--filter", metavar="CEL", help=(
+        "Deliver only messages that match; '' delivers all."))] = None,
+    disabled: Annotated[bool | None, typer.Option("--disable/--enable", help="Stop or resume its deliveries.")] = None,
     dry_run: DryRun = False,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
 ) -> None:
-    """Gives tenants their own URL, credentials, filter or limits. Options that are not given keep their value.
+    """Gives tenants their own URL, credentials, filter or limits. Omitted options keep their value.
 
     With --file, each tenant in it becomes exactly what the file says, and other tenants stay. If the file has an error, nothing is changed.
     docs/deliver/tenants.md has the keys."""

@@ -40,7 +40,7 @@ def list_some(
     """Lists the tenants of a destination. Those with the most messages come first, then others that are paused, parked, or have a policy
     or settings of their own.
 
-    Exit code 4 if some shards did not answer."""
+    Exit code 4 if some shards did not respond."""
 
     async def show(admin: Admin) -> int:
         known = await _destination(admin, destination)
@@ -147,12 +147,12 @@ def limits(
     own: Given = NOTHING,
     unlimited: Annotated[bool, typer.Option("--unlimited", help=(
         "Remove all limits, also those that the destination has for every tenant."))] = False,
-    clear: Annotated[bool, typer.Option("--clear", help="Treat it like every other tenant again.")] = False,
+    clear: Annotated[bool, typer.Option("--clear", help="Go back to the destination's defaults for tenants.")] = False,
     dry_run: DryRun = False,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
 ) -> None:
-    """Shows or changes a tenant's entry in the destination's policy. Options that are not given keep their value.
+    """Shows or changes a tenant's entry in the destination's policy. Omitted options keep their value.
 
     This is the older way to limit a tenant. Prefer `tenant apply --file`, whose tenant settings win."""
     from spillway.client import Conflict, Limit, Retention
@@ -220,7 +220,7 @@ def _print_limits(destination: str, tenant: str, policy: TenantPolicy | None, ou
 @command(app, "pause", examples=("spillway tenant pause billing acme --reason 'asked for it'",))
 def pause(destination: DestinationName, tenant: Tenant, reason: operations.Reason = "", output: Format = Output.TABLE,
           connection: Connection = HERE) -> None:
-    """Stops deliveries of a tenant until resumed. Consumers keep what they have leased, and producers can still send."""
+    """Stops deliveries of a tenant until resumed. Leases continue, and producers can still send."""
     operations.pause(destination, tenant, reason, output, connection)
 
 

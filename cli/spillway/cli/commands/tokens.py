@@ -25,23 +25,23 @@ PATTERN = "PATTERN"
 def create(
     name: Annotated[str, typer.Argument(help="What the token is for.", metavar="NAME")] = "",
     produce: Annotated[list[str] | None, typer.Option("--produce", metavar=PATTERN, help=(
-        "Allow producing to this destination; * stands for any text. --produce, --lease and --admin may be given several times."))] = None,
+        "Allow producing to this destination; * is a wildcard. --produce, --lease and --admin are repeatable."))] = None,
     lease: Annotated[list[str] | None, typer.Option("--lease", metavar=PATTERN, help="Allow leasing from this destination.")] = None,
     admin: Annotated[list[str] | None, typer.Option("--admin", metavar=PATTERN, help=(
         "Allow administering this destination; '*' alone also allows nodes, backups and tokens."))] = None,
     tenant: Annotated[list[str] | None, typer.Option("--tenant", metavar=PATTERN, help=(
-        "Limit --produce and --admin to this tenant; may be given several times."))] = None,
+        "Limit --produce and --admin to this tenant; repeatable."))] = None,
     expires: Annotated[float | None, typer.Option("--expires", parser=seconds, metavar="DURATION", help=(
-        "Let the token expire after this long: 12h, 90d. Without it, it is valid until revoked."))] = None,
-    streams_max: Annotated[int, typer.Option(min=0, help="Streams that it may open at one node; 0 for no limit.")] = 0,
+        "Lifetime, such as 90d; by default it is valid until revoked."))] = None,
+    streams_max: Annotated[int, typer.Option(min=0, help="Maximum open streams per node; 0 for no limit.")] = 0,
     messages_per_second: Annotated[int, typer.Option(min=0, help=(
-        "Messages per second that it may produce at one node; 0 for no limit."))] = 0,
+        "Produce rate limit per node; 0 for no limit."))] = 0,
     bytes_in_flight_max: Annotated[int, typer.Option(min=0, help=(
-        "Bytes of unanswered requests that it may have at one node; 0 for no limit."))] = 0,
+        "Maximum bytes of requests in flight per node; 0 for no limit."))] = 0,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
 ) -> None:
-    """Creates a token and prints it. It is not shown again. Standard output has only the token, so that it can go to a file."""
+    """Creates a token and prints it. It is not shown again. Standard output has only the token."""
     from spillway.client import TokenScope
 
     for option, patterns in (("--produce", produce), ("--lease", lease), ("--admin", admin)):

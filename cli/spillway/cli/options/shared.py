@@ -41,7 +41,7 @@ DestinationName = Annotated[str, typer.Argument(help="The destination.", metavar
 TenantName = Annotated[str | None, typer.Argument(help="Only this tenant; '' is the tenant without a name.", metavar="TENANT")]
 KeyName = Annotated[str | None, typer.Argument(help="Only this key of the tenant.", metavar="KEY")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what would change, and change nothing.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")]
 HERE = Connection()  # marks the parameter that `command` fills with what the user gave
 
 Function = TypeVar("Function", bound=Callable[..., None])
@@ -99,7 +99,7 @@ def _parameters() -> tuple[inspect.Parameter, ...]:
                                                             help=f"{address.help[:-1]} (default: {ADDRESS}).")],
         "context": Annotated[str | None, typer.Option("--context", envvar="SPILLWAY_CONTEXT", metavar="NAME",
                                                       autocompletion=context_names,
-                                                      help="Context that says how to reach the cluster; - is the previous one.")]}
+                                                      help="Context to connect with; - is the previous one.")]}
     for name, option in OPTIONS.items():
         if name != "address":
             kinds[name] = Annotated[str | None, typer.Option(Option.flag(name), envvar=Option.variable(name), metavar=option.metavar,

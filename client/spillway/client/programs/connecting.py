@@ -58,12 +58,12 @@ class Option:
 
 
 OPTIONS = {
-    "address": Option("HOST:PORT", "A node of the cluster; may be given several times."),
-    "tls_ca": Option("FILE", "Certificates that nodes are trusted by (PEM); makes the connection TLS.", path=True),
-    "tls_cert": Option("FILE", "This client's own certificate (PEM).", path=True),
-    "tls_key": Option("FILE", "The key of that certificate (PEM).", path=True),
-    "tls_server_name": Option("NAME", "Name that the nodes' certificates must have, if it is not the address's."),
-    "token": Option("TOKEN", "Token; other users of this machine may see it: prefer a file."),
+    "address": Option("HOST:PORT", "A node of the cluster; repeatable."),
+    "tls_ca": Option("FILE", "CA certificates to verify nodes with (PEM); turns on TLS.", path=True),
+    "tls_cert": Option("FILE", "Client certificate for mutual TLS (PEM).", path=True),
+    "tls_key": Option("FILE", "Private key of that certificate (PEM).", path=True),
+    "tls_server_name": Option("NAME", "Name to expect in the nodes' certificates, instead of the host."),
+    "token": Option("TOKEN", "Token. Other users of this machine can see it; prefer --token-file."),
     "token_file": Option("FILE", "File with the token.", path=True),
 }
 assert list(OPTIONS) == [one.name for one in fields(Connection)]
@@ -97,8 +97,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     for name, option in OPTIONS.items():
         flags, action = (["-a"], "append") if name == "address" else ([], "store")
         parser.add_argument(*flags, Option.flag(name), metavar=option.metavar, action=action,
-                            help=f"{option.help} Variable {Option.variable(name)}.")
-    parser.add_argument("--context", metavar="NAME", help="Context that says how to reach the cluster. Variable SPILLWAY_CONTEXT.")
+                            help=f"{option.help} Env var: {Option.variable(name)}.")
+    parser.add_argument("--context", metavar="NAME", help="Context to connect with. Env var: SPILLWAY_CONTEXT.")
 
 
 def from_arguments(found: argparse.Namespace) -> Connection:

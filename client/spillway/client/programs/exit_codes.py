@@ -7,8 +7,8 @@ EXIT_CODES = {  # code -> what docs/reference/cli.md says about it
     EXIT_FAILED: "failed: not confirmed, not stored, a conflict, or a damaged backup",
     EXIT_USAGE: "wrong usage, or the cluster refuses an argument; the message names it",
     EXIT_NOT_FOUND: "not found: there is no such destination, route, node or dead letter",
-    EXIT_UNAVAILABLE: "the cluster cannot be reached or did not answer in time; it answered that something is wrong (`status`, "
-                      "`cluster status`); or some shards did not answer, so the result is incomplete (`top`, `queues` and other lists)",
+    EXIT_UNAVAILABLE: "the cluster is unreachable, timed out or reports a problem; or some shards did not respond, so a list or count is "
+                      "incomplete",
     EXIT_DENIED: "permission denied",
     EXIT_INTERRUPTED: "interrupted",
 }

@@ -27,9 +27,9 @@ SECONDS_MAX = 3600.0
 COUNT_MAX = 100_000_000
 
 app = typer.Typer(no_args_is_help=True, help=(
-    "Measures a running cluster from this one process. This loads the cluster, so do not use one that others need now."))
+    "Benchmarks a running cluster from one process. This puts load on it, so avoid clusters that serve real traffic."))
 DestinationOption = Annotated[str, typer.Option("--destination", "-d", metavar="NAME", help=(
-    f"Destination to load; created if missing. Asks first if it exists and is not {OWN!r}, because its messages may be removed."))]
+    f"Destination to load; created if missing. Its messages may be removed, so any existing one but {OWN!r} needs confirmation."))]
 Size = Annotated[int, typer.Option("--size", parser=size_of, metavar="SIZE", help="Size of each payload: 1KiB, 100KiB, or bytes.")]
 For = Annotated[float, typer.Option("--for", parser=seconds, metavar="DURATION", help="Stop after this long; up to 1h.")]
 Count = Annotated[int, typer.Option("--count", "-n", min=1, max=COUNT_MAX, help="Stop after this many messages.")]
@@ -111,7 +111,7 @@ def fairness(
     connection: Connection = HERE,
 ) -> None:
     """Measures how long quiet tenants wait beside a noisy one. First they are alone for the time of --for. Then another tenant sends a
-    backlog, and they go on for as long again."""
+    backlog, and they continue for as long again."""
     from spillway.cli.commands.bench import loads
 
     settings: dict[str, Any] = {"tenants": tenants, "rate": rate, "dump": dump, "seconds": _bounded(for_), "handlers": handlers,

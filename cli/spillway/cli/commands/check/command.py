@@ -34,9 +34,9 @@ class Form(enum.StrEnum):
                         "spillway check --filter 'bill*' --format prometheus > check.prom"))
 def check(
     filter_: Annotated[str, typer.Option("--filter", metavar="PATTERN", help=(
-        "Check only destinations whose names match; * stands for any text."))] = "*",
+        "Check only matching destinations; * is a wildcard."))] = "*",
     age_warning: Annotated[float | None, typer.Option(parser=seconds, metavar="DURATION", help=(
-        "Warn if a destination's oldest message is this old: 5m, 1h, or seconds."))] = None,
+        "Warn if a destination's oldest message is this old."))] = None,
     age_critical: Annotated[float | None, typer.Option(parser=seconds, metavar="DURATION", help="Critical at this age.")] = None,
     backlog_warning: Annotated[int | None, typer.Option(min=1, metavar="N", help="Warn if a destination has this many messages.")] = None,
     backlog_critical: Annotated[int | None, typer.Option(min=1, metavar="N", help="Critical at this many messages.")] = None,
@@ -45,7 +45,7 @@ def check(
     output: Annotated[Form, typer.Option("--output", "--format", "-o", help="Format of the report.")] = Form.TABLE,
     connection: Connection = HERE,
 ) -> None:
-    """Checks the cluster and its destinations for a monitor. Exit code 0: all is well, 1: warning, 2: critical, 3: unknown.
+    """Checks the cluster and its destinations for a monitor. Exit code 0: OK, 1: warning, 2: critical, 3: unknown.
 
     Critical: a shard has no leader, or a node refuses messages or clients because its disk is full or it has too many streams.
 

@@ -20,12 +20,12 @@ INTERVAL_MIN = 0.2  # seconds; shorter ones would load the cluster
 def top(
     destination: Annotated[str | None, typer.Argument(help="Show the tenants of this destination.", metavar="DESTINATION",
                                                       show_default=False)] = None,
-    interval: Annotated[float, typer.Option(parser=seconds, metavar="DURATION", help="Time between two looks; at least 200ms.")] = 2.0,
+    interval: Annotated[float, typer.Option(parser=seconds, metavar="DURATION", help="Refresh interval; at least 200ms.")] = 2.0,
     once: Annotated[bool, typer.Option("--once", help=(
-        "Print once instead of refreshing, as without a terminal. Rates are measured over one interval."))] = False,
-    sort: Annotated[Sort, typer.Option("--sort", "-s", help="Which destinations come first.")] = Sort.AGE,
+        "Print once, as without a terminal. Rates are measured over one interval."))] = False,
+    sort: Annotated[Sort, typer.Option("--sort", "-s", help="Sort order.")] = Sort.AGE,
     filter_: Annotated[str, typer.Option("--filter", metavar="PATTERN", help=(
-        "Show only destinations whose names match; * stands for any text."))] = "*",
+        "Show only matching destinations; * is a wildcard."))] = "*",
     limit: Annotated[int, typer.Option("--limit", "-n", min=1, max=1000, help="Show at most this many; 1 to 1000.")] = 20,
     output: StreamFormat = Stream.TABLE,
     connection: Connection = HERE,
@@ -35,7 +35,7 @@ def top(
 
     On a terminal it refreshes: arrows and Enter open a destination, s changes the order, q quits.
 
-    Exit code 4 if some shards did not answer."""
+    Exit code 4 if some shards did not respond."""
     from spillway.cli.commands.top import plain
     from spillway.cli.commands.top.rates import Watch
     from spillway.cli.output.terminal import is_terminal
