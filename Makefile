@@ -11,7 +11,7 @@ TESTS := $(LONG) $(filter-out $(LONG) tests/__pycache__,$(patsubst %/,%,$(wildca
 COMPILED := $(addprefix tests/,torture/test_torture.py delivery $(patsubst %,integration/broker/test_%.py,snapshots policies metrics tracing wrong_input) \
   simulation $(patsubst %,properties/test_%.py,shard order scheduler_model) fuzz scenarios unit/broker unit/cluster/raft tidy/test_tidy.py)
 
-.PHONY: help kube run native wheel demo test test-native test-newest lock sim sim-raft seeds torture delivery fuzz lint released protos cli-page settings-page policies screenshots bench plots clean venv dev
+.PHONY: help kube run native wheel demo test test-native test-newest lock sim sim-raft seeds torture delivery fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
 
 help:  ## list these commands
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 15
@@ -76,6 +76,8 @@ lint: dev  ## check style, types, imports and generated code, and that what the 
 	@.venv/bin/lint-imports
 	@$(PY) scripts/protos.py --check
 	@$(PY) scripts/openapi.py --check
+	@$(PY) scripts/sync_client.py --check
+	@$(PY) scripts/client_exports.py --check
 	@$(PY) scripts/released.py
 
 released: dev  ## make this version the release that `make lint` checks against; run it when you release
@@ -84,6 +86,10 @@ released: dev  ## make this version the release that `make lint` checks against;
 protos: dev  ## generate the Python code of protos/, and the OpenAPI file
 	@$(PY) scripts/protos.py
 	@$(PY) scripts/openapi.py
+
+client-code: dev  ## generate the synchronous client from the asyncio client, and the exports of spillway.client
+	@$(PY) scripts/sync_client.py
+	@$(PY) scripts/client_exports.py
 
 cli-page: dev  ## write docs/reference/cli.md from the commands and their help
 	@$(PY) scripts/cli_page.py

@@ -28,7 +28,7 @@ from spillway.client.consumer.consumer import Consumer
 from spillway.client.consumer.settlements import ACK, RETRY, Settlement
 from spillway.client.errors import InternalError, InvalidArgument, PartialFailure, SpillwayError
 from spillway.client.files import policy_defaults, policy_file
-from spillway.client.holdings import Lease
+from spillway.client.held_leases import Lease
 from spillway.client.leases import LeasedRun
 from spillway.client.model import Record
 from spillway.client.net.connection import Health
@@ -107,7 +107,7 @@ def _leased(data: bytes) -> None:
     stream: Any = object()
     consumer.credits.add(stream, 0.0)
     consumer.delivered(stream, response, 0.0)
-    runs = list(consumer._holdings.unstarted)
+    runs = list(consumer._held.unstarted)
     for number, run in enumerate(runs):
         _read(run)
         if number % 3 == 0:

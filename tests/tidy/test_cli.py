@@ -119,20 +119,6 @@ def test_help_and_completion_load_little(what: str, env: dict[str, str], tmp_pat
     assert done.stdout and done.stderr.strip() == "", done.stderr
 
 
-def test_the_package_gives_what_it_says_it_has() -> None:
-    """`spillway.client` loads the same names that type checkers see."""
-    import spillway.client as package
-
-    tree = ast.parse((ROOT / "client/spillway/client/__init__.py").read_text())
-    checking = next(node for node in tree.body if isinstance(node, ast.If))
-    homes = {alias.name: node.module for node in checking.body if isinstance(node, ast.ImportFrom) for alias in node.names}
-    assert homes == package._HOME_OF and sorted(homes) == sorted(package.__all__)
-    for name in package.__all__:
-        assert getattr(package, name).__name__ == name or name == "Outcome"
-    with pytest.raises(AttributeError):
-        package.nothing  # noqa: B018
-
-
 def test_commands_print_only_by_what_keeps_a_terminal_safe() -> None:
     """Commands print only with `printing` and `tables`, which escape what would control a terminal."""
     for file in (ROOT / "cli" / "spillway" / "cli").glob("*/**/*.py"):

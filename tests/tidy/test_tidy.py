@@ -185,7 +185,37 @@ def test_the_clients_names_are_where_they_are_looked_for() -> None:
     seen = {name.name: part.module for part in block.body if isinstance(part, ast.ImportFrom) for name in part.names}
     assert seen == module._HOME_OF
     assert sorted(seen) == sorted(module.__all__)
-    assert [name for name in seen if not hasattr(module, name)] == []
+    assert [name for name in seen if getattr(module, name).__name__ != name] == []
+    assert not hasattr(module, "nothing")
+
+
+@pytest.mark.parametrize("script", ["sync_client.py", "client_exports.py"])
+def test_generated_code_of_the_client_is_up_to_date(script: str) -> None:
+    """The synchronous client and the exports are what the asyncio client gives, and nobody has edited them."""
+    done = subprocess.run([sys.executable, f"scripts/{script}", "--check"], cwd=ROOT, capture_output=True, text=True)
+    assert not done.returncode, done.stdout + done.stderr
+
+
+def test_a_new_call_is_generated(tmp_path: Path) -> None:
+    """A new method and its result fail the checks. After generation, the synchronous client has the method, and the result is exported."""
+    shutil.copytree(ROOT / "client", tmp_path / "client")
+    shutil.copytree(ROOT / "scripts", tmp_path / "scripts")
+    shutil.copy(ROOT / "pyproject.toml", tmp_path)
+    with (tmp_path / "client/spillway/client/model.py").open("a") as file:
+        file.write("\n\nclass Novelty:\n    pass\n")
+    admin = tmp_path / "client/spillway/client/admin/admin.py"
+    admin.write_text(admin.read_text().replace("    async def pause(", """    async def list_new(self, n: int = 7) -> AsyncIterator[int]:
+        'Yields numbers.'
+        yield n
+
+    async def pause("""))
+    for script in ("sync_client.py", "client_exports.py"):
+        assert [subprocess.run([sys.executable, tmp_path / "scripts" / script, *flags], capture_output=True).returncode
+                for flags in (["--check"], [])] == [1, 0]
+    succeeds(f"import sys, types; sys.path.insert(0, {str(tmp_path / 'client')!r})\n"
+             "from spillway.client import Admin, Novelty, sync\n"
+             "admin = sync.Admin(types.SimpleNamespace(admin=Admin(None, None)), sync.loop_thread.LoopThread())\n"
+             "assert admin.list_new() == [7] and admin.list_new.__doc__ == 'Returns numbers.'")
 
 
 def test_a_node_starts_without_what_only_terminals_need() -> None:

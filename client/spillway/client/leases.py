@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Any, Protocol
 
 from spillway.client.errors import Closed, InternalError, SpillwayError, StaleLease, wrong_type
-from spillway.client.holdings import Lease
+from spillway.client.held_leases import Lease
 from spillway.client.model import Gap
 from spillway.client.net import frames
 from spillway.client.outcomes import (

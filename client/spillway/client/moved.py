@@ -13,13 +13,14 @@ from types import ModuleType
 # Former package, present package, modules. "a>b": module a is now called b.
 _MOVES = (
     ("client", "cli", "commands plugins"),
-    ("client", "client", "clocks>lease_clock"),
+    ("client", "client", "clocks>held_leases holdings>held_leases"),
     ("client", "client.admin", "admin_tenants>tenants admin_wire>convert backup calls cluster many>chunked older>before_0_4"),
     ("client", "client.consumer", "lease_streams on_demand settlements"),
     ("client", "client.files", "policy_defaults policy_export policy_file policy_text"),
     ("client", "client.net", "addresses connection retry security streams topology wire>frames"),
     ("client", "client.producer", "sequencing"),
     ("client", "client.programs", "connecting contexts exit_codes servers"),
+    ("client", "client.sync", "loop_thread sync_admin>admin"),
     ("client.commands", "cli.commands", "applied>destinations_apply backup cluster cluster_status completion contexts dead_letters "
                                         "destinations export find history messages operations plugin_help queues routes status stuck "
                                         "tenant_settings tenants tokens"),

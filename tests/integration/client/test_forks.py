@@ -49,6 +49,7 @@ def work(n):
             one.send("x", b"x", key="k" * 1000)
         except InvalidArgument:
             pass
+    assert client.cluster.status().nodes  # the first use of the parent's client in this process
     producer.send("parents", b"%d" % n)
     client.admin.get_destination("parents")
     producer.submit("parents", b"%d" % (n + 1))

@@ -62,7 +62,7 @@ class DispatchingApplication(ConsumingApplication):
         leases = self.leases
         if leases is None:
             return f"{self.process.name} has no consumer"
-        well = leases.state is ConsumerState.CONSUMING and not leases._holdings.live and not self.handlers
+        well = leases.state is ConsumerState.CONSUMING and not leases._held.live and not self.handlers
         return "" if well else f"{leases!r}, {self.slots!r}, {len(self.handlers)} handlers"
 
     def _kill(self) -> None:

@@ -33,8 +33,8 @@ from spillway.client import (
     sync,
 )
 from spillway.client.errors import from_item_error, from_rpc_error
-from spillway.client.loop_thread import LoopThread
 from spillway.client.net.connection import calls_under_way
+from spillway.client.sync.loop_thread import LoopThread
 from spillway.v1 import message_pb2 as m
 
 from tests.unit.client.fake_broker import FakeCluster

@@ -7,8 +7,8 @@ from concurrent.futures import Future
 from types import SimpleNamespace
 
 import pytest
-from spillway.client.loop_thread import LoopThread
-from spillway.client.sync_admin import Admin
+from spillway.client.sync import Admin
+from spillway.client.sync.loop_thread import LoopThread
 
 
 def test_an_interrupted_redrive_raises_the_interrupt(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -138,11 +138,11 @@ class Admin(TenantCalls):
         return await chunked.update(self, destinations, create, timeout)
 
     async def update(self, request: pb.UpdateDestinationsRequest, timeout: float) -> pb.UpdateDestinationsResponse:
-        """Makes one call that changes up to a hundred destinations. For `many`."""
+        """Makes one call that changes up to a hundred destinations. For `chunked`."""
         return await self._call(lambda stub, seconds: stub.UpdateDestinations(request, timeout=seconds), timeout)
 
     async def read(self, request: pb.GetDestinationRequest, timeout: float) -> pb.GetDestinationResponse:
-        """Makes one call that reads up to a hundred destinations. For `many`."""
+        """Makes one call that reads up to a hundred destinations. For `chunked`."""
         return await self._call(lambda stub, seconds: stub.GetDestination(request, timeout=seconds), timeout)
 
     async def list_destinations(self, *, timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[Destination]:

@@ -6,7 +6,7 @@ settled.
 A new stream names the leases that the consumer still holds. So messages that were lost on the way are ready again at once, instead of when
 their lease expires.
 
-`lease_streams` keeps the streams going, `holdings` decides what to do with leases, and `settlements` sends what becomes of them.
+`lease_streams` keeps the streams going, `held_leases` decides what to do with leases, and `settlements` sends what becomes of them.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Self
 from spillway.client.consumer.lease_streams import FORWARD_SECONDS, LeaseStream
 from spillway.client.consumer.settlements import Settler
 from spillway.client.errors import Closed, InvalidArgument, SpillwayError, check_seconds, wrong_type
-from spillway.client.holdings import Credits, Holdings
+from spillway.client.held_leases import Credits, HeldLeases
 from spillway.client.leases import LeasedMessage, LeasedRun, Settlement
 from spillway.client.net import frames
 from spillway.client.net.connection import Channels
@@ -81,8 +81,8 @@ class Consumer:
         self.name = name
         self.session = unique_id()
         self.credits = self._credits(credit_messages, credit_bytes)
-        self._holdings: Holdings[LeasedRun, LeaseStream] = Holdings(self.credits, lease_seconds, lease_total_max)
-        self.delivering = self._holdings.delivering
+        self._held: HeldLeases[LeasedRun, LeaseStream] = HeldLeases(self.credits, lease_seconds, lease_total_max)
+        self.delivering = self._held.delivering
         self.on_stale = on_stale
         self.tracing = tracing
         self._router = router
@@ -117,7 +117,7 @@ class Consumer:
             self._subscribe_everywhere(router.watch.current)
 
     def __repr__(self) -> str:
-        return (f"<Consumer {self.name!r} of {', '.join(self.destinations)}: {self.state.value}, {len(self._holdings.live)} leases, "
+        return (f"<Consumer {self.name!r} of {', '.join(self.destinations)}: {self.state.value}, {len(self._held.live)} leases, "
                 f"{self.credits!r}>")
 
     async def __aenter__(self) -> Self:
@@ -176,7 +176,7 @@ class Consumer:
 
     async def _take(self) -> LeasedRun:
         while True:
-            run = self._holdings.start()
+            run = self._held.start()
             if run is not None:
                 if self.tracing is not None:
                     self.tracing.received(run, self.name, time.time_ns())
@@ -210,7 +210,7 @@ class Consumer:
 
     def subscription(self, messages: int, bytes: int, local_only: bool) -> pb.LeaseRequest:
         """Returns the first request of a call, whose deliveries are accepted from now on."""
-        opening = self._holdings.open_call()
+        opening = self._held.open_call()
         subscribe = pb.Subscribe(destinations=self.destinations, consumer=self.name,
                                  credit=pb.Credit(messages=max(messages, 0), bytes=max(bytes, 0)),
                                  run_messages_max=self._run_messages_max, local_only=local_only, session=self.session,
@@ -344,7 +344,7 @@ class Consumer:
             self.credits.hinted(stream, response.dry, self._loop.time())
             self.replan()
         if response.wanted:
-            for run in self._holdings.spare(stream, response.wanted):
+            for run in self._held.spare(stream, response.wanted):
                 run.release()
 
     # Credit
@@ -396,7 +396,7 @@ class Consumer:
                 runs.append(LeasedRun(self, one, count, self._size(one, count)))
 
         self._arrived(runs)
-        surplus, ready, doubtful = self._holdings.deliver(stream, runs, now, time.time(), closing=self._closed)
+        surplus, ready, doubtful = self._held.deliver(stream, runs, now, time.time(), closing=self._closed)
         for run in surplus:
             run.release()
         self._hand_out(ready)
@@ -417,7 +417,7 @@ class Consumer:
 
     def _hand_out(self, runs: list[LeasedRun]) -> None:
         """Offers runs to handlers."""
-        self._holdings.unstarted.extend(runs)
+        self._held.unstarted.extend(runs)
         if self._waiters:
             self._wake(len(runs))
 
@@ -432,22 +432,22 @@ class Consumer:
         if settlement.span is not None and self.tracing is not None:
             self.tracing.ended(settlement.span, error)
 
-        holdings, run = self._holdings, settlement.run
+        held, run = self._held, settlement.run
         if error is None:
             if settlement.outcome == EXTEND:
                 assert settlement.delay is not None
-                holdings.extended(run, settlement.at + settlement.delay, self._loop.time())  # the broker counts from then, or later
-                if holdings.end_doubt(run):
+                held.extended(run, settlement.at + settlement.delay, self._loop.time())  # the broker counts from then, or later
+                if held.end_doubt(run):
                     self._hand_out([run])
-            elif holdings.settled(run, settlement.upto if settlement.outcome == ACK else run.count):
+            elif held.settled(run, settlement.upto if settlement.outcome == ACK else run.count):
                 self.replan()
             return
 
         run.lost()
-        stream = holdings.live.get(run)
-        if holdings.settled(run, run.count):
+        stream = held.live.get(run)
+        if held.settled(run, run.count):
             self.replan()
-        if holdings.end_doubt(run):
+        if held.end_doubt(run):
             if stream is not None:
                 self._came_too_late(run, stream)
         elif not settlement.awaited and not self._closed:
@@ -466,25 +466,25 @@ class Consumer:
             log.exception("on_stale failed")
 
     def _schedule_extend(self) -> None:
-        self._extend_due = self._loop.time() + self._holdings.check_seconds
+        self._extend_due = self._loop.time() + self._held.check_seconds
         self._extend_timer = self._loop.call_at(self._extend_due, self._check_leases)
 
     def _check_leases(self) -> None:
         """Extends all leases that are half over. One timer serves them all."""
         now = self._loop.time()
         lag = now - self._extend_due
-        if not self._warned_lag and self._holdings.is_late(lag):
+        if not self._warned_lag and self._held.is_late(lag):
             self._warned_lag = True
             log.warning("the event loop stood still for %.1f s: leases may expire; keep blocking work off it", lag)
 
-        due = self._holdings.due(now)
+        due = self._held.due(now)
         for run in due.given_up:
             log.warning("%r has been held for lease_total_max; it will expire", run)
         for run in due.extend:
             self._extend(run)
 
         self._extend_timer = None
-        if self._holdings.live and not self._closed:
+        if self._held.live and not self._closed:
             self._schedule_extend()
 
     def _extend(self, run: LeasedRun) -> None:
@@ -511,8 +511,8 @@ class Consumer:
             if self._extend_timer is not None:
                 self._extend_timer.cancel()
 
-            self._holdings.unstarted.clear()
-            for run in list(self._holdings.live):
+            self._held.unstarted.clear()
+            for run in list(self._held.live):
                 if not run.ended:
                     run.release()
             async with asyncio.timeout(self._close_timeout):

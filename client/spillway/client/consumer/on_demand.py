@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Protocol
 from spillway.client.consumer.consumer import Consumer
 from spillway.client.consumer.lease_streams import LeaseStream
 from spillway.client.errors import SpillwayError
-from spillway.client.holdings import Credits
+from spillway.client.held_leases import Credits
 from spillway.client.leases import LeasedRun
 from spillway.client.net.connection import Channels
 from spillway.client.net.topology import Router
@@ -224,9 +224,9 @@ class OnDemandConsumer(Consumer):
             if self.tracing is not None:
                 self.tracing.received(run, self.name, time.time_ns())
             if bundle is None:
-                self._listener.came(self._holdings.live[run].node, run)
+                self._listener.came(self._held.live[run].node, run)
             elif bundle:
-                self._listener.came(self._holdings.live[run].node, *bundle)
+                self._listener.came(self._held.live[run].node, *bundle)
                 bundle.clear()
 
     def _came_too_late(self, run: LeasedRun, stream: LeaseStream) -> None:
@@ -243,7 +243,7 @@ class OnDemandConsumer(Consumer):
                    if not stream.open and stream.closed_at and now - stream.closed_at > LET_GO_SECONDS}
         if cut_off:
             leader_of = self._router.watch.current.leader_of
-            for run in self._holdings.let_go(lambda shard: leader_of(shard) in cut_off):
+            for run in self._held.let_go(lambda shard: leader_of(shard) in cut_off):
                 run.lost()
                 self._listener.lost(run)
 

@@ -27,7 +27,7 @@ from spillway.client import (
 )
 from spillway.client.consumer import consumer as consumer_module
 from spillway.client.consumer import lease_streams
-from spillway.client.lease_clock import Clocks
+from spillway.client.held_leases import Clocks
 from spillway.client.net.retry import Backoff
 from spillway.contract.hashing import queue_key, shard_of
 from spillway.v1 import message_pb2 as m
@@ -93,7 +93,7 @@ async def test_little_credit_serves_all_nodes(credit: int) -> None:
             while left > 0:
                 run = await consumer.next_run(10)
                 assert run is not None, f"it stalls, and {left} messages are left"
-                high = max(high, len(consumer._holdings.live))
+                high = max(high, len(consumer._held.live))
                 left -= len(run)
                 run.ack()
         assert high <= credit + cluster.released and cluster.outstanding_high <= credit + cluster.released
@@ -344,7 +344,7 @@ async def test_closing_gives_back_what_was_not_handled() -> None:
             assert message is not None
             async with message:
                 pass
-            await until(lambda: len(consumer._holdings.live) == 10)
+            await until(lambda: len(consumer._held.live) == 10)
         assert not cluster.leases
         assert sum(len(v) for v in cluster.queues.values()) == 99
         assert consumer.state is ConsumerState.CLOSED
@@ -448,7 +448,7 @@ async def test_a_broken_stream_is_opened_again_with_what_is_held(caplog: pytest.
             node = cluster.nodes["n1"]
             lost = next(iter(cluster.leases.values()))
             lost_run = next(r for r in runs if r is not None and r.fencing_token == lost.token)
-            consumer._holdings.live.pop(lost_run)  # as if it had never arrived
+            consumer._held.live.pop(lost_run)  # as if it had never arrived
             await node.stop()
             await until(lambda: consumer.state is ConsumerState.DEGRADED)
             await node.start()
@@ -516,7 +516,7 @@ async def test_a_lease_that_arrives_after_its_end_is_not_handed_out() -> None:
         run = await consumer.next_run(5)
         assert run is not None and (run.shard, run.fencing_token) != late
         await run.ack()
-        assert not consumer._holdings.live and consumer.credits.messages_out == 0
+        assert not consumer._held.live and consumer.credits.messages_out == 0
 
 
 async def test_a_lease_that_seems_to_be_over_is_made_sure_of() -> None:
@@ -527,7 +527,7 @@ async def test_a_lease_that_seems_to_be_over_is_made_sure_of() -> None:
         run = await consumer.next_run(5)
         assert run is not None and committed(cluster, q.OUTCOME_EXTEND)
         await run.ack()
-        assert not consumer._holdings.live and consumer.credits.messages_out == 0
+        assert not consumer._held.live and consumer.credits.messages_out == 0
 
 
 async def test_an_extension_counts_from_when_it_was_asked_for() -> None:
@@ -583,7 +583,7 @@ async def test_byte_credit_holds_messages_back_but_lets_large_ones_pass() -> Non
         async with client.consumer("d", credit_bytes=1000) as consumer:
             for _ in range(6):
                 run = await consumer.next_run(5)
-                assert run is not None and len(consumer._holdings.live) == 1
+                assert run is not None and len(consumer._held.live) == 1
                 await run.ack()
 
 
@@ -596,7 +596,7 @@ async def test_a_surplus_delivery_is_given_back() -> None:
         await send(client, 2, keys=2)
         run = await consumer.next_run(5)
         assert run is not None
-        await until(lambda: committed(cluster, q.OUTCOME_RELEASE) and len(consumer._holdings.live) == 1)
+        await until(lambda: committed(cluster, q.OUTCOME_RELEASE) and len(consumer._held.live) == 1)
         await run.ack()
 
 
@@ -783,8 +783,8 @@ async def test_what_is_not_begun_is_given_back_for_others() -> None:
         await send(client, 5, keys=5)
         async with client.consumer("d") as consumer:
             first = await consumer.next_run(5)
-            await until(lambda: len(consumer._holdings.unstarted) == 4)
+            await until(lambda: len(consumer._held.unstarted) == 4)
             stream = next(iter(consumer._streams.values()))
             consumer.told(stream, q.LeaseResponse(wanted=3))
-            assert len(consumer._holdings.unstarted) == 1 and first is not None and not first.ended
+            assert len(consumer._held.unstarted) == 1 and first is not None and not first.ended
             await until(lambda: committed(cluster, q.OUTCOME_RELEASE) == 3)

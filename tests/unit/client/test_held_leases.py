@@ -6,7 +6,7 @@ from typing import Any
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from spillway.client.holdings import Holdings, Lease
+from spillway.client.held_leases import HeldLeases, Lease
 from spillway.client.outcomes import ACK, EXTEND, RELEASE, RETRY
 from spillway.contract.credits import CreditSplitter
 
@@ -32,15 +32,15 @@ def run(messages: int = 1, *, seconds: float = 30.0, left: float = 30.0, shard: 
     return Run(shard, next(TOKENS), messages, SIZE * messages, round((WALL + left) * 1000), round(seconds * 1000))
 
 
-def holdings(credit: int = 100, lease_seconds: float | None = None, total_seconds: float = 3600.0) -> Holdings[Run, str]:
-    """Returns the holdings of a consumer with streams to the nodes a and b."""
+def held_leases(credit: int = 100, lease_seconds: float | None = None, total_seconds: float = 3600.0) -> HeldLeases[Run, str]:
+    """Returns the held leases of a consumer with streams to the nodes a and b."""
     credits: CreditSplitter[str] = CreditSplitter(credit, 1 << 20)
     for node in "ab":
         credits.add(node, NOW)
-    return Holdings(credits, lease_seconds, total_seconds)
+    return HeldLeases(credits, lease_seconds, total_seconds)
 
 
-def splitter(held: Holdings[Run, str]) -> Any:
+def splitter(held: HeldLeases[Run, str]) -> Any:
     """Returns the credits, with their sums."""
     return held.credits
 
@@ -50,7 +50,7 @@ def splitter(held: Holdings[Run, str]) -> Any:
 
 def test_leases_are_handed_out_in_order() -> None:
     """Leases are handed out in the order of arrival. Those that have ended meanwhile are left out."""
-    held, runs = holdings(), [run(), run(), run()]
+    held, runs = held_leases(), [run(), run(), run()]
     assert held.deliver("a", runs, NOW, WALL) == ([], runs, [])
     held.unstarted.extend(runs)
     runs[1].ended = True
@@ -59,13 +59,13 @@ def test_leases_are_handed_out_in_order() -> None:
 
 def test_what_is_beyond_the_credit_is_given_back() -> None:
     """Leases beyond the credit are given back, the newest first, as the others have waited for longer."""
-    held, runs = holdings(credit=5), [run(2), run(2), run(2), run(2)]
+    held, runs = held_leases(credit=5), [run(2), run(2), run(2), run(2)]
     assert held.deliver("a", runs, NOW, WALL) == ([runs[3], runs[2]], runs[:2], [])
 
 
 def test_a_lease_that_seems_to_be_over_is_doubtful() -> None:
     """A lease that seems to have expired on arrival is handed out only after it could be extended."""
-    held, late, fresh = holdings(), run(left=-0.5), run()
+    held, late, fresh = held_leases(), run(left=-0.5), run()
     assert held.deliver("a", [late, fresh], NOW, WALL) == ([], [fresh], [late])
     assert not held.due(NOW + 1).extend  # its extension is on the way already
     held.extended(late, NOW + 31, NOW + 1)
@@ -75,13 +75,13 @@ def test_a_lease_that_seems_to_be_over_is_doubtful() -> None:
 
 def test_a_consumer_that_closes_keeps_nothing() -> None:
     """A consumer that closes gives back all new leases, even doubtful ones."""
-    held, late, fresh = holdings(), run(left=-0.5), run()
+    held, late, fresh = held_leases(), run(left=-0.5), run()
     assert held.deliver("a", [late, fresh], NOW, WALL, closing=True) == ([fresh, late], [], [])
 
 
 def test_spare_leases_are_those_that_nobody_works_on() -> None:
     """A node that asks for leases back gets those of its own that no handler has started, the newest first."""
-    held = holdings()
+    held = held_leases()
     first, second, third, other = runs = [run(), run(), run(), run()]
     held.deliver("a", runs[:3], NOW, WALL)
     held.deliver("b", [other], NOW, WALL)
@@ -97,7 +97,7 @@ def test_spare_leases_are_those_that_nobody_works_on() -> None:
 
 def test_a_new_call_tells_what_the_consumer_has() -> None:
     """A new call tells the node which leases the consumer holds, or may still get over another call. The node gives back all others."""
-    held, kept, done = holdings(), run(), run()
+    held, kept, done = held_leases(), run(), run()
     assert held.open_call() == (1, [], [])
     assert held.open_call() == (2, [1], [])
     held.deliver("a", [kept, done], NOW, WALL)
@@ -111,7 +111,7 @@ def test_a_new_call_tells_what_the_consumer_has() -> None:
 
 def test_leases_are_extended_at_half_time() -> None:
     """A lease is extended after half of its time, and not again before the answer has come."""
-    held, one = holdings(), run(seconds=10, left=10)
+    held, one = held_leases(), run(seconds=10, left=10)
     held.deliver("a", [one], NOW, WALL)
     assert not held.due(NOW + 4.9).extend
     assert held.due(NOW + 5) == ([one], []) and not held.due(NOW + 6).extend
@@ -124,7 +124,7 @@ def test_leases_are_extended_at_half_time() -> None:
 
 def test_no_lease_is_extended_for_ever() -> None:
     """A lease that is held for too long is reported once, and then expires."""
-    held, one = holdings(total_seconds=12), run(seconds=20, left=20)
+    held, one = held_leases(total_seconds=12), run(seconds=20, left=20)
     held.deliver("a", [one], NOW, WALL)
     assert held.due(NOW + 10) == ([one], [])
     held.extended(one, NOW + 30, NOW + 10)
@@ -135,14 +135,14 @@ def test_the_consumer_may_choose_how_long_leases_last() -> None:
     """Leases last as long as the consumer asks for, or else as long as the node says. An extension is never too short to be sent in
     time."""
     for chosen, given_, seconds in ((5.0, 30.0, 5.0), (None, 30.0, 30.0), (None, 0.2, 1.0)):
-        held, one = holdings(lease_seconds=chosen), run(seconds=given_, left=given_)
+        held, one = held_leases(lease_seconds=chosen), run(seconds=given_, left=given_)
         held.deliver("a", [one], NOW, WALL)
         assert (one.lease_seconds, one.expire_at) == (seconds, NOW + min(seconds, given_))
 
 
 def test_short_leases_are_looked_at_more_often() -> None:
     """While there are short leases, they are checked more often, and an event loop that stands still is noticed sooner."""
-    held = holdings()
+    held = held_leases()
     assert (held.check_seconds, held.is_late(7.4), held.is_late(7.6)) == (0.25, False, True)
     held.deliver("a", [run(seconds=1, left=1)], NOW, WALL)
     assert (held.check_seconds, held.is_late(0.2), held.is_late(0.3)) == (0.1, False, True)
@@ -153,7 +153,7 @@ def test_short_leases_are_looked_at_more_often() -> None:
 
 def test_credit_comes_back_with_settlements() -> None:
     """The credit of a message is free again once it is settled, and only once, however often the settlement is answered."""
-    held, one = holdings(), run(3)
+    held, one = held_leases(), run(3)
     held.deliver("a", [one], NOW, WALL)
     assert (splitter(held).messages_out, splitter(held).bytes_out) == (3, 3 * SIZE)
     assert held.settled(one, 2) and not held.settled(one, 1)
@@ -176,7 +176,7 @@ def test_a_lease_does_not_end_before_its_settlements_are_certain() -> None:
 
 def test_leases_of_shards_that_cannot_be_reached_are_let_go() -> None:
     """Leases of shards that cannot be reached are let go, so that others can get their messages. Settled ones do not matter."""
-    held, near, far, done = holdings(), run(shard=1), run(shard=2), run(shard=2)
+    held, near, far, done = held_leases(), run(shard=1), run(shard=2), run(shard=2)
     held.deliver("a", [near, far, done], NOW, WALL)
     done.ended = True
     assert held.let_go(lambda shard: shard == 2) == [far]
@@ -192,7 +192,7 @@ STEPS = st.lists(st.tuples(st.sampled_from(("deliver", "ack", "lose", "extend", 
 def test_nothing_is_lost_or_counted_twice(steps: list[tuple[str, int, float]], credit: int) -> None:
     """In any order of events, the credit in use is that of the leases that are held, and no handler gets a lease that is doubtful or has
     ended."""
-    held = holdings(credit)
+    held = held_leases(credit)
     waits: list[Run] = []  # for the answer to an extension
     now = NOW
     for step, number, seconds in steps:

@@ -5,7 +5,7 @@ import asyncio
 import concurrent.futures
 import os
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from typing import Any, TypeVar
 
 from spillway.client import forks
@@ -63,6 +63,42 @@ class LoopThread:
             return function(*args, **kwargs)
 
         return self.run(called())
+
+    def settle(self, wait: bool, function: Callable[..., Awaitable[None]], *args: Any) -> None:
+        """Calls a function there that submits a settlement. With `wait`, also waits until that is committed."""
+
+        async def settled() -> None:
+            settlement = function(*args)
+            if wait:
+                await settlement
+
+        self.run(settled())
+
+    def collect(self, items: AsyncIterator[T]) -> list[T]:
+        """Runs an asynchronous generator there, and returns all that it yields."""
+
+        async def collected() -> list[T]:
+            return [one async for one in items]
+
+        return self.run(collected())
+
+    def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
+        """Yields what an asynchronous generator yields there, which is never None. Closes it when the caller stops."""
+        running = asyncio.Lock()  # closing a generator that an interrupt has yet to end raises RuntimeError, which would replace that
+
+        async def advance() -> T | None:
+            async with running:
+                return await anext(items, None)
+
+        async def close() -> None:
+            async with running:
+                await items.aclose()  # type: ignore[attr-defined]
+
+        try:
+            while (item := self.run(advance())) is not None:
+                yield item
+        finally:
+            self.run(close())
 
     def stop(self) -> None:
         """Ends the thread."""

@@ -1,0 +1,85 @@
+"""Has what leased runs and messages do differently without asyncio: `with` blocks, and copies in other processes.
+
+With `wait`, a settling method returns once the settlement is committed, and raises StaleLease if the lease was lost. Otherwise it returns
+at once.
+"""
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from types import TracebackType
+from typing import Any, TypeVar
+
+from spillway.client import leases as aio_leases
+from spillway.client.sync.lease_methods import LeasedMessageMethods, LeasedRunMethods
+from spillway.client.sync.loop_thread import LoopThread
+
+T = TypeVar("T")
+
+
+class LeasedRun(LeasedRunMethods):
+    """See `spillway.client.LeasedRun`. Settling waits for the commit, unless `wait=False`."""
+
+    def __repr__(self) -> str:
+        return repr(self._leased)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _run_elsewhere, (self._leased,)
+
+    @property
+    def messages(self) -> list[LeasedMessage]:
+        """The messages, oldest first."""
+        return [LeasedMessage(message, self._loop) for message in self._leased.messages]
+
+    def ack(self, upto: int | LeasedMessage | None = None, *, wait: bool = True) -> None:
+        """Marks messages as done: all, or those up to and including `upto` (a message, or its sequence)."""
+        self._loop.settle(wait, self._leased.ack, upto.sequence if isinstance(upto, LeasedMessage) else upto)
+
+
+class LeasedMessage(LeasedMessageMethods):
+    """See `spillway.client.LeasedMessage`. Use it as `with message:`. Settling waits for the commit, unless `wait=False`."""
+
+    def __repr__(self) -> str:
+        return repr(self._leased)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _message_elsewhere, (self._leased,)
+
+    def __enter__(self) -> LeasedMessage:
+        self._leased.begin()
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None,
+                 traceback: TracebackType | None) -> bool:
+        processing, self._leased.processing = self._leased.processing, None
+        try:
+            return self._loop.call(self._leased.settle_by, error)
+        finally:
+            if processing is not None:
+                processing.end(error)
+
+
+class _NoLoop(LoopThread):
+    """Stands in for the event loop of runs and messages that were copied into another process. They cannot be settled, and raise the error
+    that says so without a loop."""
+
+    def __init__(self) -> None:
+        """Starts no thread."""
+
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> Any:
+        """Runs a coroutine until it raises its error."""
+        try:
+            coroutine.send(None)
+        finally:
+            coroutine.close()
+
+    def call(self, function: Callable[..., T], *args: Any, **kwargs: Any) -> T:
+        """Calls a function."""
+        return function(*args, **kwargs)
+
+
+def _run_elsewhere(run: aio_leases.LeasedRun) -> LeasedRun:
+    return LeasedRun(run, _NoLoop())
+
+
+def _message_elsewhere(message: aio_leases.LeasedMessage) -> LeasedMessage:
+    return LeasedMessage(message, _NoLoop())
