@@ -111,7 +111,7 @@ STATED: dict[str, tuple[str, int, Ask]] = {  # row of the table: (what it says, 
     "a producer's id, or a session": ("64 bytes", 64, subscribed(session=lambda n: "s" * n)),
     "patterns of a subscription": ("256, or 4,096 on demand", 4096, subscribed(destinations=lambda n: [f"d{i}" for i in range(n)])),
     "attempts of a policy": ("1,000", 1000, applied(nack_policy=lambda _: admin.NACK_POLICY_BLOCK_UNTIL, attempts_max=int)),
-    "tenants with rules of their own": ("1,000 in a destination", 1000, applied(tenants=lambda n: {
+    "entries of `tenants` in a policy": ("1,000 in a destination", 1000, applied(tenants=lambda n: {
         f"t{i}": admin.TenantPolicy(weight=2) for i in range(n)})),
     "a URL": ("2,048 bytes", 2048, applied(http=lambda n: admin.HttpTarget(url="https://example.com/" + "x" * (n - 20)))),
     "headers of an HTTP target": ("64", 64, applied(http=lambda n: admin.HttpTarget(

@@ -75,7 +75,7 @@ OUTCOMES = {"delivered": Action.ACK, "the tenant is throttled": Action.THROTTLED
 
 def test_answers() -> None:
     """Every status has the outcome of its row in the page's table: the row that names it, or else that of its class."""
-    table = re.search(r"## Answers\n\n\| answer \| outcome \|\n\| --- \| --- \|\n(.*?)\n\n", PAGE, re.DOTALL)
+    table = re.search(r"## Responses\n\n\| response \| outcome \|\n\| --- \| --- \|\n(.*?)\n\n", PAGE, re.DOTALL)
     assert table is not None
     rows = [line.split("|")[1:3] for line in table[1].splitlines()]
     cells = [(answer, next((action for start, action in OUTCOMES.items() if outcome.strip().startswith(start)), None))
