@@ -101,8 +101,9 @@ async def test_a_cluster_is_upgraded_node_by_node(previous: Release, cluster: Ma
                     assert found.feature_level == previous.level and settled(found, *IDS) and [n.replicas for n in found.nodes] == [3, 3, 3]
                     assert versions(found) == {"n1": VERSION, "n2": VERSION, "n3": previous.version}
                     (problem,) = found.problems
-                    assert problem.what == (f"the cluster stays at feature level {previous.level}, as these know no more: "
-                                            f"n3 (version {previous.version})")
+                    assert problem.what in [  # the second is the wording of n3, which may be the node that answers
+                        f"the cluster stays at feature level {previous.level}, {words}: n3 (version {previous.version})"
+                        for words in ("the highest supported by", "as these know no more")]
                     newer = LEVELS[previous.level + 1].since
                     assert problem.remedy == f"run version {newer} or newer there, without a lower feature_level_max"
                     if previous.level < MEMBERS:
@@ -163,7 +164,7 @@ async def test_a_cluster_is_upgraded_node_by_node(previous: Release, cluster: Ma
     node.argv = node.argv[:-2]
     node.start()
     if previous.level < MEMBERS:  # this release does not understand why it is refused, so the others report it
-        known_of_n3 = (f"node n3 (version {previous.version}) knows feature levels up to {previous.level}, and the cluster is at "
+        known_of_n3 = (f"node n3 (version {previous.version}) supports feature levels up to {previous.level}, and the cluster is at "
                        f"{LEVEL_MAX}: the others refuse it")
         async with Client(processes.nodes["n1"].address) as client:
             async def named() -> bool:

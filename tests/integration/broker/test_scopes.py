@@ -356,7 +356,7 @@ def test_why_others_are_stopped_is_not_explained(node: Node) -> None:
     node.restore()
     request = admin.ExplainRequest(destination="crm", tenant="acme")
     said = node.call("Explain", request, node.tokens["`admin crm acme`"])[1]
-    assert "the destination is paused by an operator; " in said and "ask whoever administers the destination" in said
+    assert "the destination is paused by an operator; " in said and "ask the destination's administrator" in said
     assert f"the destination is paused by an operator ({WHY}); " in node.call("Explain", request, node.tokens["`admin crm`"])[1]
 
 

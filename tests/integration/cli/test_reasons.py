@@ -108,9 +108,10 @@ def test_what_consumers_and_limits_hold_up_is_told(cluster: Make, command_line: 
             other = "b" if message.key == "a" else "a"
             if name == "d":
                 you.reads("its head is leased by 'work; er' until .*; 2 messages wait", "explain", name, "acme", message.key)
-                you.reads("its 1 consumer is busy: none has asked for more.*do:  start more consumers", "explain", name, "acme", other)
+                you.reads("its 1 consumer is busy: no credit is left.*do:  start more consumers", "explain", name, "acme", other)
             elif name == "few":
-                you.reads("the destination has 1 lease out, as many as it may.*do:  see its limits: spillway destination show few",
+                you.reads(r"the destination has reached its concurrency limit \(1 lease\).*"
+                          "do:  see its limits: spillway destination show few",
                           "explain", name, "acme", other)
             else:
                 you.reads("the rate limit of the destination is used up until", "explain", name, "acme", other)

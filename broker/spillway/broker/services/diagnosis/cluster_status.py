@@ -93,7 +93,7 @@ def _problems(out: pb.GetClusterStatusResponse) -> None:
     for n in out.nodes:
         if not n.reachable:
             say(f"node {n.node.id} does not answer", "start it again; if it is gone for good: " + (
-                f"spillway cluster remove {n.node.id}" if out.feature_level >= features.MEMBERS else "with an empty data_dir"))
+                f"spillway cluster remove {n.node.id}" if out.feature_level >= features.MEMBERS else "use an empty data_dir"))
         for process in n.processes:
             if not process.reachable:
                 say(f"process {process.id} does not answer", f"its node starts it again; if this lasts, look at the log of {n.node.id}")
@@ -109,7 +109,7 @@ def _problems(out: pb.GetClusterStatusResponse) -> None:
             say(f"node {n.node.id} is up to {max(behind)} entries behind", "see whether its disk and network keep up")
     stay = [n for n in out.nodes if n.node.state == pb.NODE_STATE_ACTIVE]
     if len(stay) == 2:
-        say("there are two nodes: if one fails, everything stops", "let a third one join")
+        say("there are two nodes: if one fails, everything stops", "add a third node")
 
 
 def _group_problems(out: pb.GetClusterStatusResponse, reachable: set[str], say: Callable[[str, str], None]) -> None:
@@ -141,18 +141,18 @@ def _named(groups: list[int]) -> str:
 
 
 def _feature_problems(out: pb.GetClusterStatusResponse, say: Callable[[str, str], None]) -> None:
-    """Reports nodes that know fewer feature levels than the others."""
+    """Reports nodes that support fewer feature levels than the others."""
     counting = [n for n in out.nodes if n.reachable and n.node.state != pb.NODE_STATE_REMOVING]
     for n in counting:
         if n.feature_max < out.feature_level:
-            say(f"node {n.node.id} (version {n.version}) knows feature levels up to {n.feature_max}, and the cluster is at "
+            say(f"node {n.node.id} (version {n.version}) supports feature levels up to {n.feature_max}, and the cluster is at "
                 f"{out.feature_level}: the others refuse it", _upgrade(out.feature_level))
     newest = max((n.feature_max for n in counting), default=0)
     behind = [n for n in counting if out.feature_level <= n.feature_max < newest]
     level = min((n.feature_max for n in behind), default=newest)
     if level == out.feature_level < newest:
         nodes = ", ".join(f"{n.node.id} (version {n.version})" for n in behind if n.feature_max == level)
-        say(f"the cluster stays at feature level {level}, as these know no more: {nodes}", _upgrade(level + 1))
+        say(f"the cluster stays at feature level {level}, the highest supported by: {nodes}", _upgrade(level + 1))
 
 
 def _upgrade(level: int) -> str:

@@ -2,7 +2,7 @@
 
 The leader of a queue's shard knows why that queue waits. For a tenant or a destination, every leader answers for its own shards, and the
 node that was asked gives the reason of the part with the most messages. It builds the sentence from parts, and never takes one apart.
-`causes` has the reasons, and `progress` the pace.
+`explain_text` has the reasons, and `progress` the pace.
 """
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ class Explain:
         parts = [own, *(a for a in answers if isinstance(a, pb.ExplainResponse))]
         total = _merged(request, parts, self._now_ms())
         if total.queues_stuck and total.cause != pb.STALL_CAUSE_BACKOFF:
-            total.problems.add(what=f"{counted(total.queues_stuck, 'queue')} cannot go on: the first message keeps failing",
+            total.problems.add(what=f"{counted(total.queues_stuck, 'queue')} blocked: the first message keeps failing",
                                remedy=f"list them: spillway stuck {command_words(request.destination.encode())}")
         missing = self._shards.leaderless()
         if missing:

@@ -29,7 +29,7 @@ from spillway.contract.reasons import is_throttling
 from spillway.contract.text import printable
 from spillway.v1 import admin_service_pb2 as pb
 
-ASK = "ask whoever administers the destination"
+ASK = "ask the destination's administrator"
 FULL_FRACTION = 0.5  # of concurrency_max; with fewer leases out, something else holds a dispatcher back
 
 
@@ -99,7 +99,7 @@ class Causes:
             return Cause(pb.STALL_CAUSE_PARKED, f"{what} is parked until {moment(closed.until_ms)}, as it {word} {times} in a row"
                          f"{failure}; then one message goes out as a probe", remedy, closed.until_ms)
         return Cause(pb.STALL_CAUSE_PARKED, f"{what} is parked, as it {word} {times} in a row{failure}, and a probe "
-                     f"{'is out' if closed.state == PROBING else 'is due'}", remedy)
+                     f"{'is in flight' if closed.state == PROBING else 'is due'}", remedy)
 
     def no_turn(self, subject: bytes, head_failed: bool = False) -> Cause:
         """Returns why no consumer takes the messages that are ready. `head_failed`: they are of one queue, whose head has failed."""
@@ -149,9 +149,9 @@ class Causes:
         tenant, out = self._scheduler.known_tenant(subject) if subject != name else None, counted(limit.held, "lease")
         chosen = (flow.policy.limit.leases_max, flow.policy.adaptive.pinned) if tenant is None else (tenant.leases_max,)
         if limit.leases_max in [slots(one, flow.limit_fraction) for one in chosen]:
-            return Cause(pb.STALL_CAUSE_LIMIT, f"{what} has {out} out, as many as it may", remedy)
+            return Cause(pb.STALL_CAUSE_LIMIT, f"{what} has reached its concurrency limit ({out})", remedy)
         if tenant is not None and flow.tenancy.requests_auto and self._progress.recent_failure(subject) is None:
-            return Cause(pb.STALL_CAUSE_LIMIT, f"{what} has {out} out, as many as its receiver is found to bear")
+            return Cause(pb.STALL_CAUSE_LIMIT, f"{what} has reached its automatic concurrency limit ({out})")
         if tenant is None or flow.tenancy.requests_auto or limit.leases_max < flow.tenancy.requests_max:
             failure = _only_for(subject, _in_brackets(told(self._shards.last_failure(subject))))
             return Cause(pb.STALL_CAUSE_LIMIT, f"failures have lowered the limit of {what} to {counted(limit.leases_max, 'lease')} at a "
@@ -164,15 +164,14 @@ class Causes:
     def _no_credit(self, name: bytes, waiting: Waiting) -> Cause:
         """Returns why the consumers of a destination ask for nothing."""
         http = self._http(name)
-        busy = (f"its {counted(waiting.consumers, 'consumer')} {'is' if waiting.consumers == 1 else 'are'} busy: none has asked for more "
-                "(credit)")
+        busy = f"its {counted(waiting.consumers, 'consumer')} {'is' if waiting.consumers == 1 else 'are'} busy: no credit is left"
         if http is None:
             return Cause(pb.STALL_CAUSE_NO_CREDIT, busy, "start more consumers, or give them more credit (credit_messages)")
         if http.concurrency_auto and not http.url_per_tenant:
             if (failure := self._progress.recent_failure(name)) is None:
-                return Cause(pb.STALL_CAUSE_NO_CREDIT, "as many requests are in flight as its receiver is found to bear, or its "
-                             "dispatchers can make", "if the receiver can take more and a dispatcher uses a whole core, start another")
-            return Cause(pb.STALL_CAUSE_NO_CREDIT, "no more requests are made at a time, and recent failures may have lowered their number"
+                return Cause(pb.STALL_CAUSE_NO_CREDIT, "it has reached its automatic concurrency limit, or the capacity of its "
+                             "dispatchers", "if the receiver can take more and a dispatcher uses a whole core, start another")
+            return Cause(pb.STALL_CAUSE_NO_CREDIT, "it has reached its automatic concurrency limit, which recent failures may have lowered"
                          f"{_only_for(name, _in_brackets(told(failure)))}", "fix its receiver; the limit rises again as deliveries succeed")
 
         # This node has only its part of the leases, and some of them are always between two requests.

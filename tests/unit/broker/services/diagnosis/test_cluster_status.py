@@ -93,18 +93,18 @@ def test_who_holds_the_feature_level_back() -> None:
     """In the middle of an upgrade, the status names the nodes that hold back the feature level, and the version to run there."""
     found = cluster_status("c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(1, a=2, b=0, c=1))
     assert found.feature_level == 1 and [n.feature_max for n in found.nodes] == [2, 1, 1]
-    assert told(found) == ["the cluster stays at feature level 1, as these know no more: b (version 1), c (version 1): "
+    assert told(found) == ["the cluster stays at feature level 1, the highest supported by: b (version 1), c (version 1): "
                            "run version 0.2.0 or newer there, without a lower feature_level_max"]
     assert told(cluster_status("c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(1, a=2, b=2, c=2))) == []
     found = cluster_status("c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(7, a=9, b=7, c=8))
-    assert told(found) == ["the cluster stays at feature level 7, as these know no more: b (version 1): "
+    assert told(found) == ["the cluster stays at feature level 7, the highest supported by: b (version 1): "
                            "run the version of the other nodes there, without a lower feature_level_max"]
 
 
 def test_a_node_below_the_feature_level() -> None:
     """A node that knows too few feature levels is reported, because all others refuse it, even though it answers."""
     found = cluster_status("c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(2, a=2, b=2, c=0))
-    assert told(found) == ["node c (version 1) knows feature levels up to 1, and the cluster is at 2: the others refuse it: "
+    assert told(found) == ["node c (version 1) supports feature levels up to 1, and the cluster is at 2: the others refuse it: "
                            "run version 0.2.0 or newer there, without a lower feature_level_max"]
 
 
@@ -129,7 +129,7 @@ def test_before_nodes_can_leave_nobody_is_told_to_remove_one() -> None:
     """While a cluster is being upgraded from a version without removal, a dead node can only be replaced under its own id, and the status
     says so."""
     found = cluster_status("c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(1, a=2, b=2))
-    assert "node c does not answer: start it again; if it is gone for good: with an empty data_dir" in told(found)
+    assert "node c does not answer: start it again; if it is gone for good: use an empty data_dir" in told(found)
 
 
 def test_zones_for_all_or_for_none() -> None:
