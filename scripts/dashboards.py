@@ -13,7 +13,7 @@ Panel = tuple[str, str, str, list[Query]]  # title, what it answers, unit as Gra
 
 
 def quantiles(metric: str, labels: str, by: str = "") -> list[Query]:
-    """Returns queries for the median and the 99th percentile of a histogram."""
+    """Returns queries for p50 and p99 of a histogram."""
     of = f"{by}, le" if by else "le"
     legend = f"{{{{{by}}}}} " if by else ""
     return [(f"histogram_quantile({q}, sum by ({of}) (rate({metric}_bucket{{{labels}}}[$__rate_interval])))", f"{legend}p{q * 100:g}")
@@ -39,28 +39,28 @@ CLUSTER: list[tuple[str, list[Panel]]] = [
          [(f"sum by (state) (spillway_messages{{{NODES}}})", "{{state}}")]),
         ("Refused", "Do producers get errors?", "cps", [rate("spillway_produce_refused_total", NODES, "code")])]),
     ("Raft and disk", [
-        ("Commit", "How long do producers wait for replication?", "s", quantiles("spillway_commit_seconds", NODES, "instance")),
-        ("Sync", "Is the disk slow?", "s", quantiles("spillway_fsync_seconds", NODES, "instance")),
+        ("Commit latency", "How long do producers wait for replication?", "s", quantiles("spillway_commit_seconds", NODES, "instance")),
+        ("Fsync latency", "Is the disk slow?", "s", quantiles("spillway_fsync_seconds", NODES, "instance")),
         ("Groups led", "Do all nodes lead about as many shards?", "none",
          [(f"sum by (instance) (spillway_raft_leading{{{NODES}}})", "{{instance}}")]),
-        ("Changes of leader", "Do leaders change often?", "none",
+        ("Leader changes", "Do leaders change often?", "none",
          [(f"sum by (instance) (increase(spillway_raft_leader_changes_total{{{NODES}}}[$__rate_interval]))", "{{instance}}")]),
-        ("Entries behind", "Does a replica fall behind?", "none",
+        ("Replication lag", "Does a replica fall behind?", "none",
          [(f"max by (instance) (spillway_raft_applied_lag_entries{{{NODES}}})", "{{instance}}")]),
         ("Snapshots", "Which nodes catch up by a snapshot, and how fast?", "Bps",
          [rate("spillway_snapshot_sent_bytes_total", NODES, "instance", "{{instance}} sends"),
-          rate("spillway_snapshot_received_bytes_total", NODES, "instance", "{{instance}} takes")]),
+          rate("spillway_snapshot_received_bytes_total", NODES, "instance", "{{instance}} receives")]),
         ("Disk free", "When will the disk be full?", "bytes", [(f"spillway_disk_free_bytes{{{NODES}}}", "{{instance}}")])]),
     ("Processes", [
-        ("Processor", "How many cores does a node use?", "none", [rate("process_cpu_seconds_total", NODES, "instance")]),
+        ("CPU time", "How many cores does a node use?", "none", [rate("process_cpu_seconds_total", NODES, "instance")]),
         ("Memory", "Does each node stay within its memory?", "bytes",
          [(f"sum by (instance) (process_resident_memory_bytes{{{NODES}}})", "{{instance}}")]),
-        ("Event loop's lag", "Does a node need more processor time than it gets?", "s",
+        ("Event loop lag", "Does a node need more CPU time than it gets?", "s",
          quantiles("spillway_event_loop_lag_seconds", NODES, "instance")),
-        ("Ingress", "How near is a node to the limit at which producers wait?", "percentunit",
+        ("Ingress", "How near is a node to applying backpressure to producers?", "percentunit",
          [(f"spillway_ingress_bytes{{{NODES}}} / spillway_ingress_limit_bytes{{{NODES}}}", "{{instance}}")]),
         ("Streams", "How many streams have clients opened?", "none", [(f"spillway_streams{{{NODES}}}", "{{instance}}")]),
-        ("Files", "How near is a node to its limit of open files?", "percentunit",
+        ("File descriptors", "How near is a node to its limit of open files?", "percentunit",
          [(f"process_open_fds{{{NODES}}} / process_max_fds{{{NODES}}}", "{{instance}} {{process}}")]),
         ("Spans", "Are spans lost, so that traces have gaps?", "cps", [rate("spillway_spans_total", NODES, "result")])]),
     ("HTTP calls and hooks (spillway web)", [
@@ -73,7 +73,7 @@ CLUSTER: list[tuple[str, list[Panel]]] = [
          [rate("spillway_web_webhooks_total", WEB, "hook, result", "{{hook}} {{result}}")]),
         ("Rejected Segment events", "Are events left out of accepted batches?", "ops",
          [rate("spillway_web_events_rejected_total", WEB, "instance")]),
-        ("Requests under way", "Do requests pile up, or has a server lost the cluster?", "none",
+        ("Requests in flight", "Do requests pile up, or has a server lost the cluster?", "none",
          [(f"spillway_web_in_flight{{{WEB}}}", "{{instance}}"),
           (f"spillway_web_broker_reachable{{{WEB}}} == 0", "{{instance}} reaches no node")]),
         ("CPU time of the servers", "Is a server near its one core?", "none",
@@ -102,17 +102,17 @@ DESTINATIONS: list[tuple[str, list[Panel]]] = [
          [rate("spillway_leases_ended_total", OF, "destination, outcome", "{{destination}} {{outcome}}")]),
         ("Retries and redeliveries", "How many deliveries are repeated?", "cps",
          [rate("spillway_messages_retried_total", OF, "destination", "{{destination}} failed"),
-          rate("spillway_messages_redelivered_total", OF, "destination", "{{destination}} again")]),
+          rate("spillway_messages_redelivered_total", OF, "destination", "{{destination}} redelivered")]),
         ("Not delivered", "How many messages are given up, and why?", "cps",
          [rate("spillway_messages_dead_lettered_total", OF, "destination", "{{destination}} dead letters"),
           rate("spillway_messages_discarded_total", OF, "destination", "{{destination}} discarded"),
-          rate("spillway_messages_ttl_expired_total", OF, "destination", "{{destination}} too late")]),
+          rate("spillway_messages_ttl_expired_total", OF, "destination", "{{destination}} TTL expired")]),
         ("Leases expired, settled too late", "Do consumers die or hang?", "cps",
          [rate("spillway_lease_expirations_total", OF, "destination"),
           ('sum(rate(spillway_stale_settlements_total{job=~"$job"}[$__rate_interval]))', "too late")])]),
     ("Latency and fairness", [
-        ("Until leased", "How long do messages wait?", "s", quantiles("spillway_queue_wait_seconds", OF, "destination")),
-        ("Until acknowledged", "How long does a message take from producer to acknowledgement?", "s",
+        ("Queue latency", "How long do messages wait?", "s", quantiles("spillway_queue_wait_seconds", OF, "destination")),
+        ("End-to-end latency", "How long does a message take from producer to acknowledgement?", "s",
          quantiles("spillway_end_to_end_seconds", OF, "destination")),
         ("Fairness", "Do tenants get equal service? 1 means equal.", "none",
          [(f"min by (destination) (spillway_fairness_index{{{OF}}})", "{{destination}}")]),
@@ -121,13 +121,13 @@ DESTINATIONS: list[tuple[str, list[Panel]]] = [
 
 DISPATCHER: list[tuple[str, list[Panel]]] = [
     ("Receivers", [
-        ("Requests", "How long do receivers take to answer?", "s", quantiles("spillway_dispatcher_http_seconds", OF, "destination")),
-        ("Outcomes", "What do receivers answer?", "cps",
+        ("Receiver latency", "How fast do receivers respond?", "s", quantiles("spillway_dispatcher_http_seconds", OF, "destination")),
+        ("Outcomes", "How do receivers respond?", "cps",
          [rate("spillway_dispatcher_outcomes_total", OF, "destination, outcome", "{{destination}} {{outcome}}")]),
-        ("Open requests", "Is concurrency_max what limits delivery?", "percentunit",
+        ("Requests in flight", "Is concurrency_max what limits delivery?", "percentunit",
          [(f"sum by (destination) (spillway_dispatcher_in_flight{{{OF}}}) / "
            f"sum by (destination) (spillway_dispatcher_concurrency_max{{{OF}}})", "{{destination}}")]),
-        ("Cannot be reached", "Which receivers are down?", "none",
+        ("Unreachable", "Which receivers are down?", "none",
          [(f"max by (destination) (spillway_dispatcher_circuit_open{{{OF}}})", "{{destination}}")]),
         ("Failures in a row", "Does a receiver fail all the time, or only now and then?", "none",
          [(f"max by (destination) (spillway_dispatcher_failures_in_a_row{{{OF}}})", "{{destination}}")])]),
@@ -138,7 +138,7 @@ DISPATCHER: list[tuple[str, list[Panel]]] = [
          [('spillway_dispatcher_destinations_unusable{job=~"$job"}', "{{instance}}")]),
         ("Cluster reachable", "Which dispatchers have lost the cluster?", "none",
          [('spillway_dispatcher_broker_reachable{job=~"$job"}', "{{instance}}")]),
-        ("Processor", "How many cores does a dispatcher use?", "none",
+        ("CPU time", "How many cores does a dispatcher use?", "none",
          [('sum by (instance) (rate(process_cpu_seconds_total{job=~"$job"}[$__rate_interval]))', "{{instance}}")])])]
 
 BOARDS = {  # file: title, rows, the variable beside the job, a metric that has its labels

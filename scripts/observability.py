@@ -9,6 +9,7 @@ from pathlib import Path
 
 import dashboards
 from spillway.broker.telemetry import registry
+from spillway.contract.telemetry import process
 from spillway.contract.telemetry.metrics import table
 from spillway.dispatcher.monitor import metrics
 from spillway.web.monitor import metrics as web_metrics
@@ -30,9 +31,9 @@ def filled(text: str, what: str, rows: str) -> str:
 def wanted() -> dict[Path, str]:
     """Returns path -> what the file should say."""
     text = PAGE.read_text()
-    text = filled(text, "metrics of a node", table(registry.ALL))
-    text = filled(text, "metrics of a dispatcher", table(metrics.ALL))
-    text = filled(text, "metrics of spillway web", table(web_metrics.ALL))
+    for program, defined in (("a node", registry.ALL), ("a dispatcher", metrics.ALL), ("spillway web", web_metrics.ALL)):
+        text = filled(text, f"metrics of {program}", table(one for one in defined if one not in process.ALL))
+    text = filled(text, "metrics of every process", table(process.ALL))
     return {PAGE: text, **{BOARDS_AT / f"{name}.json": dashboards.rendered(name) for name in dashboards.BOARDS}}
 
 

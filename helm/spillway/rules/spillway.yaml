@@ -36,7 +36,7 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $value }} shards have no leader'
-          description: 'A majority of their replicas is down or cut off, so their queues neither take nor deliver messages.'
+          description: 'A majority of their replicas is down or cut off, so their queues neither accept nor deliver messages.'
           runbook_url: docs/operate/runbook.md#no-quorum
       - alert: SpillwayPeersMissing
         expr: >-
@@ -55,8 +55,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $value }} processes of {{ $labels.instance }} do not answer'
-          description: 'The node starts them again, but they do not stay up. Its log says why.'
+          summary: '{{ $value }} processes of {{ $labels.instance }} do not respond'
+          description: 'The node restarts them, but they keep failing. Its log says why.'
           runbook_url: docs/operate/runbook.md#node-down
       - alert: SpillwayLeadersChange
         expr: >-
@@ -65,8 +65,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} saw {{ $value | humanize }} changes of leader in 15 minutes'
-          description: 'Nodes keep restarting, or are too slow to send heartbeats. Check the lag of their event loops and their disks.'
+          summary: '{{ $labels.instance }} saw {{ $value | humanize }} leader changes in 15 minutes'
+          description: 'Nodes keep restarting, or are too slow to send heartbeats. Check their event loop lag and fsync latency.'
           runbook_url: docs/operate/runbook.md#leader-flaps
       - alert: SpillwayReplicaBehind
         expr: >-
@@ -85,7 +85,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }} restarted {{ $value }} times in an hour'
-          description: 'Its log says why it ended. Exit code 70 means an internal failure, 3 a problem with its data directory.'
+          description: 'Its log says why it exited. Exit code 70 means an internal failure, 3 a problem with its data directory.'
           runbook_url: docs/operate/runbook.md#node-does-not-start
   - name: spillway-node
     rules:
@@ -97,7 +97,7 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $labels.instance }} refuses messages: its disk is nearly full'
-          description: 'Less space is free than disk_free_bytes_min. Consumers can still lease and acknowledge messages.'
+          description: 'Free space is below disk_free_bytes_min. Consumers can still lease and acknowledge messages.'
           runbook_url: docs/operate/runbook.md#disk-low
       - alert: SpillwayDiskFills
         expr: >-
@@ -107,7 +107,7 @@ groups:
           severity: warning
         annotations:
           summary: 'The disk of {{ $labels.instance }} will be full within four hours'
-          description: 'This assumes that it goes on filling as fast as in the last hour.'
+          description: 'This is extrapolated from the last hour.'
           runbook_url: docs/operate/runbook.md#disk-low
       - alert: SpillwayFsyncSlow
         expr: >-
@@ -116,8 +116,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: 'One disk sync in a hundred takes {{ $value | humanizeDuration }} or longer on {{ $labels.instance }}'
-          description: 'Every acknowledgement waits for a sync. The disk is slow, or another program keeps it busy.'
+          summary: 'p99 fsync latency is {{ $value | humanizeDuration }} on {{ $labels.instance }}'
+          description: 'Every acknowledgement waits for an fsync. The disk is slow, or another program keeps it busy.'
           runbook_url: docs/operate/runbook.md#fsync-slow
       - alert: SpillwayCommitSlow
         expr: >-
@@ -126,8 +126,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: 'One log entry in a hundred takes {{ $value | humanizeDuration }} or longer to commit on {{ $labels.instance }}'
-          description: 'A majority of the replicas is slow, because of their disks, processors or network.'
+          summary: 'p99 commit latency is {{ $value | humanizeDuration }} on {{ $labels.instance }}'
+          description: 'A majority of the replicas is slow, because of their disks, CPUs or network.'
           runbook_url: docs/operate/runbook.md#slow-produce
       - alert: SpillwayEventLoopLags
         expr: >-
@@ -137,7 +137,7 @@ groups:
           severity: warning
         annotations:
           summary: 'The event loop of {{ $labels.instance }} lags by {{ $value | humanizeDuration }}'
-          description: 'The node needs more processor time than it gets. All latencies grow, and in the end it loses its leaderships.'
+          description: 'The node needs more CPU time than it gets. Latency rises, and the node may lose its leaderships.'
           runbook_url: docs/operate/runbook.md#loop-lag
       - alert: SpillwayIngressSaturated
         expr: >-
@@ -146,7 +146,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} makes producers wait'
+          summary: '{{ $labels.instance }} applies backpressure to producers'
           description: 'Messages arrive faster than it commits them, and ingress_bytes_max is nearly reached.'
           runbook_url: docs/operate/runbook.md#slow-produce
       - alert: SpillwayStreamsNearLimit
@@ -167,7 +167,7 @@ groups:
           severity: warning
         annotations:
           summary: 'The certificate of {{ $labels.instance }} for {{ $labels.port }} expires in {{ $value | humanizeDuration }}'
-          description: 'After that, no connection accepts it. Replace the files; the node loads the new ones by itself.'
+          description: 'TLS handshakes will then fail. Replace the files; the node reloads them without a restart.'
           runbook_url: docs/operate/runbook.md#certificate-expiry
       - alert: SpillwayFilesNearLimit
         expr: >-
@@ -218,7 +218,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.destination }} has been parked for a quarter of an hour'
+          summary: '{{ $labels.destination }} has been parked for 15 minutes'
           description: 'The receiver throttles or is down, or an operator paused the destination. Or its tenants are parked, and nothing is delivered.'
           runbook_url: docs/operate/runbook.md#destination-parked
       # A counter appears with its first dead letter, and increase() does not count that one. So a new counter counts as growth if its node was
@@ -230,7 +230,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.destination }}: {{ $value | humanize }} new dead letters in 15 minutes'
-          description: 'These messages could not be delivered. You can list them and put them back into their queues.'
+          description: 'These messages could not be delivered. You can list and redrive them.'
           runbook_url: docs/operate/runbook.md#dead-letters-grow
       - alert: SpillwayDeliveriesFail
         expr: >-
@@ -310,8 +310,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.destination }}: one request in twenty takes {{ $value | humanizeDuration }} or longer'
-          description: 'The receiver is slow. With concurrency_max requests at a time, fewer messages reach it.'
+          summary: '{{ $labels.destination }}: p95 latency is {{ $value | humanizeDuration }}'
+          description: 'The receiver is slow. With a fixed concurrency_max, throughput falls.'
           runbook_url: docs/operate/runbook.md#backlog-grows
   - name: spillway-web
     rules:
@@ -323,7 +323,7 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $labels.instance }} cannot reach the cluster'
-          description: 'This instance of spillway web answers every call with 503.'
+          description: 'This instance of spillway web responds to every call with 503.'
           runbook_url: docs/operate/runbook.md#http-calls-fail
       - alert: SpillwayWebErrors
         expr: >-
@@ -333,7 +333,7 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $value | humanizePercentage }} of HTTP calls fail'
-          description: 'Callers of spillway web get 5xx responses. Some senders, such as GitHub, do not repeat a webhook.'
+          description: 'Callers of spillway web get 5xx responses. Some senders, such as GitHub, do not retry a webhook.'
           runbook_url: docs/operate/runbook.md#http-calls-fail
       - alert: SpillwayWebSlow
         expr: >-
@@ -342,8 +342,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.route }}: one request in twenty takes {{ $value | humanizeDuration }} or longer'
-          description: 'Senders of webhooks give up after 3 to 10 seconds.'
+          summary: '{{ $labels.route }}: p95 latency is {{ $value | humanizeDuration }}'
+          description: 'Webhook senders time out after 3 to 10 seconds.'
           runbook_url: docs/operate/runbook.md#http-calls-fail
       # Above a half, because a sender that waits for the Basic challenge gets a 401 before each webhook.
       - alert: SpillwayHookRefuses

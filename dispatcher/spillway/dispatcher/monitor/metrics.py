@@ -13,27 +13,20 @@ from spillway.dispatcher.engine.counts import NAMES, values
 from spillway.dispatcher.engine.courier import CLOSED, Courier
 from spillway.dispatcher.engine.totals import Total, Totals
 
-HTTP = Metric("spillway_dispatcher_http_seconds", "histogram", "s",
-              "HTTP requests, from the first byte to the end of the answer, or until it is clear that none will come.",
-              "How fast is the receiver?", ("destination",), MILLISECOND_POWERS, 1000)
+HTTP = Metric("spillway_dispatcher_http_seconds", "histogram", "s", "HTTP latency, until the response ends or the request fails.",
+              ("destination",), MILLISECOND_POWERS, 1000)
 OUTCOMES = Metric("spillway_dispatcher_outcomes_total", "counter", "{message}",
-                  "What became of messages: delivered, retried, throttled, down or rejected; and of leases: released (given back on "
-                  "stopping) or lost (ended early).",
-                  "What does the receiver answer?", ("destination", "outcome"))
-IN_FLIGHT = Metric("spillway_dispatcher_in_flight", "gauge", "{request}", "Requests under way.", "Is it waiting for the receiver?",
-                   ("destination",))
-CONCURRENCY = Metric("spillway_dispatcher_concurrency_max", "gauge", "{request}", "Requests that may be under way at a time.",
-                     "Is concurrency what limits it?", ("destination",))
-CIRCUIT = Metric("spillway_dispatcher_circuit_open", "gauge", "1", "1 while the receiver cannot be reached, else 0.", "Is it down?",
-                 ("destination",))
-FAILURES = Metric("spillway_dispatcher_failures_in_a_row", "gauge", "{request}", "Requests since the last success.",
-                  "Is it broken, or unlucky?", ("destination",))
-DESTINATIONS = Metric("spillway_dispatcher_destinations", "gauge", "{destination}", "Destinations that this dispatcher delivers.",
-                      "Does it have work?")
-NOT_DELIVERED = Metric("spillway_dispatcher_destinations_unusable", "gauge", "{destination}", "Destinations whose target cannot be used.",
-                       "Is a target misconfigured?")
-REACHABLE = Metric("spillway_dispatcher_broker_reachable", "gauge", "1", "1 while a node can be reached that gives leases, else 0.",
-                   "Does it see the cluster?")
+                  "Messages delivered, retried, throttled, down or rejected; leases released (on shutdown) or lost.",
+                  ("destination", "outcome"))
+IN_FLIGHT = Metric("spillway_dispatcher_in_flight", "gauge", "{request}", "Requests in flight.", ("destination",))
+CONCURRENCY = Metric("spillway_dispatcher_concurrency_max", "gauge", "{request}", "Limit on requests in flight.", ("destination",))
+CIRCUIT = Metric("spillway_dispatcher_circuit_open", "gauge", "1", "1 while the receiver is unreachable.", ("destination",))
+FAILURES = Metric("spillway_dispatcher_failures_in_a_row", "gauge", "{request}", "Failed requests since the last success.",
+                  ("destination",))
+DESTINATIONS = Metric("spillway_dispatcher_destinations", "gauge", "{destination}", "Destinations served.")
+NOT_DELIVERED = Metric("spillway_dispatcher_destinations_unusable", "gauge", "{destination}",
+                       "Destinations with an unusable URL or secret.")
+REACHABLE = Metric("spillway_dispatcher_broker_reachable", "gauge", "1", "1 while a node that grants leases is reachable.")
 ALL = [HTTP, OUTCOMES, IN_FLIGHT, CONCURRENCY, CIRCUIT, FAILURES, DESTINATIONS, NOT_DELIVERED, REACHABLE, *process.ALL]
 
 

@@ -26,8 +26,7 @@ class Metric:
     unit: str
     """The unit in OpenTelemetry (UCUM): s, By, {message}, 1."""
     help: str
-    question: str
-    """The question that it answers for people on call."""
+    """The description in a scrape, in OTLP and in the documentation."""
     labels: tuple[str, ...] = ()
     powers: tuple[int, ...] = ()
     """For a histogram: the slots that are exported."""
@@ -167,8 +166,8 @@ def _escaped_help(text: str) -> str:
 
 def table(metrics: Iterable[Metric]) -> str:
     """Formats metrics as a table for the documentation."""
-    rows = ["| metric | type | unit | labels | question |", "| --- | --- | --- | --- | --- |"]
+    rows = ["| metric and labels | type | description |", "| --- | --- | --- |"]
     for m in metrics:
-        labels = ", ".join(f"`{label}`" for label in m.labels) or "-"
-        rows.append(f"| `{m.name}` | {m.kind} | {m.unit} | {labels} | {m.question} |")
+        labels = "{" + ",".join(m.labels) + "}" if m.labels else ""
+        rows.append(f"| `{m.name}{labels}` | {m.kind} | {m.help} |")
     return "\n".join(rows)

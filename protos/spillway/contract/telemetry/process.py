@@ -8,11 +8,11 @@ from pathlib import Path
 
 from spillway.contract.telemetry.metrics import Metric, Value
 
-CPU = Metric("process_cpu_seconds_total", "counter", "s", "User and system processor time.", "What does the process cost?")
-RSS = Metric("process_resident_memory_bytes", "gauge", "By", "Resident memory.", "Does it fit?")
-FDS = Metric("process_open_fds", "gauge", "{file}", "Open file descriptors.", "Will connections be refused?")
-FDS_MAX = Metric("process_max_fds", "gauge", "{file}", "The most file descriptors that it may have.", "How near is the limit?")
-START = Metric("process_start_time_seconds", "gauge", "s", "When the process started, in seconds since 1970.", "Did it restart?")
+CPU = Metric("process_cpu_seconds_total", "counter", "s", "User and system CPU time.")
+RSS = Metric("process_resident_memory_bytes", "gauge", "By", "Resident memory.")
+FDS = Metric("process_open_fds", "gauge", "{file}", "Open file descriptors.")
+FDS_MAX = Metric("process_max_fds", "gauge", "{file}", "Limit on open file descriptors.")
+START = Metric("process_start_time_seconds", "gauge", "s", "Unix time at which the process started.")
 ALL = [CPU, RSS, FDS, FDS_MAX, START]
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _started = [time.time()]  # this module is loaded as the process starts

@@ -5,9 +5,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from spillway.contract.telemetry.metrics import MILLISECOND_POWERS, Family, Histogram, Metric, render, table
 
-WAIT = Metric("w_seconds", "histogram", "s", "Waits.", "How long?", ("d",), MILLISECOND_POWERS, 1000)
-DONE = Metric("done_total", "counter", "1", "Done.", "How many?", ("d",))
-LEVEL = Metric("level", "gauge", "1", 'A "level"\\.', "How high?")
+WAIT = Metric("w_seconds", "histogram", "s", "Waits.", ("d",), MILLISECOND_POWERS, 1000)
+DONE = Metric("done_total", "counter", "1", "Done.", ("d",))
+LEVEL = Metric("level", "gauge", "1", 'A "level"\\.')
 
 
 @given(st.lists(st.integers(-5, 1 << 40)))
@@ -54,5 +54,4 @@ def test_the_text_is_what_prometheus_reads() -> None:
 
 def test_a_table_has_a_row_for_each() -> None:
     """The table for the documentation has a row for each metric."""
-    assert table([DONE, LEVEL]).splitlines()[2:] == ["| `done_total` | counter | 1 | `d` | How many? |",
-                                                      "| `level` | gauge | 1 | - | How high? |"]
+    assert table([DONE, LEVEL]).splitlines()[2:] == ["| `done_total{d}` | counter | Done. |", '| `level` | gauge | A "level"\\. |']

@@ -16,9 +16,9 @@ WHO = otlp.resource("test", "1")
 
 def test_points_have_nothing_that_backends_refuse() -> None:
     """No bound or value is infinite, seconds are always a double, and a flag is not called a ratio."""
-    families = [Family(Metric("wait", "histogram", "s", "", "", (), (1, 2)), [((), Histogram())]),
-                Family(Metric("age", "gauge", "s", "", "", ("of",)), [(("a",), 0), (("b",), float("inf")), (("c",), float("nan"))]),
-                Family(Metric("parked", "gauge", "1", "", ""), [((), 1)])]
+    families = [Family(Metric("wait", "histogram", "s", "", (), (1, 2)), [((), Histogram())]),
+                Family(Metric("age", "gauge", "s", "", ("of",)), [(("a",), 0), (("b",), float("inf")), (("c",), float("nan"))]),
+                Family(Metric("parked", "gauge", "1", ""), [((), 1)])]
     wait, age, parked = encode_metrics(otlp.metrics_data(families, WHO, 1, 2)).resource_metrics[0].scope_metrics[0].metrics
     [point] = wait.histogram.data_points
     assert not point.HasField("min") and not point.HasField("max")

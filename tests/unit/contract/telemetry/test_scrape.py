@@ -11,7 +11,7 @@ from spillway.contract.telemetry.scrape import Answer, Fields, PageServer, Scrap
 
 from demo.ports import free_ports
 
-ONE = Metric("one_total", "counter", "1", "One.", "One?")
+ONE = Metric("one_total", "counter", "1", "One.")
 
 
 @pytest.fixture

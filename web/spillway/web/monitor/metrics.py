@@ -15,22 +15,18 @@ HOOKS_MAX = 256  # with series of their own
 OTHER_HOOKS = "(other)"  # no hook can have this name
 HUNG_UP = 499  # as in the logs of nginx
 
-REQUESTS = Metric("spillway_web_requests_total", "counter", "{request}",
-                  "Requests by the status of their response; 499 if the caller hung up.", "Do callers get errors?", ("route", "status"))
-SECONDS = Metric("spillway_web_request_seconds", "histogram", "s", "Requests, from their head to their response.",
-                 "How long do callers wait? `/v1/receive` waits on purpose.", ("route",), (0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 12, 14, 16), 1000)
+REQUESTS = Metric("spillway_web_requests_total", "counter", "{request}", "Requests by response status; 499 if the caller disconnected.",
+                  ("route", "status"))
+SECONDS = Metric("spillway_web_request_seconds", "histogram", "s", "Request latency, including the long poll of /v1/receive.", ("route",),
+                 (0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 12, 14, 16), 1000)
 WEBHOOKS = Metric("spillway_web_webhooks_total", "counter", "{request}",
-                  "POST requests to hooks: accepted, unauthenticated (401), refused (other 4xx) or failed (5xx).",
-                  "Is a hook's secret wrong, or are its webhooks lost?", ("hook", "result"))
+                  "Incoming webhooks: accepted, unauthenticated (401), refused (other 4xx), failed (5xx).", ("hook", "result"))
 REJECTED = Metric("spillway_web_events_rejected_total", "counter", "{event}",
-                  "Events that were left out of an accepted Segment batch, because they can never be stored.",
-                  "Are events lost although their sender got a 200? The log says whose, and why.")
-IN_FLIGHT = Metric("spillway_web_in_flight", "gauge", "{request}", "Requests under way.", "Do requests pile up?")
-CONNECTIONS = Metric("spillway_web_connections", "gauge", "{connection}", "Open connections.", "How many callers are there?")
-REACHABLE = Metric("spillway_web_broker_reachable", "gauge", "1", "1 while a node takes its calls, else 0.", "Does it see the cluster?")
-SPANS = Metric("spillway_web_spans_total", "counter", "{span}",
-               "Spans that were made, dropped beyond the limit for a second, or lost as the collector did not take them.",
-               "Are traces whole?", ("result",))
+                  "Invalid events dropped from accepted Segment batches; the log says why.")
+IN_FLIGHT = Metric("spillway_web_in_flight", "gauge", "{request}", "Requests in flight.")
+CONNECTIONS = Metric("spillway_web_connections", "gauge", "{connection}", "Open connections.")
+REACHABLE = Metric("spillway_web_broker_reachable", "gauge", "1", "1 while a node is reachable.")
+SPANS = Metric("spillway_web_spans_total", "counter", "{span}", "Spans: made, dropped (rate limit) or lost (export failed).", ("result",))
 ALL = [REQUESTS, SECONDS, WEBHOOKS, REJECTED, IN_FLIGHT, CONNECTIONS, REACHABLE, SPANS, *process.ALL]
 _RESULTS = ("accepted", "unauthenticated", "refused", "failed")
 
