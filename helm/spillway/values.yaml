@@ -1,357 +1,357 @@
 # Describes every value. The table in README.md is made from these comments: run scripts/helm_values.py after a change.
 
-# -- Replaces the chart's name in the names of objects.
+# -- Replaces the chart name in object names.
 nameOverride: ""
-# -- Replaces release and chart in the names of objects; at most 45 characters. Never change it: node ids are made from it.
+# -- Prefix of object names and node ids, up to 45 characters. Never change it.
 fullnameOverride: ""
 
 image:
-  # -- Repository of the image. `docker build .` in this repository builds one.
+  # -- Image repository; build it with `docker build .`.
   repository: spillway
-  # -- Tag of the image; empty: the chart's appVersion.
+  # -- Image tag; empty: appVersion.
   tag: ""
-  # -- Digest of the image (sha256:...), which replaces the tag.
+  # -- Image digest (sha256:...); overrides the tag.
   digest: ""
-  # -- When to pull the image.
+  # -- Image pull policy.
   pullPolicy: IfNotPresent
-# -- Secrets to pull images with: a list of {name}.
+# -- Pull secrets: a list of {name}.
 imagePullSecrets: []
 
-# -- Number of nodes, 1 to 128. Raise it whenever you like. Before you lower it, drain and remove nodes (see removedNodes).
+# -- Number of nodes, 1 to 128. Before lowering it, see removedNodes.
 replicas: 3
-# -- Number of nodes that found the cluster, from ordinal 0 on; all others join it. 3, or 1 to try it out. Never change it afterwards, except to 0, which makes every node join.
+# -- Nodes that form the new cluster; the others join. Later, change it only to 0 (all join).
 founders: 3
-# -- Names of the pods whose nodes have left the cluster (`spillway cluster remove`). A lower `replicas` may end only these.
+# -- Pods already removed with `spillway cluster remove`. Scaling down may stop only these.
 removedNodes: []
-# -- Name of the cluster. Never change it.
+# -- Cluster name. Never change it.
 clusterName: spillway
-# -- Broker processes in each node, 1 to 64. auto: one for each whole core of resources.limits.cpu, or else of resources.requests.cpu, as far as the memory limit has 512Mi for each.
+# -- Processes per node, 1 to 64. auto: one per whole core of the CPU limit (else request), at most one per 512Mi of the memory limit.
 processes: auto
-# -- Number of shards: choose 16 for each process of a node. Never change it.
+# -- Shard count: 16 per process of a node. Never change it.
 shards: 16
-# -- Number of replicas of each shard. Never change it.
+# -- Replication factor. Never change it.
 shardReplicas: 3
-# -- Other settings of every node: names as in docs/reference/settings.md, such as {payload_bytes_max: 1048576}.
+# -- Other node settings (docs/reference/settings.md), such as {payload_bytes_max: 1048576}.
 config: {}
 
-# -- Domain of the Kubernetes cluster.
+# -- Kubernetes cluster domain.
 clusterDomain: cluster.local
-# -- Address to listen on: "0.0.0.0", or "[::]" for IPv6 and, where the system allows it, IPv4 too.
+# -- Listen address; "[::]" for IPv6 or dual stack.
 listenHost: "0.0.0.0"
 ports:
-  # -- Port for clients.
+  # -- Client port.
   client: 7070
-  # -- Port for other nodes.
+  # -- Peer port.
   peer: 7071
-  # -- Port for kubelet's probes of nodes (gRPC) and dispatchers (HTTP). It is plaintext and serves nothing else.
+  # -- Plaintext health probe port of nodes and dispatchers.
   probe: 7072
-  # -- Port for Prometheus.
+  # -- Prometheus port.
   metrics: 7073
 
 service:
-  # -- Type of the service for clients.
+  # -- Type of the client Service.
   type: ClusterIP
-  # -- Annotations of the service.
+  # -- Service annotations.
   annotations: {}
-  # -- Port of the service.
+  # -- Service port.
   port: 7070
-  # -- Protocol that the service names for its port (appProtocol). Set it if your ingress controller expects another word. Empty: kubernetes.io/h2c, or with tls.clients https (tls for a load balancer).
+  # -- Overrides appProtocol, for ingress controllers and meshes. Empty: kubernetes.io/h2c; with tls.clients https (tls for a LoadBalancer).
   appProtocol: ""
 
 persistence:
-  # -- Size of each node's volume. The StatefulSet's template cannot change; docs/operate/helm.md says how to grow volumes.
+  # -- Volume size per node. To resize, see docs/operate/helm.md.
   size: 20Gi
-  # -- Storage class of the volumes; empty: the cluster's default.
+  # -- Storage class; empty: the default.
   storageClass: ""
-  # -- Access modes of the volumes.
+  # -- Volume access modes.
   accessModes: [ReadWriteOnce]
-  # -- Annotations of the volume claims. They cannot change later, as the size.
+  # -- PVC annotations; immutable.
   annotations: {}
-  # -- What becomes of the volume claims when the StatefulSet is deleted: Retain or Delete.
+  # -- PVC retention when the StatefulSet is deleted: Retain or Delete.
   whenDeleted: Retain
-  # -- What becomes of the volume claims of nodes that a lower `replicas` ends: Retain or Delete. With Retain, delete them yourself before you scale up again.
+  # -- PVC retention on scale-down: Retain or Delete. Delete retained PVCs before scaling up again.
   whenScaled: Retain
 
 log:
-  # -- Lowest level to log: debug, info, warning or error.
+  # -- debug, info, warning or error.
   level: info
-  # -- Format of log lines: text or json; empty: the broker's default.
+  # -- text or json; empty: the broker's default.
   format: ""
 
-# -- Allow a cluster without TLS, or one that does not know who its clients are. Otherwise the chart requires tls.clients, tls.peers, and either tokens (auth) or client certificates.
+# -- Lifts the requirement for tls.clients, tls.peers and client authentication (tokens or certificates).
 allowInsecure: false
 auth:
-  # -- How clients prove who they are: none, or tokens.
+  # -- Client authentication: none or tokens.
   mode: none
-  # -- Secret with the first admin token (key `token`). Empty: the chart creates one and keeps it over upgrades. With GitOps, create your own.
+  # -- Secret with the first admin token (key `token`). Empty: generated once. With GitOps, create your own.
   adminTokenSecret: ""
   jwt:
-    # -- Secret with the public keys that verify JWTs (key `jwks.json`); empty: JWTs are not accepted.
+    # -- Secret with JWT public keys (key `jwks.json`); empty: no JWTs.
     jwksSecret: ""
-    # -- Issuer that JWTs must name (`iss`).
+    # -- Required `iss` claim.
     issuer: ""
-    # -- Audience that JWTs must name (`aud`).
+    # -- Required `aud` claim.
     audience: ""
 tls:
   certManager:
-    # -- Issuer of cert-manager, for certificates that have no secret below: {name, kind, group}.
+    # -- cert-manager issuer for certificates without a secret: {name, kind, group}.
     issuerRef: {}
-    # -- How long these certificates are valid.
+    # -- Certificate lifetime.
     duration: 2160h
-    # -- How long before they expire they are renewed.
+    # -- How long before expiry to renew.
     renewBefore: 720h
   clients:
-    # -- Use TLS on the port for clients.
+    # -- Use TLS for clients.
     enabled: false
-    # -- Secret with tls.crt, tls.key and ca.crt, valid for the names of the service and of all pods; empty: cert-manager creates it.
+    # -- Secret (tls.crt, tls.key, ca.crt) valid for the Service and all pods; empty: cert-manager.
     secretName: ""
-    # -- More names for cert-manager's certificate, such as that of a load balancer.
+    # -- Extra DNS names for cert-manager's certificate.
     extraDnsNames: []
-    # -- Accept only clients with a certificate that the CA in ca.crt has signed.
+    # -- Require client certificates (mTLS) signed by ca.crt.
     requireClientCertificate: false
-    # -- Secret with tls.crt and tls.key for dispatchers, web pods and `helm test`, if clients need a certificate; empty: cert-manager creates it.
+    # -- Secret (tls.crt, tls.key) with the client certificate of dispatchers, web pods and `helm test`; empty: cert-manager.
     clientSecretName: ""
   peers:
-    # -- Use mutual TLS between nodes.
+    # -- Use mTLS between nodes.
     enabled: false
-    # -- Secret with tls.crt, tls.key and ca.crt, valid for the names of all pods (node ids); empty: cert-manager creates it.
+    # -- Secret (tls.crt, tls.key, ca.crt) valid for all node ids; empty: cert-manager.
     secretName: ""
 
 probes:
   startup:
-    # -- Seconds between startup probes.
+    # -- Probe interval.
     periodSeconds: 5
-    # -- Failed probes after which a start is given up. 360 times 5 s leave half an hour to replay a long log.
+    # -- Failures before a restart. The default allows 30 minutes of log replay.
     failureThreshold: 360
-    # -- Seconds to wait for an answer.
+    # -- Probe timeout.
     timeoutSeconds: 5
   readiness:
-    # -- Seconds between readiness probes.
+    # -- Probe interval.
     periodSeconds: 5
-    # -- Failed probes after which the service leaves out the node.
+    # -- Failures before removal from the Service.
     failureThreshold: 2
-    # -- Seconds to wait for an answer.
+    # -- Probe timeout.
     timeoutSeconds: 5
   liveness:
-    # -- Seconds between liveness probes.
+    # -- Probe interval.
     periodSeconds: 10
-    # -- Failed probes after which the node is restarted. A node reports that it is stuck only after a minute.
+    # -- Failures before a restart. Probes fail after a minute without progress.
     failureThreshold: 6
-    # -- Seconds to wait for an answer.
+    # -- Probe timeout.
     timeoutSeconds: 10
 
 preStop:
-  # -- Longest time in seconds that a stop waits until no group would lose its majority.
+  # -- Longest wait until the node can stop without breaking quorum.
   waitSeconds: 60
-  # -- Shortest time in seconds that a stop waits, so that load balancers learn of it.
+  # -- Shortest wait, for load balancers to catch up.
   settleSeconds: 5
-# -- Seconds for the whole stop: preStop, then up to 20 to hand over leaderships and end streams.
+# -- Must cover preStop, plus 20 seconds for handover.
 terminationGracePeriodSeconds: 120
 
 topology:
-  # -- Label of the pods that has the zone of a node. Kubernetes 1.35 and newer copies it from the machine. Empty: nodes have no zone.
+  # -- Pod label with the zone, set by Kubernetes 1.35 and later. Empty: no zones.
   zoneLabel: topology.kubernetes.io/zone
-  # -- Use the machine's name as the host of a node, so that replicas of a shard are on different machines.
+  # -- Place a shard's replicas on different machines.
   host: true
-  # -- What to do when nodes cannot be spread evenly over zones: ScheduleAnyway or DoNotSchedule.
+  # -- Zone spread constraint: ScheduleAnyway or DoNotSchedule.
   zoneSpread: ScheduleAnyway
-  # -- What to do when nodes cannot be spread evenly over machines: ScheduleAnyway or DoNotSchedule.
+  # -- Machine spread constraint: ScheduleAnyway or DoNotSchedule.
   hostSpread: ScheduleAnyway
 
-# -- Requests and limits of a node. Set the memory limit at least half again as high as the request.
+# -- Broker pod resources. Keep the memory limit at least 1.5 times the request.
 resources:
   requests:
     cpu: 500m
     memory: 1Gi
   limits:
     memory: 2Gi
-# -- Labels that a machine must have to run nodes.
+# -- Node selector of broker pods.
 nodeSelector: {}
-# -- Taints that nodes tolerate.
+# -- Tolerations of broker pods.
 tolerations: []
-# -- Affinity of nodes, besides what `topology` does.
+# -- Affinity, in addition to `topology`.
 affinity: {}
-# -- Priority class of nodes.
+# -- Priority class of broker pods.
 priorityClassName: ""
-# -- More annotations for the nodes' pods.
+# -- Extra annotations of broker pods.
 podAnnotations: {}
-# -- More labels for the nodes' pods.
+# -- Extra labels of broker pods.
 podLabels: {}
 serviceAccount:
-  # -- Create a service account. It has no rights, and no token is mounted.
+  # -- Create a service account, without permissions or a mounted token.
   create: true
-  # -- Name of the service account; empty: that of the release.
+  # -- Its name; empty: the release's.
   name: ""
-  # -- Annotations of the service account.
+  # -- Its annotations.
   annotations: {}
-# -- User and group id that all pods run as. null: the platform chooses, as OpenShift does.
+# -- User and group id of all pods. null: the platform chooses (OpenShift).
 runAsUser: 10001
 
 networkPolicy:
-  # -- Create network policies: only nodes reach the port for nodes, and clientsFrom, metricsFrom and webFrom say who reaches the others.
+  # -- Create NetworkPolicies. Only nodes may reach the peer port.
   enabled: true
-  # -- Who may reach the port for clients, as in a NetworkPolicy's `from`; empty: everyone in the Kubernetes cluster.
+  # -- `from` rules for the client port; empty: the whole Kubernetes cluster.
   clientsFrom: []
-  # -- Who may reach the port for metrics, as in a NetworkPolicy's `from`; empty: everyone in the Kubernetes cluster.
+  # -- `from` rules for the metrics port; empty: the whole Kubernetes cluster.
   metricsFrom: []
-  # -- Who may reach the web pods, as in a NetworkPolicy's `from`; empty: the same as clientsFrom. It must cover your ingress controller.
+  # -- `from` rules for web pods; empty: clientsFrom. Include your ingress controller.
   webFrom: []
-  # -- Also restrict what nodes and web pods reach: nodes, DNS, and extraEgress.
+  # -- Limit egress of nodes and web pods to nodes, DNS and extraEgress.
   egress: false
-  # -- More rules, as in a NetworkPolicy's `egress`, for example for tracing.otlpEndpoint.
+  # -- Extra `egress` rules, such as for tracing.otlpEndpoint.
   extraEgress: []
 
 metrics:
-  # -- Serve /metrics to Prometheus.
+  # -- Serve Prometheus metrics.
   enabled: false
   serviceMonitor:
-    # -- Create a ServiceMonitor for the nodes and PodMonitors for dispatchers and web pods, which Prometheus' operator reads.
+    # -- Create a ServiceMonitor and PodMonitors for the Prometheus Operator.
     enabled: false
-    # -- How often to scrape.
+    # -- Scrape interval.
     interval: 30s
-    # -- Token to scrape nodes with, if `config.metrics_auth` is tokens: {credentials: {name: SECRET, key: token}}.
+    # -- Scrape token for `config.metrics_auth`: {credentials: {name: SECRET, key: token}}.
     authorization: {}
-    # -- Labels by which your Prometheus selects the monitors.
+    # -- Labels that your Prometheus selects.
     labels: {}
   prometheusRule:
-    # -- Create a PrometheusRule from rules/*.yaml, for this release.
+    # -- Create a PrometheusRule with the alerts.
     enabled: false
-    # -- URL of your copy of docs/operate/runbook.md, for the links of alerts: https://git.example.com/spillway/blob/main/docs/operate/runbook.md. Empty: alerts name only the entry.
+    # -- URL of your copy of docs/operate/runbook.md, which alerts link to.
     runbookUrl: ""
-    # -- Labels by which your Prometheus selects the rules.
+    # -- Labels that your Prometheus selects.
     labels: {}
   dashboards:
-    # -- Create a ConfigMap from dashboards/*.json, for Grafana's sidecar.
+    # -- Create a dashboard ConfigMap for Grafana's sidecar.
     enabled: false
-    # -- Labels by which your Grafana selects the dashboards.
+    # -- Labels that your Grafana selects.
     labels:
       grafana_dashboard: "1"
 tracing:
-  # -- Where to send traces and metrics by OTLP over HTTP: http://collector:4318. Empty: nowhere.
+  # -- OTLP/HTTP collector for traces and metrics, such as http://collector:4318.
   otlpEndpoint: ""
-  # -- Part of the messages and HTTP requests without a trace for which nodes and web pods start one, 0 to 1; empty: none.
+  # -- Fraction of untraced messages and HTTP requests to trace, 0 to 1.
   sampleRatio: ""
 
 dispatcher:
-  # -- Run `spillway dispatch`, which POSTs messages to destinations that have a URL.
+  # -- Run `spillway dispatch` for HTTP delivery.
   enabled: false
   # -- Number of dispatchers, without autoscaling.
   replicas: 2
-  # -- Secret with the dispatchers' token (key `token`), required if auth.mode is tokens. The token must allow them to lease and administer their destinations.
+  # -- Secret (key `token`) with a lease and admin token. Required if auth.mode is tokens.
   tokenSecret: ""
-  # -- Destinations to deliver, where '*' stands for any run of characters; empty: all.
+  # -- Destination patterns to deliver ('*' is a wildcard); empty: all.
   destinations: []
-  # -- Seconds that a dispatcher which stops leaves for its open requests.
+  # -- Time for open requests at shutdown.
   graceSeconds: 30
-  # -- How many dispatchers may be stopped at a time when machines are drained, as a number or a percentage. Empty: any number, and no disruption budget is created, so that you can create your own.
+  # -- PodDisruptionBudget, as a number or percentage; empty: none.
   maxUnavailable: 25%
   autoscaling:
-    # -- Scale the dispatchers by processor use.
+    # -- Autoscale by CPU use.
     enabled: false
-    # -- Smallest number of dispatchers.
+    # -- Minimum number of dispatchers.
     minReplicas: 2
-    # -- Largest number of dispatchers.
+    # -- Maximum number of dispatchers.
     maxReplicas: 10
-    # -- Processor use to aim at, in percent of the request.
+    # -- Target CPU use, relative to the request.
     targetCPUUtilizationPercentage: 70
-  # -- Requests and limits of a dispatcher.
+  # -- Dispatcher resources.
   resources:
     requests:
       cpu: 250m
       memory: 128Mi
     limits:
       memory: 512Mi
-  # -- Labels that a machine must have to run dispatchers.
+  # -- Node selector.
   nodeSelector: {}
-  # -- Taints that dispatchers tolerate.
+  # -- Tolerations.
   tolerations: []
-  # -- More annotations for the dispatchers' pods.
+  # -- Extra pod annotations.
   podAnnotations: {}
-  # -- More arguments for `spillway dispatch`.
+  # -- Extra arguments for `spillway dispatch`.
   extraArgs: []
-  # -- More environment variables for dispatchers: a list as in a container. Set SSL_CERT_FILE if receivers have certificates of a private authority.
+  # -- Extra environment variables, such as SSL_CERT_FILE for a private CA.
   extraEnv: []
-  # -- More volumes for the dispatchers' pods.
+  # -- Extra volumes.
   extraVolumes: []
-  # -- More volume mounts for dispatchers.
+  # -- Extra volume mounts.
   extraVolumeMounts: []
-  # -- Fields to merge over the spec of the dispatchers' pods, after everything else. Lists are replaced as a whole.
+  # -- Merged last into the pod spec. Lists are replaced.
   podSpec: {}
 
 web:
-  # -- Run `spillway web`, which serves the console, calls over HTTP, and incoming webhooks.
+  # -- Run `spillway web`: console, HTTP API and incoming webhooks.
   enabled: false
   # -- Number of web pods. Each uses at most one core.
   replicas: 2
-  # -- Secret with tls.crt and tls.key, with which the pods serve https; empty: they serve plain HTTP. Restart them after it is renewed.
+  # -- Secret (tls.crt, tls.key) for HTTPS; empty: plain HTTP. Restart after renewal.
   tlsSecret: ""
-  # -- Declare that callers come only through something that encrypts, such as a gateway, a mesh or `kubectl port-forward`. The chart then asks for no certificate. Needs tokens.
+  # -- Your gateway, mesh or port-forward terminates TLS. Requires tokens.
   behindProxy: false
-  # -- Sites whose pages may send events from a browser (CORS), such as https://shop.example, https://*.shop.example or "*".
+  # -- CORS origins, such as https://shop.example, https://*.shop.example or "*".
   allowOrigins: []
-  # -- Webhooks to take in, as in docs/deliver/incoming.md: a list of {name, destination, tenant, keyField, sender, secrets}. `secrets` is a list of {name, key} of Kubernetes secrets.
+  # -- Incoming webhooks (docs/deliver/incoming.md): a list of {name, destination, tenant, keyField, sender, secrets}. `secrets` lists Kubernetes secrets as {name, key}.
   hooks: []
-  # -- Secret with the token (key `token`) that stores the events of hooks with secrets, required for those if auth.mode is tokens. Let it only produce to their destinations.
+  # -- Secret (key `token`) with a produce-only token. Signed hooks need it if auth.mode is tokens.
   tokenSecret: ""
   service:
-    # -- Type of the service for callers. Any other than ClusterIP needs tokens.
+    # -- Service type. Anything but ClusterIP requires tokens.
     type: ClusterIP
-    # -- Annotations of the service.
+    # -- Service annotations.
     annotations: {}
-    # -- Port of the service.
+    # -- Service port.
     port: 8070
   ingress:
-    # -- Create an Ingress. Needs tokens.
+    # -- Create an Ingress. Requires tokens.
     enabled: false
-    # -- Class of the Ingress; empty: the cluster's default.
+    # -- Ingress class; empty: the default.
     className: ""
-    # -- DNS name that callers use.
+    # -- Public host name.
     host: ""
-    # -- Secret with the certificate for that name.
+    # -- Secret with that host's certificate.
     tlsSecret: ""
-    # -- Beginnings of the paths to let in. With [/hooks], the console and the other calls stay inside the cluster.
+    # -- Path prefixes to expose. [/hooks] keeps the console and API internal.
     paths: [/]
-    # -- Annotations of the Ingress, such as cert-manager's issuer and the controller's limit for bodies.
+    # -- Ingress annotations, such as the body size limit.
     annotations: {}
-  # -- Seconds that a pod goes on serving after it has left the service, until load balancers have learnt of that.
+  # -- How long a stopping pod keeps serving, for load balancers to catch up.
   graceSeconds: 15
-  # -- How many web pods may be stopped at a time when machines are drained, as a number or a percentage. Empty: no disruption budget is created.
+  # -- PodDisruptionBudget, as a number or percentage; empty: none.
   maxUnavailable: 25%
-  # -- Requests and limits of a web pod. The bodies of open requests take up to 256Mi, and their copies more.
+  # -- Web pod resources. Request bodies take up to 256Mi, plus copies.
   resources:
     requests:
       cpu: 250m
       memory: 128Mi
     limits:
       memory: 1Gi
-  # -- Labels that a machine must have to run web pods.
+  # -- Node selector.
   nodeSelector: {}
-  # -- Taints that web pods tolerate.
+  # -- Tolerations.
   tolerations: []
-  # -- More annotations for the web pods.
+  # -- Extra pod annotations.
   podAnnotations: {}
-  # -- More arguments for `spillway web`.
+  # -- Extra arguments for `spillway web`.
   extraArgs: []
-  # -- More environment variables for web pods: a list as in a container.
+  # -- Extra environment variables.
   extraEnv: []
-  # -- Fields to merge over the spec of the web pods, after everything else. Lists are replaced as a whole.
+  # -- Merged last into the pod spec. Lists are replaced.
   podSpec: {}
 
 test:
-  # -- Destination that `helm test` creates, produces to and consumes from.
+  # -- Destination that `helm test` creates and uses.
   destination: helm-test
 
-# -- More arguments for `spillway serve`, after those of the chart.
+# -- Extra arguments for `spillway serve`.
 extraArgs: []
-# -- More environment variables for nodes: a list as in a container.
+# -- Extra environment variables of broker pods.
 extraEnv: []
-# -- More volumes for the nodes' pods.
+# -- Extra volumes of broker pods.
 extraVolumes: []
-# -- More volume mounts for nodes.
+# -- Extra volume mounts of broker pods.
 extraVolumeMounts: []
-# -- More containers for the nodes' pods.
+# -- Sidecars of broker pods.
 extraContainers: []
-# -- Fields to merge over the spec of the nodes' pods, after everything else. Lists are replaced as a whole.
+# -- Merged last into the broker pod spec. Lists are replaced.
 podSpec: {}
-# -- More objects to create. Strings may be templates.
+# -- Extra Kubernetes objects. Strings may be templates.
 extraObjects: []
