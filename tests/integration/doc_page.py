@@ -154,6 +154,7 @@ class Shell:
         """Starts a command in the background."""
         self._number += 1
         out, pid = self._scratch / f"{self._number}.out", self._scratch / f"{self._number}.pid"
+        out.touch()  # the shell may report the pid before its child has opened the file
         self._tell(f"{command} > {out} 2>&1 < /dev/null &\necho $! > {pid}.new; mv {pid}.new {pid}")
         deadline = time.monotonic() + END_SECONDS
         while not pid.exists():
