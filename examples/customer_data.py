@@ -12,8 +12,8 @@ from aiohttp import BasicAuth, web
 from aiohttp.test_utils import RawTestServer
 from spillway.client import Batch, Client, DeliveryPolicy, Endpoint, OAuth2
 from spillway.client.model import BulkRecord, Destination, HttpTarget, Record, Route, RouteTarget, Tenant
+from spillway.dispatcher.broker import ClientBroker
 from spillway.dispatcher.dispatcher import Dispatcher
-from spillway.dispatcher.engine.broker import ClientBroker
 
 CUSTOMERS, ROUNDS, USERS = [f"customer-{n}" for n in range(50)], 20, 1000
 IMPORTER, EXPIRING = CUSTOMERS[:2]

@@ -12,8 +12,8 @@ import time
 
 from aiohttp import web
 from spillway.client import Client, DeliveryPolicy, Destination, HttpTarget, Record
+from spillway.dispatcher.broker import ClientBroker
 from spillway.dispatcher.dispatcher import Dispatcher
-from spillway.dispatcher.engine.broker import ClientBroker
 
 CUSTOMERS, EACH = 10, 20
 KEY = secrets.token_bytes(32)

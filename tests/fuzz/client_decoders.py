@@ -37,9 +37,8 @@ from spillway.client.producer import producer
 from spillway.client.producer.sequencing import Entry
 from spillway.contract import backup, snapshot
 from spillway.contract.backup import Manifest
-from spillway.dispatcher.http import addresses, excerpt, headers, result, signing
-from spillway.dispatcher.http import retry_after as waiting
-from spillway.dispatcher.http import statuses as outcome
+from spillway.contract.http import addresses
+from spillway.dispatcher.http import excerpt, headers, result, retry_after, signing, statuses
 from spillway.dispatcher.http1 import response, url
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.cluster_service_pb2 import GetClusterStatusResponse, Node, Shard
@@ -388,8 +387,8 @@ def _answer(data: bytes) -> None:
     parts = [part.decode("utf-8", "surrogateescape") for part in split(data[2:])]
     status = max(int.from_bytes(data[:2], "big") % 1000, 100)
     for name in ("Retry-After", "RateLimit", "X-RateLimit-Reset"):
-        made = outcome.decide(result.Answer(status, {name: parts[0]} if parts else {}, text="".join(parts)), NOW / 1000)
-        expect(made.delay is None or 0 < made.delay <= waiting.WAIT_SECONDS_MAX, made)
+        made = statuses.decide(result.Result(status, {name: parts[0]} if parts else {}, text="".join(parts)), NOW / 1000)
+        expect(made.delay is None or 0 < made.delay <= retry_after.WAIT_SECONDS_MAX, made)
         expect(made.reason.isprintable(), made)
 
 
@@ -474,7 +473,7 @@ def decoders() -> list[Decoder]:
     return [
         Decoder("client-leases", _streams(_leased), broken, (LeaseResponse(runs=[run, gap, run]).SerializeToString(),
                                                              LeaseResponse(draining=True).SerializeToString()),
-                (client + "consumer", client + "leases", dispatcher + "headers")),
+                (client + "consumer", client + "leases", dispatcher + "http.headers")),
         Decoder("client-produce-answer", _streams(_produced), broken, (
             ProduceResponse(sequences=[1, 2, 3, 4]).SerializeToString(),
             ProduceResponse(sequences=[1, 0, 3, 0], errors=errors).SerializeToString(),
@@ -499,19 +498,19 @@ def decoders() -> list[Decoder]:
                 (client + "commands.messages", client + "commands.records", client + "commands.reading")),
         Decoder("message-headers", plain(_message_headers), (), (
             join((b"X-A", b"b", b"content-type", b"text/plain", b"Connection", b"x, y", b"Spillway-Key", b"\xc3\xa9")),),
-                (dispatcher + "headers",)),
+                (dispatcher + "http.headers",)),
         Decoder("receiver-answer", plain(_answer), (), (
             b"\1\xad" + join((b"120",)), b"\1\xf7" + join((b"Wed, 21 Oct 2026 07:28:00 GMT",)),
             b"\1\x33" + join((b"Wednesday, 21-Oct-26 07:28:00 GMT",)), b"\0\xc8"),
-                (dispatcher + "outcome", dispatcher + "waiting")),
+                (dispatcher + "http.statuses", dispatcher + "http.retry_after")),
         Decoder("receiver-location", plain(_location), (), (
             b"https://user@example.com/y%2f?a=b+c#z", b"//other/../x", b"http://[::1]:80/", b"../z?\xc3\xa9"),
-                (dispatcher + "endpoint",)),
+                (dispatcher + "http1.url",)),
         Decoder("receiver-response", plain(_response), (), (
             b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok",
             b"HTTP/1.1 400 Bad\r\nTransfer-Encoding: chunked\r\n\r\n5;a=b\r\n<p>no\r\n0\r\nX: y\r\n\r\n",
             b"HTTP/1.0 500\nConnection: keep-alive\n\n<title>Out of order</title>"),
-                (dispatcher + "response", dispatcher + "excerpt")),
+                (dispatcher + "http1.response", dispatcher + "http.excerpt")),
         Decoder("backup-manifest", plain(_manifest), (backup.BackupInvalid,), (backup.encode_manifest(_BACKUP).encode(),),
                 ("spillway.contract.backup",)),
         Decoder("backup-group", _group, (backup.BackupInvalid,), (_GROUP_FILE,),
@@ -520,7 +519,5 @@ def decoders() -> list[Decoder]:
             b"93.184.216.34", b"2606:2800:220:1:248:1893:25c8:1946", b"fe80::1%eth0", b"::ffff:10.0.0.1"),
                 ("spillway.contract.http.addresses",)),
         Decoder("signing-secret", plain(_secret), (ValueError,), (b"whsec_" + b"AAAA" * 8, b"whsec_" + b"b" * 43 + b"="),
-                (dispatcher + "signing",)),
+                (dispatcher + "http.signing",)),
     ]
-
-

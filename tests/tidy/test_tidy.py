@@ -100,6 +100,7 @@ def test_no_contract_is_asleep(tmp_path: Path) -> None:
                        ("broker/spillway/broker/services/rpc/fields.py", "import spillway.broker.runtime.node"),
                        ("broker/spillway/broker/services/rpc/pages.py", "import spillway.broker.services.auth.audit"),
                        ("client/spillway/client/model.py", "import spillway.client.errors"),
+                       ("dispatcher/spillway/dispatcher/engine/courier.py", "import spillway.dispatcher.http.headers"),
                        ("web/spillway/web/errors.py", "import spillway.web.nodes"),
                        ("cli/spillway/cli/plugins.py", "import spillway.cli.main"),
                        ("cluster/spillway/cluster/clock.py", "import pysyncobj")):

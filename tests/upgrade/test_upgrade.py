@@ -16,8 +16,8 @@ from spillway.broker.core.features import LEVEL_MAX, LEVELS, MEMBERS, TARGETS
 from spillway.client import Client, ClusterStatus, Destination, HttpTarget, Record, Unavailable
 from spillway.client.admin.convert import destination_to_pb
 from spillway.contract.version import VERSION
+from spillway.dispatcher.broker import ClientBroker
 from spillway.dispatcher.dispatcher import Dispatcher
-from spillway.dispatcher.engine.broker import ClientBroker
 from spillway.v1.admin_service_pb2 import UpdateDestinationRequest
 from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 

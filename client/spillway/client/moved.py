@@ -31,13 +31,14 @@ _MOVES = (
     ("client.commands", "cli.input", "reading>files records sending>resume spreadsheet>csv_rows tenant_file"),
     ("client.commands", "cli.options", "arguments options>shared policy_options>policy_fields"),
     ("client.commands", "cli.output", "json_values listing>long_lists live>terminal phrases>formatting printing progress tables"),
-    ("client.dispatcher", "dispatcher", "program source"),
-    ("client.dispatcher", "dispatcher.engine", "attempts batch batching>batch_courier counts courier destinations pace patterns slots "
-                                               "stand_in>fallback_consumers totals turns>loop_load"),
-    ("client.dispatcher", "dispatcher.http", "addresses answer>result batch_answer>batch_response callers echo>excerpt excerpt headers "
-                                             "oauth outcome>statuses secrets sender signing waiting>retry_after"),
-    ("client.dispatcher", "dispatcher.http1", "connecting>dial connection connections>pool endpoint>url proxy resolver response "
-                                              "ticks>timeouts"),
+    ("client.dispatcher", "dispatcher", "program source>ports"),
+    ("client.dispatcher", "dispatcher.engine", "attempts batch batching>batch_courier counts courier destinations pace "
+                                               "patterns>fallback_consumers refusals>blame slots stand_in>fallback_consumers totals>counts "
+                                               "turns>pace"),
+    ("client.dispatcher", "dispatcher.http", "answer>result batch_answer>batch_response callers>tenant_senders echo>excerpt excerpt "
+                                             "headers oauth outcome>statuses secrets sender signing waiting>retry_after"),
+    ("client.dispatcher", "dispatcher.http1", "addresses>dial connecting>dial connection connections>pool endpoint>url proxy resolver "
+                                              "response ticks>timeouts"),
     ("client.dispatcher", "dispatcher.monitor", "metrics probes reports>status_log status>probes"),
     ("client.web", "web", "application files nodes program refusals>errors"),
     ("client.web", "web.api", "administration>admin joining>coalescing json_form messages receiving>receive_sharing recent>response_cache "

@@ -3,8 +3,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -12,18 +13,17 @@ from spillway.dispatcher.engine.attempts import REPORT_SECONDS
 from spillway.dispatcher.engine.counts import Counts
 from spillway.dispatcher.engine.courier import LEASE_SECONDS, Courier
 from spillway.dispatcher.engine.destinations import ActiveDestination, Destinations
-from spillway.dispatcher.engine.fallback_consumers import StandIn
-from spillway.dispatcher.engine.pace import STEP_SECONDS, Pace
-from spillway.dispatcher.engine.patterns import matcher
-from spillway.dispatcher.engine.slots import Slots, room
-from spillway.dispatcher.http.callers import Shared
-from spillway.dispatcher.http.network import open_network
-from spillway.dispatcher.http.oauth import Tokens
+from spillway.dispatcher.engine.fallback_consumers import FallbackConsumers
+from spillway.dispatcher.engine.pace import STEP_SECONDS, Pace, Turns
+from spillway.dispatcher.engine.slots import Slots
+from spillway.dispatcher.fair_share import room
+from spillway.dispatcher.http.delivery import HttpChannel
+from spillway.dispatcher.http.network import Network, open_network
+from spillway.dispatcher.http.tenant_senders import Shared
 from spillway.dispatcher.http1.dial import AddressCheck
 from spillway.dispatcher.http1.proxy import Proxy
 from spillway.dispatcher.monitor.status_log import SUMMARY_SECONDS, Reporter
-from spillway.dispatcher.outside import Outside
-from spillway.dispatcher.source import Broker, Leases, Run
+from spillway.dispatcher.ports import Broker, Clocks, Leases, Run
 
 if TYPE_CHECKING:
     from spillway.client.spans import Tracing
@@ -38,6 +38,15 @@ GRACE_SECONDS = 15.0  # Kubernetes gives 30 s before SIGKILL, and the last settl
 SETTLE_SECONDS_MAX = 5.0  # for runs to settle after their requests were given up
 LAST_REPORT_SECONDS = 1.0  # for the last attempts to be reported
 SUBSCRIBE_SECONDS = 1.0  # before another try, after the broker refused
+
+
+@dataclass(frozen=True, slots=True)
+class Outside:
+    """Holds everything that differs between a real dispatcher and a simulated one, but the broker."""
+
+    network: Network
+    clocks: Clocks = field(default_factory=Clocks)
+    turns: Callable[[], Turns] = Turns
 
 
 class Dispatcher:
@@ -69,10 +78,11 @@ class Dispatcher:
 
         outside = self._outside = outside or Outside(open_network(address_check, proxy))
         requests_max = min(requests_max, outside.network.requests_max)
-        tokens = Tokens(outside.monotonic, outside.wall)
-        self.destinations = Destinations(broker, Shared(outside, secrets_dir, tokens), self._limit, tracing)
-        self._stand_in = StandIn(broker, matcher(patterns), self.destinations, self.deliver)
-        self._reporter = Reporter(self.destinations, outside, summary_seconds)
+        shared = Shared(outside.network, outside.clocks, secrets_dir)
+        self.destinations = Destinations(broker, lambda target: HttpChannel(target, shared, tracing), outside.clocks, self._limit, tracing)
+        self._fallback = FallbackConsumers(broker, patterns, self.destinations, self.deliver)
+        self._reporter = Reporter(self.destinations, outside.clocks, summary_seconds)
+        self._monotonic = outside.clocks.monotonic
 
         self._slots = Slots(requests_max)
         self._pace = Pace(requests_max)
@@ -131,7 +141,7 @@ class Dispatcher:
         finally:
             reporting.cancel()
             self._leases = None
-            await self._stand_in.stop()
+            await self._fallback.stop()
             self.destinations.close()
             self._outside.network.close()
             self._reporter.summary()
@@ -149,7 +159,7 @@ class Dispatcher:
                 log.error("the broker refuses leases: %s; trying again", leases.failed)
                 await self._pause(SUBSCRIBE_SECONDS)
                 return
-            self._use_stand_in(leases.wants_stand_in)
+            self._use_fallback(leases.wants_stand_in)
             self._reporter.report(self.reachable)
             self.destinations.forget_idle(self._slots.forget)
             for destination in self.destinations.active.values():
@@ -171,7 +181,7 @@ class Dispatcher:
         for _, courier in self.destinations.couriers():
             courier.stopping = True
         if self.stopping:
-            self._stand_in.stop_soon()  # or it would lease and give back all the while, and wait for its settlements after the others'
+            self._fallback.stop_soon()  # or it would lease and give back all the while, and wait for its settlements after the others'
         try:
             if self._runs:
                 await asyncio.wait(list(self._runs.values()), timeout=grace_seconds)
@@ -217,7 +227,7 @@ class Dispatcher:
         """Delivers a run in the background, and returns that task; None if it gives the run back. `node` is the one that was asked for
         the run; leave it out for a run that has no slot. `followers` are the other runs of its bundle."""
         destination = self.destinations.get(run.destination)
-        destination.busy_at = self._outside.monotonic()
+        destination.busy_at = self._monotonic()
         courier, runs = destination.courier, (run, *followers)
         if courier is None or courier.stopping or self.stopping:
             for one in runs:
@@ -275,7 +285,7 @@ class Dispatcher:
 
     def _plan(self) -> None:
         """Asks nodes for leases, as many as there are slots for."""
-        seconds, now = self._turns.end(), self._outside.monotonic()
+        seconds, now = self._turns.end(), self._monotonic()
         if seconds is not None:
             self._pace.turn(seconds, self._slots.full(self._pace.slots(now)), now, self._turns.busy())
         if self._leases is None or self.stopping:
@@ -299,7 +309,7 @@ class Dispatcher:
     def _limit(self, destination: ActiveDestination) -> None:
         """Tells `Slots` how many a destination may take now, by its requests and by the memory for their payloads."""
         slots = 0
-        if destination.courier is not None and destination.delivered and not self._stand_in.running:
+        if destination.courier is not None and destination.delivered and not self._fallback.running:
             free = room(destination.payload_bytes, PAYLOAD_BYTES_MAX - self._payload_bytes, PAYLOAD_BYTES_MAX)
             slots = min(destination.courier.slots, max(1, destination.leases + free // destination.lease_bytes))
         if slots != destination.slots:
@@ -307,13 +317,13 @@ class Dispatcher:
             self._slots.limit(destination.name, slots)
             self._plan_soon()
 
-    def _use_stand_in(self, wanted: bool) -> None:
-        """Starts or stops the stand-in. While it runs, all leases come through it, and none is asked for."""
-        if wanted != self._stand_in.running:
+    def _use_fallback(self, wanted: bool) -> None:
+        """Starts or stops the fallback consumers. While they run, all leases come through them, and none is asked for."""
+        if wanted != self._fallback.running:
             if wanted:
-                self._stand_in.start()
+                self._fallback.start()
             else:
                 log.info("all nodes lease on demand")
-                self._stand_in.stop_soon()
+                self._fallback.stop_soon()
             for destination in self.destinations.active.values():
                 self._limit(destination)

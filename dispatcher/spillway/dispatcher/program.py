@@ -21,8 +21,8 @@ from spillway.contract.telemetry import logs
 from spillway.contract.telemetry.endpoint import is_http
 from spillway.contract.telemetry.metrics import Family
 from spillway.contract.telemetry.scrape import PATH, ScrapeServer
+from spillway.dispatcher.broker import ClientBroker
 from spillway.dispatcher.dispatcher import GRACE_SECONDS, Dispatcher
-from spillway.dispatcher.engine.broker import ClientBroker
 from spillway.dispatcher.http1.proxy import Proxy
 from spillway.dispatcher.monitor.metrics import collect
 from spillway.dispatcher.monitor.probes import HOST, LIVE, READY, ProbeServer, status_server

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 from spillway.client import Client, DeliveryPolicy, Destination, HttpTarget, Record
+from spillway.dispatcher.broker import ClientBroker
 from spillway.dispatcher.dispatcher import Dispatcher
-from spillway.dispatcher.engine.broker import ClientBroker
 from standardwebhooks import Webhook
 
 from demo import signals

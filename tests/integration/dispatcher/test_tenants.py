@@ -10,8 +10,8 @@ import pytest
 from aiohttp import web
 from spillway.cli import main
 from spillway.client import Batch, Client, DeliveryPolicy, Destination, Endpoint, HttpTarget, Record, ResourceExhausted, Retention, Tenant
+from spillway.dispatcher.broker import ClientBroker
 from spillway.dispatcher.dispatcher import Dispatcher
-from spillway.dispatcher.engine.broker import ClientBroker
 
 from demo.ports import free_ports
 from tests.integration.cluster_process import ClusterProcesses

@@ -17,7 +17,8 @@ from spillway.dispatcher.engine.batch import Batches
 from spillway.dispatcher.engine.blame import Blame
 from spillway.dispatcher.engine.courier import Courier
 from spillway.dispatcher.engine.pace import Pace
-from spillway.dispatcher.http.statuses import DELIVERED, Action, Outcome
+from spillway.dispatcher.fair_share import FREE_EACH
+from spillway.dispatcher.ports import DELIVERED, Action, Outcome
 
 from tests.simulation.dispatcher.scenes import Event, Scene, Site, Spell, Tenant
 
@@ -68,7 +69,7 @@ def _fixed_window() -> Iterator[None]:
 
 def _a_ninth() -> Any:
     """The rule for the last slots holds for all of them."""
-    return patch.object(slots, "room", lambda held, free, total: held * slots.FREE_EACH <= free)
+    return patch.object(slots, "room", lambda held, free, total: held * FREE_EACH <= free)
 
 
 def _all_fail_together() -> Any:

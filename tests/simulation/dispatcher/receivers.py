@@ -9,8 +9,8 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from spillway.dispatcher.http.result import Answer, Failure
-from spillway.dispatcher.source import Target
+from spillway.dispatcher.http.result import Failure, Result
+from spillway.dispatcher.ports import Target
 
 from tests.simulation.dispatcher.scenes import HANG, REFUSE, TIMEOUT_SECONDS, Event, Scene, Tenant
 
@@ -55,7 +55,7 @@ class Receivers:
     def close(self) -> None:
         """See Network and Senders."""
 
-    async def post(self, payload: bytes, headers: Mapping[str, str]) -> Answer:
+    async def post(self, payload: bytes, headers: Mapping[str, str]) -> Result:
         """See Sends. The receiver decides when the request arrives, whatever becomes of the dispatcher."""
         body, now = json.loads(payload), self._now()
         names = body if isinstance(body, list) else [body]
@@ -82,8 +82,8 @@ class Receivers:
         self._seen(request)
         await asyncio.sleep(seconds)
         if status < 0:
-            return Answer(0, failure=Failure.CONNECT if status == REFUSE else Failure.TIMEOUT)
-        return Answer(status, said, body=results)
+            return Result(0, failure=Failure.CONNECT if status == REFUSE else Failure.TIMEOUT)
+        return Result(status, said, body=results)
 
     def _admit(self, tenant: Tenant, first: Event, now: float) -> tuple[int, float, dict[str, str]]:
         """Applies quota and capacity. Returns the status, how long the response takes, and its headers."""

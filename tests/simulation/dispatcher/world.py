@@ -16,10 +16,10 @@ from functools import partial
 from spillway.broker.core.entry import Entry
 from spillway.client import Batch, Destination, Endpoint, HttpTarget, Receipt, Tenant, Unavailable
 from spillway.client.admin.convert import destination_from_pb
-from spillway.dispatcher.dispatcher import Dispatcher
-from spillway.dispatcher.engine.broker import ClientBroker
-from spillway.dispatcher.engine.loop_load import Turns
-from spillway.dispatcher.outside import Outside
+from spillway.dispatcher.broker import ClientBroker
+from spillway.dispatcher.dispatcher import Dispatcher, Outside
+from spillway.dispatcher.engine.pace import Turns
+from spillway.dispatcher.ports import Clocks
 from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1.message_pb2 import Message
 
@@ -306,7 +306,7 @@ class _Dispatching(ConsumingApplication):
     async def run(self) -> None:
         """Delivers for ever."""
         world, loop = self.world, self.world.loop
-        outside = Outside(world.receivers, loop.time, lambda: START_MS / 1000 + loop.now + self.skew_seconds, _Turns)
+        outside = Outside(world.receivers, Clocks(loop.time, lambda: START_MS / 1000 + loop.now + self.skew_seconds), _Turns)
         while True:
             async with self.client() as client:
                 world.counts["dispatchers started"] += 1

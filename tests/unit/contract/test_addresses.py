@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from spillway.contract.http.addresses import special, special_host
-from spillway.dispatcher.http.addresses import AddressForbidden, check_public
+from spillway.dispatcher.http1.dial import AddressForbidden, check_public
 
 SPECIAL_V4 = [
     ("0.0.0.0", "unspecified"), ("0.1.2.3", "this network"), ("10.0.0.0", "private"), ("10.255.255.255", "private"),

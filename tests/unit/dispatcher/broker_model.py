@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 from spillway.client.consumer.on_demand import Listener
 from spillway.client.errors import SpillwayError, StaleLease, Unavailable
-from spillway.dispatcher.engine.patterns import matcher
-from spillway.dispatcher.source import Target
+from spillway.dispatcher.engine.fallback_consumers import matcher
+from spillway.dispatcher.ports import Target
 
 QueueName = tuple[str, str, str]
 NODE = "n1"

@@ -8,13 +8,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 
-from spillway.dispatcher.http.result import Answer
-from spillway.dispatcher.http.sender import Sender
+from spillway.client import HttpTarget
+from spillway.dispatcher.http.result import Result
+from spillway.dispatcher.http.sender import ResolvedTarget, Sender
 from spillway.dispatcher.http1.connection import Connection
 from spillway.dispatcher.http1.dial import AddressCheck
 from spillway.dispatcher.http1.pool import Connections
 from spillway.dispatcher.http1.resolver import Address, LookUp, Resolver, look_up, numeric
-from spillway.dispatcher.source import Target
 
 MESSAGE = {"Spillway-Message-Id": "1-7", "Content-Type": "application/json", "X-Mine": "1"}
 
@@ -66,12 +66,12 @@ def arrive(connection: Connection, data: bytes) -> None:
     connection.buffer_updated(len(data))
 
 
-def public(url: str, **more: object) -> Target:
+def public(url: str, **more: object) -> ResolvedTarget:
     """Returns a target that only public addresses are allowed for."""
-    return replace(Target("d", url, 5.0, 4), **more)  # type: ignore[arg-type]
+    return ResolvedTarget("d", replace(HttpTarget(url, 5.0, 4), **more))  # type: ignore[arg-type]
 
 
-def local(url: str, **more: object) -> Target:
+def local(url: str, **more: object) -> ResolvedTarget:
     """Returns a target that may be on this machine."""
     return public(url, allow_private_addresses=True, **more)
 
@@ -84,15 +84,15 @@ def connecting(names: LookUp = look_up, limit: int = 100, clock: Callable[[], fl
 
 
 @contextmanager
-def sending(target: Target, names: LookUp = look_up, check: AddressCheck | None = None,
+def sending(target: ResolvedTarget, names: LookUp = look_up, check: AddressCheck | None = None,
             wall: Callable[[], float] = time.time) -> Iterator[Sender]:
     """Makes one sender."""
     with connecting(names) as connections, Sender(target, connections, "spillway/test", check, wall) as sender:
         yield sender
 
 
-async def post(target: Target, names: LookUp = look_up, check: AddressCheck | None = None, payload: bytes = b"payload",
-               headers: dict[str, str] | None = None) -> Answer:
+async def post(target: ResolvedTarget, names: LookUp = look_up, check: AddressCheck | None = None, payload: bytes = b"payload",
+               headers: dict[str, str] | None = None) -> Result:
     """Sends one message, and returns what comes of it."""
     with sending(target, names, check) as sender:
         return await sender.post(payload, MESSAGE if headers is None else headers)

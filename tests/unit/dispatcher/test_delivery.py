@@ -12,20 +12,21 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from datetime import datetime
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pytest
 from aiohttp import ClientSession, hdrs, web
 from aiohttp.test_utils import TestServer
+from spillway.client import HttpTarget
 from spillway.client.errors import PermissionDenied
 from spillway.dispatcher.dispatcher import Dispatcher
 from spillway.dispatcher.engine.counts import Counts
-from spillway.dispatcher.engine.courier import SLICE_SECONDS
-from spillway.dispatcher.engine.patterns import matcher
-from spillway.dispatcher.http.sender import AddressForbidden
+from spillway.dispatcher.engine.courier import SLICE_SECONDS, Gate
+from spillway.dispatcher.engine.fallback_consumers import matcher
+from spillway.dispatcher.http1.dial import AddressForbidden
 from spillway.dispatcher.monitor.probes import status_server
 from spillway.dispatcher.monitor.status_log import state_of
-from spillway.dispatcher.source import Target
+from spillway.dispatcher.ports import Target
 from standardwebhooks import Webhook, WebhookVerificationError
 
 from tests.unit.dispatcher.broker_model import WAIT_SECONDS_MAX, FakeBroker
@@ -121,7 +122,7 @@ async def dispatching(broker: FakeBroker, **options: object) -> AsyncIterator[Di
 
 
 def urls(dispatcher: Dispatcher) -> dict[str, str]:
-    return {name: courier.target.url for name, courier in dispatcher.destinations.couriers()}
+    return {name: courier.target.http.url for name, courier in dispatcher.destinations.couriers()}
 
 
 def states(dispatcher: Dispatcher) -> dict[str, str | None]:
@@ -129,7 +130,11 @@ def states(dispatcher: Dispatcher) -> dict[str, str | None]:
 
 
 def local(name: str, url: str, timeout: float, concurrency_max: int) -> Target:
-    return Target(name, url, timeout, concurrency_max, allow_private_addresses=True)
+    return Target(name, HttpTarget(url, timeout, concurrency_max, allow_private_addresses=True))
+
+
+def changed(before: Target, **fields: Any) -> Target:
+    return replace(before, http=replace(before.http, **fields))
 
 
 def target(receiver: Receiver, name: str, timeout: float = 5.0, concurrency_max: int = 4) -> Target:
@@ -442,7 +447,7 @@ async def test_targets_come_change_and_go(receiver: Receiver) -> None:
     broker.put("other", b"never")
     async with dispatching(broker, patterns=["crm.*"]) as dispatcher:
         await broker.until(lambda: not broker.left("crm.a"))
-        broker.configure(replace(broker.known[0], url=receiver.url("/moved")), target(receiver, "crm.b"))
+        broker.configure(changed(broker.known[0], url=receiver.url("/moved")), target(receiver, "crm.b"))
         broker.put("crm.b", b"0")
         await broker.until(lambda: not broker.left("crm.b"))
         await spin(lambda: urls(dispatcher).get("crm.a") == receiver.url("/moved"))
@@ -540,7 +545,7 @@ async def test_no_lease_is_asked_for_without_a_url(receiver: Receiver) -> None:
         await spin(lambda: not dispatcher.destinations.active["a"].delivered)
         for wanted in (True, False):
             broker.leases.wants_stand_in = wanted
-            await spin(lambda: dispatcher._stand_in.running is broker.leases.wants_stand_in)
+            await spin(lambda: dispatcher._fallback.running is broker.leases.wants_stand_in)
         receiver.unblocked.set()
         await spin(lambda: not dispatcher._runs and not dispatcher._turns.under_way)
         assert not broker.leases.asked["a"]
@@ -643,12 +648,12 @@ async def test_changes_take_effect_live(receiver: Receiver) -> None:
     """A new URL, new headers and new secrets take effect with the next request, without a restart or a new subscription. Requests under way
     go on."""
     receiver.handlers["/a"] = receiver.hang
-    broker = FakeBroker(replace(target(receiver, "a"), signing_secrets=SECRETS[:1]))
+    broker = FakeBroker(changed(target(receiver, "a"), signing_secrets=SECRETS[:1]))
     broker.put("a", *numbers(3), key="begun")
     async with dispatching(broker) as dispatcher:
         await receiver.until(lambda: len(receiver.requests) == 1)
         leases = broker.leases
-        broker.configure(replace(broker.known[0], url=receiver.url("/b"), signing_secrets=SECRETS, headers=(("X-New", "1"),)))
+        broker.configure(changed(broker.known[0], url=receiver.url("/b"), signing_secrets=SECRETS, headers={"X-New": "1"}))
         await spin(lambda: urls(dispatcher).get("a") == receiver.url("/b"))
         broker.put("a", b"later", key="other")
         await receiver.until(lambda: len(receiver.requests) == 2)
@@ -683,7 +688,7 @@ async def test_late_verdict_of_the_old_target(receiver: Receiver, status: int) -
         broker.put("a", b"x", key=key)
     async with dispatching(broker) as dispatcher:
         await receiver.until(lambda: len(receiver.requests) == 1)
-        broker.configure(replace(broker.known[0], url=receiver.url("/b")))
+        broker.configure(changed(broker.known[0], url=receiver.url("/b")))
         await spin(lambda: urls(dispatcher)["a"] == receiver.url("/b"))
         receiver.unblocked.set()
         await broker.until(lambda: not broker.left("a"))
@@ -711,7 +716,7 @@ async def test_timeout_and_concurrency_change(receiver: Receiver) -> None:
 async def test_private_address_parks_until_allowed(receiver: Receiver, caplog: pytest.LogCaptureFixture) -> None:
     """A URL that leads to a private address parks the destination, and the log says why. No message is lost, and no attempt is counted. All
     is delivered once private addresses are allowed."""
-    broker = FakeBroker(replace(target(receiver, "a"), allow_private_addresses=False))
+    broker = FakeBroker(changed(target(receiver, "a"), allow_private_addresses=False))
     broker.put("a", *numbers(3))
     async with dispatching(broker) as dispatcher:
         await broker.until(lambda: bool(broker.settlements))
@@ -731,7 +736,7 @@ async def test_change_to_unusable(receiver: Receiver, caplog: pytest.LogCaptureF
     """An unusable secret stops the delivery of its destination only, and a good one starts it again."""
     broker = FakeBroker(target(receiver, "a"), target(receiver, "good"))
     async with dispatching(broker) as dispatcher:
-        broker.configure(replace(target(receiver, "a"), signing_secrets=("whsec_none",)), target(receiver, "good"))
+        broker.configure(changed(target(receiver, "a"), signing_secrets=("whsec_none",)), target(receiver, "good"))
         broker.put("a", b"0")
         broker.put("good", b"0")
         await broker.until(lambda: not broker.left("good"))
@@ -785,7 +790,7 @@ async def test_circuit(receiver: Receiver, caplog: pytest.LogCaptureFixture) -> 
         async with asyncio.timeout(WAIT_SECONDS_MAX):
             await looked_up.wait()
         assert (shown(dispatcher, "a")["circuit"], shown(dispatcher, "a")["in_flight"]) == ("half-open", 1)
-        await spin(lambda: dispatcher.destinations.active["a"].circuit == "half-open")
+        await spin(lambda: dispatcher.destinations.active["a"].gate is Gate.PROBING)
         go_on.set()
         await broker.until(lambda: not broker.left("a"))
         await spin(lambda: states(dispatcher)["a"] == "delivering")
@@ -816,7 +821,7 @@ async def test_status_of_throttled(receiver: Receiver) -> None:
 async def test_status_over_http(receiver: Receiver) -> None:
     """GET /status answers with JSON, without URLs, secrets and payloads, and only if the Host header names this machine."""
     url = receiver.url("/a").replace("://", "://user:url-secret@")
-    broker = FakeBroker(replace(local("a", url, 5.0, 1), headers=(("X", "header-secret"),), signing_secrets=SECRETS[:1]))
+    broker = FakeBroker(changed(local("a", url, 5.0, 1), headers={"X": "header-secret"}, signing_secrets=SECRETS[:1]))
     broker.put("a", b"payload-secret", headers={"X-Key": "message-secret"}, tenant="tenant-secret")
     async with dispatching(broker) as dispatcher, status_server(dispatcher.status, 0) as port, ClientSession() as session:
         await broker.until(lambda: not broker.left("a"))

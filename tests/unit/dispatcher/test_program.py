@@ -13,9 +13,9 @@ from spillway.client import Destination, HttpTarget
 from spillway.client.programs.connecting import from_arguments
 from spillway.client.programs.contexts import Contexts, default_path
 from spillway.dispatcher import main
-from spillway.dispatcher.engine.broker import ClientBroker
+from spillway.dispatcher.broker import ClientBroker
+from spillway.dispatcher.ports import Target
 from spillway.dispatcher.program import EXIT_USAGE, parser
-from spillway.dispatcher.source import Target
 
 SECRET = "whsec_" + "QUFB" * 8
 
@@ -70,9 +70,11 @@ def connected() -> tuple[FakeAdmin, ClientBroker]:
 async def test_target() -> None:
     """A destination is read with its secrets, which lists leave out. What its target does not say has the documented defaults."""
     _, broker = connected()
-    assert await broker.target("plain") == ("2", Target("plain", "http://a/", 10.0, 16))
+    assert await broker.target("plain") == ("2", Target("plain", HttpTarget("http://a/")))
+    plain = Target("plain", HttpTarget("http://a/"))
+    assert (plain.timeout, plain.concurrency_max) == (10.0, 16)
     assert await broker.target("full") == (
-        "3", Target("full", "https://b/", 1.5, 3, (("X-A", "1"), ("X-B", "2")), (SECRET,), True, 2))
+        "3", Target("full", HttpTarget("https://b/", 1.5, 3, {"X-A": "1", "X-B": "2"}, (SECRET,), True, 2)))
     assert await broker.target("consumed") == ("1", None)
     assert await broker.target("gone") == ("", None)
 
@@ -86,13 +88,13 @@ async def test_destinations() -> None:
 def test_nothing_secret_in_repr() -> None:
     """The `repr` of a target shows no secret, because errors and logs may have it."""
     http = HttpTarget("https://user:password@b/", headers={"X": "token"}, signing_secrets=(SECRET,))
-    target = Target("d", http.url, 1.0, 1, (("X", "token"),), http.signing_secrets)
+    target = Target("d", http)
     assert not [word for word in ("password", "token", SECRET) if word in repr(target)]
     assert not [word for word in ("token", SECRET) if word in repr(http)]
 
 
 async def test_consume() -> None:
-    """The stand-in's consumer has credit for as many messages as there are slots, and is closed afterwards."""
+    """A fallback consumer has credit for as many messages as there are slots, and is closed afterwards."""
     client = FakeClient()
     broker = ClientBroker(client, "d1")  # type: ignore[arg-type]
     async with broker.consume("crm", 10, 40.0) as runs:

@@ -1,4 +1,4 @@
-"""Forwards to `spillway.dispatcher.engine.broker`."""
-from spillway.dispatcher.engine.broker import ClientBroker
+"""Forwards to `spillway.dispatcher.broker`."""
+from spillway.dispatcher.broker import ClientBroker
 
 __all__ = ["ClientBroker"]

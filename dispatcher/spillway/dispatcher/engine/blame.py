@@ -1,7 +1,7 @@
 """Decides what a failed request is about: the event, its key, its tenant or the destination. Pure; time comes in as an argument.
 
-A status does not say that. A 400 may mean a bad event or an expired certificate; a 404 an unknown event type or a closed account. So
-`outcome` only makes a first guess, and the blame goes to the smallest thing that explains all that was seen:
+A response does not say that. A 400 may mean a bad event or an expired certificate; a 404 an unknown event type or a closed account. So
+the transport only makes a first guess, and the blame goes to the smallest thing that explains all that was seen:
 
 - **The event** (or its key), if a later request of its tenant has succeeded. Then the first guess stands: a failed attempt or a dead
   letter. The first few failures in a row get the benefit of the doubt, too, or a bad event with nothing behind it would never end.
@@ -24,7 +24,7 @@ from math import inf, sqrt
 from typing import NamedTuple
 
 from spillway.contract.http.concurrency import WELL_SECONDS
-from spillway.dispatcher.http.statuses import Action, Outcome
+from spillway.dispatcher.ports import Action, Outcome
 
 # Failures in a row that are taken for the events' own. Each timeout has held a slot for long, so fewer of them are.
 BELIEVED, BELIEVED_TIMEOUTS, BELIEVED_OF_ALL = 4, 2, 16
@@ -38,8 +38,8 @@ BRIEF_FAILURES = 2  # a doubt that ends before more later requests than this hav
 SEEPING, SEEPING_ONE_KEY, SEEPING_TIMEOUTS = 2.0, 6.0, 0.25
 
 KEY_SECONDS = 10.0  # after its tenant's last success, a key's failures are no longer known to be its own
-# An overloaded receiver refuses events by chance, and some of them again and again. So a 503 is an event's own only after it has failed
-# alone for the first of these times, and its URL has taken no event after a 503 for the second.
+# An overloaded receiver refuses events by chance, and some of them again and again. So "busy" is an event's own failure only after it has
+# failed alone for the first of these times, and its endpoint has taken no event after a "busy" for the second.
 BUSY_ALONE_SECONDS, BUSY_SECONDS = 10.0, 60.0
 TENANTS_MANY = 8  # fewer failing tenants are cheap to probe one by one
 SILENCE_SECONDS = 1.0  # without a success, before the destination is parked
@@ -68,9 +68,9 @@ class _Suspect(NamedTuple):
 
     first: int  # number of the first request that failed
     action: Action  # the first guess
-    busy: bool  # it got a 503
+    busy: bool  # the receiver said "busy"
     held: bool = False  # that guess was not believed
-    alone_since: float = inf  # when it first got a 503 after a success of its tenant
+    alone_since: float = inf  # when it first got "busy" after a success of its tenant
 
 
 class _Streak:
@@ -80,7 +80,7 @@ class _Streak:
                  "since")
 
     def __init__(self) -> None:
-        self.busy_at = -inf  # when an event was last taken that had got a 503
+        self.busy_at = -inf  # when an event was last taken that had got "busy"
         self.learned = 0
         self.learned_until = -inf
         self._begin()
@@ -248,7 +248,7 @@ class Blame:
         if account.streak is None:
             account.streak, account.suspects, account.keys = _Streak(), {}, {}
         account.failed_at = now
-        if action is Action.DOWN and not guess.by_status and not request.own:
+        if action is Action.DOWN and not guess.responded and not request.own:
             return guess
 
         suspect = None if event is None else self._suspect(request, event, guess)
@@ -292,7 +292,7 @@ class Blame:
         return None
 
     def _may_be_overload(self, request: Request, event: Event, now: float) -> bool:
-        """Notes that a suspect has got a 503 after a success of its tenant. Returns whether that may be chance."""
+        """Notes that a suspect has got "busy" after a success of its tenant. Returns whether that may be chance."""
         account = request.account
         assert account.streak is not None
         suspect = account.suspects[event]

@@ -1,6 +1,6 @@
 """Delivers one destination's messages: takes leased runs, sends requests, and settles.
 
-Messages of a run are sent one after another, each only after the one before it was answered with success. The lease keeps everybody
+Messages of a run are sent one after another, each only after the one before it has succeeded. The lease keeps everybody
 else off the queue meanwhile. The first message that fails ends the run: what was delivered is acknowledged, the failed message is settled
 with its outcome, and the rest goes back untouched.
 
@@ -16,27 +16,19 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Iterable, Sequence
+from enum import Enum
 from typing import TYPE_CHECKING, NamedTuple
 
 from spillway.client.errors import SpillwayError
 from spillway.contract.http.concurrency import WELL_SECONDS, Concurrency
 from spillway.contract.limits import CONCURRENCY_MAX
-from spillway.contract.telemetry.context import TRACEPARENT, TRACESTATE
 from spillway.contract.telemetry.metrics import Histogram
-from spillway.contract.telemetry.names import STATUS
-from spillway.dispatcher.engine.attempts import AttemptLog, Exchange
-from spillway.dispatcher.engine.batch import Item, message_of
+from spillway.dispatcher.engine.attempts import AttemptLog
 from spillway.dispatcher.engine.blame import Blame, Event, Request
 from spillway.dispatcher.engine.counts import Counts
-from spillway.dispatcher.http.callers import Caller, Callers
-from spillway.dispatcher.http.headers import message_headers, request_headers, run_headers
-from spillway.dispatcher.http.result import Answer
-from spillway.dispatcher.http.statuses import DELIVERED, RELEASED, Action, Outcome, decide, pressure
-from spillway.dispatcher.http1.url import parse
-from spillway.dispatcher.source import Message, Run, Target
+from spillway.dispatcher.ports import DELIVERED, RELEASED, Action, Channel, Clocks, Delivery, Gap, Message, Outcome, Report, Run, Target
 
 if TYPE_CHECKING:
-    from opentelemetry.trace import Span, SpanContext
     from spillway.client.spans import Tracing
 
 log = logging.getLogger("spillway.dispatcher")
@@ -47,50 +39,54 @@ LEASE_SECONDS = 30.0
 LEASE_MARGIN_SECONDS = 5.0  # beyond a request's timeout, for clocks that differ and for the settlement to arrive
 LATENCY_GAIN = 0.2  # weight of a new observation in the moving average
 TENANTS_REMEMBERED_MAX = 1024  # throttled tenants
-CLOSED, OPEN, HALF_OPEN = "closed", "open", "half-open"  # states of a courier's circuit
+
+
+class Gate(Enum):
+    """Tells whether the messages of a destination pass, as far as a courier's own requests have shown."""
+
+    OPEN = "open"  # they do
+    PARKED = "parked"  # a request found the endpoint down, so the broker lets only one message through from time to time
+    PROBING = "probing"  # such a message is in flight
 
 
 class Sent(NamedTuple):
     """Holds a request that has ended, until it is judged."""
 
-    exchange: Exchange
-    guess: Outcome  # what the answer alone says
+    report: Report
+    seconds: float
     request: Request | None  # None if the target has changed meanwhile
 
 
 class Courier:
-    """Delivers the runs that it is given, to one destination.
+    """Delivers the runs that it is given, to one destination."""
 
-    The `circuit` tells whether the endpoint can be reached. It is closed while it can. It opens when a request finds the endpoint down:
-    then the broker has parked the destination, and lets one message through from time to time. It is half-open while such a message is
-    under way.
-    """
-
-    def __init__(self, callers: Callers, attempts: AttemptLog, tracing: Tracing | None = None) -> None:
+    def __init__(self, channel: Channel, clocks: Clocks, attempts: AttemptLog, tracing: Tracing | None = None) -> None:
         """
         Args:
-            callers: send to the destination's target.
+            channel: sends to the destination's target.
+            clocks: tell the time.
             attempts: is told of every request.
             tracing: makes spans of deliveries whose message is sampled.
         """
-        self.target = callers.target
+        self.target = channel.target
         self.counts = Counts()
         self.latency = Histogram()  # of all requests, in ms
         self.last_failure = ""  # the reason for the latest request without success
         self.last_failure_at: float | None = None  # seconds since 1970
-        self.last_status: int | None = None  # of the latest answer
+        self.last_code: int | None = None  # of the latest response; see Report
         self.failures_in_a_row = 0  # requests since the last success
         self.in_flight = 0  # requests under way
         self.slots_taken = 0  # when the last lease came; far more than the requests if leases take long to come
         self.stopping = False  # sends nothing more
-        self.callers = callers
+        self.channel = channel
+        self.clocks = clocks
         self.attempts = attempts
-        self._wall = callers.shared.outside.wall
-        self._monotonic = callers.shared.outside.monotonic
-        self._tracing = tracing
+        self.tracing = tracing
+        self._wall = clocks.wall
+        self._monotonic = clocks.monotonic
         self.request_seconds = SLICE_SECONDS  # what a request takes, as a moving average
-        self._open = False  # the latest request found the endpoint down
-        self._probes = 0  # requests under way that began while the circuit was open
+        self._parked = False  # the latest request found the endpoint down
+        self._probes = 0  # requests under way that began while the destination was parked
         self._throttled: dict[str, float | None] = {}  # tenant -> until when, by `monotonic`; None: the broker's backoff decides
         self.blame = Blame()
         self._auto = _auto_for(self.target)
@@ -100,16 +96,16 @@ class Courier:
         return f"<Courier {self.target.destination!r}: {self.in_flight} requests under way, {self.counts}>"
 
     @property
-    def circuit(self) -> str:
-        """CLOSED, OPEN or HALF_OPEN."""
-        return CLOSED if not self._open else HALF_OPEN if self._probes else OPEN
+    def gate(self) -> Gate:
+        """Whether messages pass."""
+        return Gate.OPEN if not self._parked else Gate.PROBING if self._probes else Gate.PARKED
 
     @property
     def slots(self) -> int:
-        """How many requests may be under way now. With a URL for each tenant, the broker limits each tenant."""
+        """How many requests may be under way now. With an endpoint for each tenant, the broker limits each tenant."""
         if self._auto is not None:
             return self._auto.allowed(self._overdue)
-        return CONCURRENCY_MAX if self.target.url_per_tenant else self.target.concurrency_max
+        return CONCURRENCY_MAX if self.target.per_tenant else self.target.concurrency_max
 
     @property
     def run_messages_max(self) -> int:
@@ -123,16 +119,16 @@ class Courier:
         return {tenant: None if until is None else wall + until - now
                 for tenant, until in self._throttled.items() if until is None or until > now}
 
-    def change(self, callers: Callers) -> None:
+    def change(self, channel: Channel) -> None:
         """Sends to another target from now on. Requests under way go on to the old one."""
-        self.callers.close()
-        self.target = callers.target
-        self.callers = callers
+        self.channel.close()
+        self.target = channel.target
+        self.channel = channel
         # What requests have shown was about the old target.
         self._throttled.clear()
         self.blame = Blame()
         self._auto = _auto_for(self.target)
-        self._open = False
+        self._parked = False
 
     def look(self) -> None:
         """Looks after what only time changes. Call it about once a second."""
@@ -152,7 +148,8 @@ class Courier:
         if self.withholds((run,)):
             return
         try:
-            shared = run_headers(run)
+            channel = self.channel
+            delivery = channel.delivery(run)
             gap = run.gap
             begin = self._monotonic()
 
@@ -166,7 +163,10 @@ class Courier:
                 if run.ended:
                     break
 
-                outcome = await self._send(run, message, request_headers(shared, run.shard, message, gap, self.target.content_type))
+                if channel is not self.channel:  # the target has changed
+                    channel = self.channel
+                    delivery = channel.delivery(run)
+                outcome = await self._send(delivery, run, message, gap)
                 if outcome.action is not Action.ACK:
                     break
                 gap = None
@@ -194,89 +194,39 @@ class Courier:
             return None
         return run.extend(max(LEASE_SECONDS, self.target.timeout + 2 * LEASE_MARGIN_SECONDS))
 
-    async def _send(self, run: Run, message: Message, headers: dict[str, str]) -> Outcome:
-        context = None if self._tracing is None else self._tracing.context_of(message.headers)
-        if context is None:
-            return await self._request(run, message, headers)
-        return await self._traced(run, message, headers, context)
-
-    async def _traced(self, run: Run, message: Message, headers: dict[str, str], context: SpanContext) -> Outcome:
-        """Sends a message of a sampled trace. The receiver's spans become children of the request's span."""
-        assert self._tracing is not None
-        processing = self._tracing.process(run, message, context)
-        span = self._request_span(self.callers.of(run.tenant, run.endpoint), message.attempt, headers)
-
-        error: BaseException | None = None
-        why = "cancelled"
+    async def _send(self, delivery: Delivery, run: Run, message: Message, gap: Gap | None) -> Outcome:
+        """Sends a message, decides what to do with it, and notes what that says of the destination."""
+        tracing, processing, why = self.tracing, None, "cancelled"
+        if tracing is not None and (context := tracing.context_of(message.headers)) is not None:
+            processing = tracing.process(run, message, context)
         try:
-            outcome = await self._request(run, message, headers, span)
-            why = "" if outcome.action is Action.ACK else outcome.action.value
+            sent = await self.exchange(self.channel, run.tenant, delivery.own_endpoint, delivery.send(message, gap, processing is not None))
+            report, event = sent.report, Event(run.key, run.shard, message.sequence)
+            outcome = report.outcome
+            if outcome.action is Action.ACK:
+                self.taken(sent, (event,))
+                why = ""
+            else:
+                outcome = self.judge(sent, outcome, event)
+                why = outcome.action.value
+            self.count(outcome, report.code)
+            self.attempts.note(report, sent.seconds, run, message, outcome, 1, int(outcome.action is not Action.ACK))
             return outcome
-        except BaseException as e:
-            error = e
-            raise
         finally:
-            self._tracing.ended(span, error)
-            processing.end(None, why)
+            if processing is not None:
+                processing.end(None, why)
 
-    def _request_span(self, caller: Caller, attempt: int, headers: dict[str, str]) -> Span:
-        """Begins the span of a request, and names it in the headers."""
-        assert self._tracing is not None
-        try:
-            _, host, port = parse(caller.own.url or self.target.url).origin
-        except ValueError:  # the request fails, and says why
-            host, port = "", 0
-        span = self._tracing.request(self.target.method, host, port or None, attempt)
-        headers[TRACEPARENT] = self._tracing.header_of(span)
-        return span
-
-    async def exchange_batch(self, caller: Caller, items: Sequence[Item], body: bytes, headers: dict[str, str]) -> Sent:
-        """Is like `exchange` for a batch. It goes on with the trace of its first sampled message, or else of its first message."""
-        run, first = items[0][0].run, message_of(items[0])
-        each = (message_of(one).headers for one in items)
-        processing = None if self._tracing is None else self._tracing.process_batch(run, each, len(items))
-        if processing is None:
-            if TRACEPARENT in (own := first.headers):
-                headers.update(message_headers({name: own[name] for name in (TRACEPARENT, TRACESTATE) if name in own}))
-            return await self.exchange(caller, run.tenant, body, headers)
-
-        span, why = self._request_span(caller, first.attempt, headers), "cancelled"
-        if state := span.get_span_context().trace_state:
-            headers[TRACESTATE] = state.to_header()
-        try:
-            sent = await self.exchange(caller, run.tenant, body, headers)
-            self._describe(span, sent.exchange.answer, sent.guess)
-            why = "" if sent.guess.action is Action.ACK else sent.guess.action.value
-            return sent
-        finally:
-            span.end()
-            processing.end(None, why)
-
-    async def _request(self, run: Run, message: Message, headers: dict[str, str], span: Span | None = None) -> Outcome:
-        """Sends a message, decides what to do with it, and notes what the answer says of the destination."""
-        sent = await self.exchange(self.callers.of(run.tenant, run.endpoint), run.tenant, message.payload, headers)
-        exchange, outcome, event = sent.exchange, sent.guess, Event(run.key, run.shard, message.sequence)
-        if outcome.action is Action.ACK:
-            self.taken(sent, (event,))
-        else:
-            outcome = self.judge(sent, outcome, event)
-        self.count(outcome, exchange.answer.status)
-        self.attempts.note(exchange, run, message, outcome, 1, int(outcome.action is not Action.ACK))
-        if span is not None:
-            self._describe(span, exchange.answer, outcome)
-        return outcome
-
-    async def exchange(self, caller: Caller, tenant: str, body: bytes, headers: dict[str, str]) -> Sent:
-        """Sends a request. Say with `taken` or `judge` what became of its events."""
+    async def exchange(self, channel: Channel, tenant: str, own_endpoint: bool, sending: Awaitable[Report]) -> Sent:
+        """Runs a request that was prepared on a channel. Say with `taken` or `judge` what became of its events."""
         begin = self._monotonic()
-        blame, auto, probe = self.blame, self._auto, self._open
+        blame, auto, probe = self.blame, self._auto, self._parked
         self._probes += probe
         self.in_flight += 1
-        request = blame.begin(tenant, caller.has_endpoint, begin)
+        request = blame.begin(tenant, own_endpoint, begin)
         well = begin - request.account.failed_at > WELL_SECONDS
         round_ = None if auto is None else auto.began(max(self.in_flight, self.slots_taken), begin)
         try:
-            answer = await caller.post(body, headers)
+            report = await sending
         finally:
             blame.end(request)
             self.in_flight -= 1
@@ -285,17 +235,15 @@ class Courier:
             self.latency.add(int(seconds * 1000))
             self.request_seconds += LATENCY_GAIN * (seconds - self.request_seconds)
 
-        now = self._wall()
-        guess = decide(answer, now, self.target.rules, headers, body)
         if auto is not None:
-            strain = pressure(guess, answer.status)
+            strain = report.pressure
             if strain and begin - request.account.taken_at > WELL_SECONDS:
                 strain = 0.0  # the tenant may fail whatever the load
-            auto.lag = self.callers.shared.outside.network.lag
+            auto.lag = channel.lag
             auto.ended(round_, seconds, strain, begin + seconds, tenant, well)
-        if not answer.status and caller.cannot_log_in(answer):
+        if report.tenants_fault:
             request = request._replace(own=True)
-        return Sent(Exchange(answer, now - seconds, seconds), guess, request if caller.callers is self.callers else None)
+        return Sent(report, seconds, request if channel is self.channel else None)
 
     def taken(self, sent: Sent, events: Iterable[Event]) -> None:
         """Notes that the receiver took events."""
@@ -311,18 +259,9 @@ class Courier:
         self._learn(sent.request.account.name, outcome)
         return outcome
 
-    def _describe(self, span: Span, answer: Answer, outcome: Outcome) -> None:
-        """Adds to a request's span what came of the request."""
-        assert self._tracing is not None
-        if answer.status:
-            span.set_attribute(STATUS, answer.status)
-        if outcome.action is not Action.ACK:
-            self._tracing.failed(span, None, str(answer.status) if answer.status else
-                                 answer.failure.value if answer.failure is not None else outcome.action.value)
-
     def _learn(self, tenant: str, outcome: Outcome) -> None:
         """Notes what an outcome says of the target."""
-        self._open = outcome.action is Action.DOWN
+        self._parked = outcome.action is Action.DOWN
         if outcome.action is Action.THROTTLED:
             self._throttled.pop(tenant, None)
             if len(self._throttled) >= TENANTS_REMEMBERED_MAX:
@@ -331,11 +270,11 @@ class Courier:
         elif outcome.action is Action.ACK and self._throttled:
             self._throttled.pop(tenant, None)
 
-    def count(self, outcome: Outcome, status: int, messages: int = 1) -> None:
+    def count(self, outcome: Outcome, code: int, messages: int = 1) -> None:
         """Counts messages with an outcome."""
         counts, action = self.counts, outcome.action
-        if status:
-            self.last_status = status
+        if code:
+            self.last_code = code
         if action is Action.RELEASE:
             return
 
@@ -379,5 +318,5 @@ class Courier:
 
 
 def _auto_for(target: Target) -> Concurrency | None:
-    """Returns what finds the number of requests for a shared URL. For tenants' own URLs, the broker finds it."""
-    return Concurrency(target.concurrency_max) if target.concurrency_auto and not target.url_per_tenant else None
+    """Returns what finds the number of requests for a shared endpoint. For tenants' own endpoints, the broker finds it."""
+    return Concurrency(target.concurrency_max) if target.concurrency_auto and not target.per_tenant else None

@@ -14,11 +14,9 @@ from spillway.client.errors import SpillwayError
 from spillway.contract.limits import PAYLOAD_BYTES_MAX
 from spillway.dispatcher.engine.attempts import AttemptLog
 from spillway.dispatcher.engine.batch_courier import BatchCourier
-from spillway.dispatcher.engine.counts import Counts, total
-from spillway.dispatcher.engine.courier import CLOSED, Courier
-from spillway.dispatcher.engine.totals import Totals
-from spillway.dispatcher.http.callers import Callers, Shared
-from spillway.dispatcher.source import Broker, Target
+from spillway.dispatcher.engine.counts import Counts, Totals, total
+from spillway.dispatcher.engine.courier import Courier, Gate
+from spillway.dispatcher.ports import Broker, Channel, Clocks, Target, Transport
 
 if TYPE_CHECKING:
     from spillway.client.spans import Tracing
@@ -49,7 +47,7 @@ class ActiveDestination:
         self.read_again = False  # it has changed since the reading began
 
         self.state: str | None = None  # as last reported; None until something was sent
-        self.circuit = CLOSED  # as last reported
+        self.gate = Gate.OPEN  # as last reported
         self.reported = Counts()  # of the courier, when its state was last looked at
 
     def __repr__(self) -> str:
@@ -59,12 +57,13 @@ class ActiveDestination:
 class Destinations:
     """Keeps the active destinations. Each has a courier of its own."""
 
-    def __init__(self, broker: Broker, shared: Shared, changed: Callable[[ActiveDestination], None],
+    def __init__(self, broker: Broker, transport: Transport, clocks: Clocks, changed: Callable[[ActiveDestination], None],
                  tracing: Tracing | None = None) -> None:
         """
         Args:
             broker: tells how destinations are delivered.
-            shared: connections, secrets and tokens.
+            transport: reaches their receivers.
+            clocks: tell the time.
             changed: called after a destination was read that is delivered in another way now.
             tracing: makes spans of deliveries whose message is sampled.
         """
@@ -72,7 +71,8 @@ class Destinations:
         self.totals = Totals()
         self.attempts = AttemptLog(broker)
         self._broker = broker
-        self._shared = shared
+        self._transport = transport
+        self._clocks = clocks
         self._changed = changed
         self._tracing = tracing
         self._reads = asyncio.Semaphore(READS_MAX)
@@ -84,7 +84,7 @@ class Destinations:
         """Returns a destination, which becomes active if it was not."""
         one = self.active.get(name)
         if one is None:
-            one = self.active[name] = ActiveDestination(name, self._shared.outside.monotonic())
+            one = self.active[name] = ActiveDestination(name, self._clocks.monotonic())
         return one
 
     def couriers(self) -> list[tuple[str, Courier]]:
@@ -160,20 +160,20 @@ class Destinations:
             return
         if one.courier is None or target != one.courier.target:
             try:
-                callers = Callers(target, self._shared)
+                channel = self._transport(target)
             except ValueError as error:
                 log.error("destination=%s is not delivered: %s", one.name, error)
                 one.unusable = str(error)
                 return
-            self._send_with(one, target, callers)
+            self._send_with(one, target, channel)
         one.delivered = True
 
-    def _send_with(self, one: ActiveDestination, target: Target, callers: Callers) -> None:
+    def _send_with(self, one: ActiveDestination, target: Target, channel: Channel) -> None:
         if one.courier is None:
-            one.courier = Courier(callers, self.attempts, tracing=self._tracing)
+            one.courier = Courier(channel, self._clocks, self.attempts, self._tracing)
             log.debug("destination=%s started: concurrency_max=%d timeout=%gs", one.name, target.concurrency_max, target.timeout)
         else:
-            one.courier.change(callers)
+            one.courier.change(channel)
             log.info("destination=%s changed", one.name)
         one.batching = None if target.batch is None else BatchCourier(one.courier, target.batch)
 
@@ -182,7 +182,7 @@ class Destinations:
     def forget_idle(self, forget: Callable[[str], bool]) -> None:
         """Forgets destinations that have had nothing for a while. `forget` is asked for each; if it returns False, the destination
         stays."""
-        before = self._shared.outside.monotonic() - IDLE_SECONDS
+        before = self._clocks.monotonic() - IDLE_SECONDS
         for one in list(self.active.values()):
             if one.busy_at < before and one.reading is None and not _needed(one.courier) and forget(one.name):
                 log.debug("destination=%s has nothing", one.name)
@@ -198,8 +198,8 @@ class Destinations:
         if one.reading is not None:
             one.reading.cancel()
         if one.courier is not None:
-            self.totals.ended(one.name, one.courier)
-            one.courier.callers.close()
+            self.totals.ended(one.name, one.courier.counts, one.courier.latency)
+            one.courier.channel.close()
 
 
 def _needed(courier: Courier | None) -> bool:

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 
 from spillway.client.errors import SpillwayError
+from spillway.contract.patterns import fits
 from spillway.dispatcher.engine.courier import LEASE_SECONDS
 from spillway.dispatcher.engine.destinations import Destinations
-from spillway.dispatcher.source import Broker, Run
+from spillway.dispatcher.ports import Broker, Run
 
 log = logging.getLogger("spillway.dispatcher")
 
@@ -21,20 +22,20 @@ AGAIN_SECONDS = 1.0  # before another try, after a subscription ended with an er
 CONSUMERS_MAX = 2048  # destinations beyond that are not delivered meanwhile
 
 
-class StandIn:
+class FallbackConsumers:
     """Leases with ordinary consumers, between `start` and `stop`."""
 
-    def __init__(self, broker: Broker, wanted: Callable[[str], bool], destinations: Destinations,
+    def __init__(self, broker: Broker, patterns: Sequence[str], destinations: Destinations,
                  deliver: Callable[[Run], asyncio.Task[None] | None]) -> None:
         """
         Args:
             broker: gives the leases.
-            wanted: tells by its name whether a destination is to be delivered.
+            patterns: name the destinations to deliver; see `matcher`.
             destinations: tell how each is delivered.
             deliver: takes a lease, and returns the task that sends it.
         """
         self._broker = broker
-        self._wanted = wanted
+        self._wanted = matcher(patterns)
         self._destinations = destinations
         self._deliver = deliver
         self._task: asyncio.Task[None] | None = None
@@ -49,7 +50,7 @@ class StandIn:
         """Begins to lease."""
         log.warning("some nodes do not lease on demand (an older version), or cannot be reached from here: a consumer for each destination"
                     " stands in")
-        self._task = asyncio.create_task(self._run(), name="stand-in")
+        self._task = asyncio.create_task(self._run(), name="fallback")
 
     def stop_soon(self) -> None:
         """Leases no more. What it holds is finished in the background."""
@@ -79,7 +80,7 @@ class StandIn:
                         consumers.pop(name).cancel()
                     for name in names:
                         if name not in consumers:
-                            consumers[name] = asyncio.create_task(self._consume(name), name=f"stand-in {name}")
+                            consumers[name] = asyncio.create_task(self._consume(name), name=f"fallback {name}")
                 await asyncio.sleep(LIST_SECONDS)
         finally:
             for task in consumers.values():
@@ -112,3 +113,11 @@ class StandIn:
         finally:
             if under_way:
                 await asyncio.wait(under_way)
+
+
+def matcher(patterns: Sequence[str]) -> Callable[[str], bool]:
+    """Returns a function that tells whether a name fits one of the patterns, in which '*' stands for any characters. Without patterns, all
+    names fit."""
+    names = frozenset(pattern for pattern in patterns if "*" not in pattern)
+    stars = [tuple(pattern.split("*")) for pattern in patterns if "*" in pattern]
+    return lambda name: not patterns or name in names or any(fits(parts, name) for parts in stars)

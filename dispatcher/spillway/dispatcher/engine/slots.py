@@ -5,8 +5,7 @@ A slot is the right to have one request under way. A destination has as many as 
 keeps it until it is worked off, so no lease has to wait here.
 
 - With fewer slots than work, the destination that has taken the fewest comes first.
-- Destinations that hang leave slots to the others, however many they are. None gets more than half of all slots. And of the last quarter,
-  a destination may take another slot only while it has less than an eighth of the free ones (dynamic thresholds, Choudhury and Hahne 1998).
+- Destinations that hang leave slots to the others, however many they are; `fair_share` has the rule.
 - Of the nodes that have leases of a destination, the one that has taken the fewest of its slots comes first; among equals, the one that
   was asked longest ago.
 - Where events of a destination follow each other closely, the node that gave the last lease is asked again as soon as that one's slot is
@@ -19,15 +18,9 @@ from heapq import heapify, heappop, heappush
 from typing import NamedTuple
 
 from spillway.contract.limits import DEMAND_LEASES_MAX
+from spillway.dispatcher.fair_share import room
 
-FREE_EACH = 8  # of the last slots, a destination may take another while there are this many free ones for each that it has
 OUTDATED_MAX = 1024  # outdated places in the queue before it is tidied up
-
-
-def room(held: int, free: int, total: int) -> int:
-    """Returns how much more somebody may take of what all share, who holds some of it already."""
-    plenty = min(total // 2 - held, free - total // 4)
-    return max(0, plenty, (free - held * FREE_EACH + FREE_EACH) // (FREE_EACH + 1))
 
 
 class Demand(NamedTuple):

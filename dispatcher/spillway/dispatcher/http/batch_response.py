@@ -1,27 +1,31 @@
-"""Reads from the answer to a batch which of its messages failed. Pure. docs/deliver/batches.md has the forms.
+"""Reads from the response to a batch which of its messages failed. Pure. docs/deliver/batches.md has the forms.
 
-An answer that cannot be understood is never taken for a success: that could lose messages.
+A response that cannot be understood is never taken for a success: that could lose messages.
 """
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import lru_cache
 from typing import Any, NamedTuple
 
 import msgspec
 from spillway.client.endpoints import Batch
 from spillway.contract.expressions import compile_expression
-from spillway.dispatcher.http.result import Answer
+from spillway.dispatcher.http.excerpt import without_echo
+from spillway.dispatcher.http.result import Result
+from spillway.dispatcher.http.statuses import Rules, decide, readable
+from spillway.dispatcher.ports import Action, Outcome
 
 MULTI_STATUS = 207
-VALUES_MAX = 100_000  # in an answer; all deliveries wait while it is read
+VALUES_MAX = 100_000  # in a response; all deliveries wait while it is read
 ITEMS_MAX = 16  # in the list of failures, for each message of the batch
 TRANSLATED_MAX = 2048  # items, as each takes a run of `failed_item`; two for each message of the largest batch
 _compiled = lru_cache(1024)(compile_expression)
 
 
 class Unreadable(Exception):
-    """The answer does not say which messages failed. The message tells people why."""
+    """The response does not say which messages failed. The message tells people why."""
 
 
 class Refusal(NamedTuple):
@@ -31,19 +35,19 @@ class Refusal(NamedTuple):
     text: str = ""
 
 
-def refusals_in(answer: Answer, settings: Batch, count: int, ids: Callable[[], list[str]]) -> dict[int, Refusal]:
+def refusals_in(result: Result, settings: Batch, count: int, ids: Callable[[], list[str]]) -> dict[int, Refusal]:
     """Returns the failed messages by their positions. `ids` returns those of all `count` messages. Raises Unreadable."""
     expression = settings.failed
-    if answer.status != MULTI_STATUS and (not expression or _says_nothing(answer)):
+    if result.status != MULTI_STATUS and (not expression or _says_nothing(result)):
         return {}
-    if answer.body.count(b",") + answer.body.count(b"[") > VALUES_MAX:
+    if result.body.count(b",") + result.body.count(b"[") > VALUES_MAX:
         raise Unreadable("the answer has too many values")
     try:
-        body = msgspec.json.decode(answer.body.removeprefix(b"\xef\xbb\xbf"))
+        body = msgspec.json.decode(result.body.removeprefix(b"\xef\xbb\xbf"))
     except (ValueError, RecursionError):
-        raise Unreadable(answer.detail or "the answer is not JSON, or not complete") from None
+        raise Unreadable(result.detail or "the answer is not JSON, or not complete") from None
 
-    entries = _listed(settings, body, answer.status, count) if expression else _results(body, count)
+    entries = _listed(settings, body, result.status, count) if expression else _results(body, count)
     places: dict[str, list[int]] = {}
     found = {}
     for i, entry in enumerate(entries):
@@ -65,9 +69,30 @@ def refusals_in(answer: Answer, settings: Batch, count: int, ids: Callable[[], l
     return found
 
 
-def _says_nothing(answer: Answer) -> bool:
+def outcome_of(refusal: Refusal, result: Result, payload: bytes, now: float, rules: Rules) -> Outcome:
+    """Judges the status of one message as that of a request. It never parks the destination, which has just responded."""
+    text = _shown(refusal.text, result, payload)
+    if refusal.status:
+        outcome = decide(Result(refusal.status, result.headers, text=text), now, rules)
+    else:
+        outcome = Outcome(Action.RETRY, reason=f"refused in a batch: {text}".removesuffix(": "))
+    return replace(outcome, action=Action.RETRY if outcome.action is Action.DOWN else outcome.action, detail=outcome.reason)
+
+
+def not_understood(error: Unreadable, result: Result, body: bytes) -> Outcome:
+    """Returns the outcome of a batch whose response cannot be read. `body` is that of the request."""
+    text = _shown(str(error), result, body)
+    return Outcome(Action.RETRY, reason=f"HTTP {result.status}: {text}", detail=text)
+
+
+def _shown(text: str, result: Result, payload: bytes) -> str:
+    """Returns a receiver's words without secrets or what they repeat of the payload."""
+    return text and readable(without_echo(result.excerpt(text.encode(errors="replace")), payload))
+
+
+def _says_nothing(result: Result) -> bool:
     """Returns whether a success has no body, and not just one that did not arrive."""
-    return not answer.body and answer.complete and 200 <= answer.status <= 299
+    return not result.body and result.complete and 200 <= result.status <= 299
 
 
 def _listed(settings: Batch, body: Any, status: int, count: int) -> list[Any]:

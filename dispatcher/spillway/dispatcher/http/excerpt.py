@@ -1,4 +1,4 @@
-"""Shows how the body of an answer begins, for people who ask why a receiver refuses. Pure.
+"""Shows how the body of a response begins, for people who ask why a receiver refuses. Pure.
 
 A receiver may write anything, so an excerpt is short, has one line, and has no characters that change how others look. The receiver may
 also repeat the request, so the request's credentials are blotted out.

@@ -7,7 +7,7 @@ import re
 import socket
 import ssl
 
-from spillway.dispatcher.http.result import Answer, Failure
+from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http1.proxy import ProxyFailed
 
 NO_HANDSHAKE = "no response to the TLS handshake; if the port speaks plain HTTP, begin the URL with http"
@@ -63,7 +63,7 @@ def not_connected(error: OSError, in_handshake: bool) -> str:
     return os.strerror(error.errno).lower() if error.errno else "none of the host's addresses can be reached"
 
 
-def unanswered(start: bytes, error: Exception | None, secure: bool, reused: bool) -> Answer:
+def no_response(start: bytes, error: Exception | None, secure: bool, reused: bool) -> Result:
     """Returns the failure of a request that was sent, and got no status.
 
     Args:
@@ -73,20 +73,20 @@ def unanswered(start: bytes, error: Exception | None, secure: bool, reused: bool
         reused: whether it had served a request before, so that the protocol is not in doubt.
     """
     if _SETTINGS_FRAME.match(start):
-        return Answer(0, failure=Failure.CONNECT, detail=_ONLY_HTTP2)
+        return Result(0, failure=Failure.CONNECT, detail=_ONLY_HTTP2)
     if start.startswith(_TLS_ALERT) and not secure:
-        return Answer(0, failure=Failure.CONNECT, detail="the port speaks TLS; begin the URL with https")
+        return Result(0, failure=Failure.CONNECT, detail="the port speaks TLS; begin the URL with https")
     if isinstance(error, ssl.SSLError):
         if refusal := _tls_refusal(error):  # TLS 1.3 and renegotiation ask for a client certificate after the handshake
-            return Answer(0, failure=Failure.CONNECT, detail=refusal)
-        return Answer(0, failure=Failure.BROKEN, detail=f"TLS failed: {_words(error)}")
+            return Result(0, failure=Failure.CONNECT, detail=refusal)
+        return Result(0, failure=Failure.BROKEN, detail=f"TLS failed: {_words(error)}")
     if start:
-        return Answer(0, failure=Failure.BROKEN, detail="no HTTP; check the URL's port")
+        return Result(0, failure=Failure.BROKEN, detail="no HTTP; check the URL's port")
 
     detail = f"the receiver {'closed' if error is None else 'reset'} the connection without a response"
     if not reused:
         detail += "; if it always does, " + ("it may want a client certificate, or speak only HTTP/2" if secure else "it may want https")
-    return Answer(0, failure=Failure.BROKEN, detail=detail)
+    return Result(0, failure=Failure.BROKEN, detail=detail)
 
 
 def _tls_refusal(error: ssl.SSLError) -> str:

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from urllib.parse import quote
 
 import msgspec
-from spillway.dispatcher.source import Gap, Message, Run
+from spillway.dispatcher.ports import Gap, Message, Run
 
 JSON, TEXT, BYTES = "application/json", "text/plain; charset=utf-8", "application/octet-stream"
 PREFIX = "spillway-"

@@ -1,24 +1,60 @@
-"""Reaches receivers over real connections."""
+"""Defines what sends requests, and reaches receivers over real connections. The simulation brings a `Network` of its own."""
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from concurrent.futures import Executor
 from contextlib import suppress
 from pathlib import Path
+from typing import Protocol
 from weakref import WeakValueDictionary
 
 from spillway.contract.version import VERSION
-from spillway.dispatcher.http.sender import Sender
+from spillway.dispatcher.http.result import Result
+from spillway.dispatcher.http.sender import ResolvedTarget, Sender
 from spillway.dispatcher.http1.dial import AddressCheck
 from spillway.dispatcher.http1.pool import CONNECTIONS_MAX, Connections, Pool, raise_file_limit
 from spillway.dispatcher.http1.proxy import Proxy
 from spillway.dispatcher.http1.resolver import THREADS, Resolver
 from spillway.dispatcher.http1.threads import DaemonThreads
-from spillway.dispatcher.source import Target
 
 CONNECTION_BYTES = 128 << 10  # of a container's memory limit, for a request with TLS and its part of payloads and responses
 MEMORY_LIMITS = (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"))  # cgroups 2 and 1
 USER_AGENT = f"spillway/{VERSION}"
+
+
+class Sends(Protocol):
+    """Sends requests to one endpoint."""
+
+    async def post(self, payload: bytes, headers: Mapping[str, str]) -> Result:
+        """Sends a request, and returns what came of it within the target's timeout. Raises only for cancellation."""
+
+
+class Senders(Protocol):
+    """Makes senders that may share their connections."""
+
+    def of(self, target: ResolvedTarget) -> Sends:
+        """Makes a sender. Raises ValueError if the target cannot be used."""
+
+    def close(self) -> None:
+        """Closes idle connections now, and the others when their requests are done."""
+
+
+class Network(Protocol):
+    """Reaches receivers."""
+
+    @property
+    def requests_max(self) -> int:
+        """How many requests it can have under way."""
+
+    @property
+    def lag(self) -> float:
+        """How many seconds what arrives has lately waited for this process to look at it."""
+
+    def senders(self) -> Senders:
+        """Returns a new group of senders, which shares no connection with the others."""
+
+    def close(self) -> None:
+        """Frees what it holds."""
 
 
 class HttpNetwork:
@@ -54,10 +90,11 @@ class HttpSenders:
         self._network = network
         self._pools: WeakValueDictionary[object, Pool] = WeakValueDictionary()
 
-    def of(self, target: Target) -> Sender:
+    def of(self, target: ResolvedTarget) -> Sender:
         """See Senders."""
         sender = Sender(target, self._network.connections, USER_AGENT, self._network.address_check)
-        sender.idle_pool = self._pools.setdefault((sender.endpoint.origin, target.tls, target.allow_private_addresses), sender.idle_pool)
+        alike = sender.endpoint.origin, target.http.tls, target.http.allow_private_addresses
+        sender.idle_pool = self._pools.setdefault(alike, sender.idle_pool)
         return sender
 
     def close(self) -> None:

@@ -14,10 +14,10 @@ from urllib.parse import quote_plus, urlencode
 
 import msgspec
 from spillway.client.endpoints import OAuth2
-from spillway.dispatcher.http.result import Answer
+from spillway.dispatcher.http.network import Sends
+from spillway.dispatcher.http.result import Result
 from spillway.dispatcher.http.retry_after import retry_after
-from spillway.dispatcher.outside import Sends
-from spillway.dispatcher.source import Target
+from spillway.dispatcher.ports import Target
 
 RENEW_PART = 0.8  # of a token's life, after which the next request fetches another
 LIFE_SECONDS = 3600.0  # if the server names no time
@@ -88,13 +88,13 @@ class Token:
         """Fetches a token, unless the last fetch has failed too recently. Returns whether there is a new one."""
         if (asked_at := self._clock()) < self._again_at:
             return False
-        answer = None
+        result = None
         try:
             with sender() as to_server:
-                answer = await self._ask(login, to_server)
-            self.value, seconds = _issued(answer)
+                result = await self._ask(login, to_server)
+            self.value, seconds = _issued(result)
         except LoginFailed as error:
-            asked = retry_after(answer.headers.get("Retry-After"), self._wall()) if answer is not None else None
+            asked = retry_after(result.headers.get("Retry-After"), self._wall()) if result is not None else None
             wait = min(max(asked or 0.0, AGAIN_SECONDS), AGAIN_SECONDS_MAX)
             self._again_at = self._clock() + wait
             self._failure = f"token URL, which asked to wait {wait:.0f} s: {error}" if asked else f"token URL: {error}"
@@ -102,22 +102,22 @@ class Token:
         self._renew_at, self._ends_at = asked_at + RENEW_PART * seconds, asked_at + seconds
         return True
 
-    async def _ask(self, login: OAuth2, sender: Sends) -> Answer:
+    async def _ask(self, login: OAuth2, sender: Sends) -> Result:
         """Asks for a token. RFC 6749 (2.3.1) wants id and secret form-encoded in a Basic header, but many servers compare them as they
         are. So each refusal changes to the other form, which is tried at once unless a login has worked before."""
-        answer = await sender.post(*_request(login, self._escaped))
-        if answer.status in _CLIENT_REFUSED and _request(login, True) != _request(login, False):
+        result = await sender.post(*_request(login, self._escaped))
+        if result.status in _CLIENT_REFUSED and _request(login, True) != _request(login, False):
             self._escaped = not self._escaped
-            if not self.value and "Retry-After" not in answer.headers:
-                first, answer = answer, await sender.post(*_request(login, self._escaped))
-                if answer.status in _CLIENT_REFUSED:
+            if not self.value and "Retry-After" not in result.headers:
+                first, result = result, await sender.post(*_request(login, self._escaped))
+                if result.status in _CLIENT_REFUSED:
                     self._escaped = not self._escaped
-                    if answer.status != 400 or b"invalid_client" in answer.body:  # the first may have got further, as to the scope
+                    if result.status != 400 or b"invalid_client" in result.body:  # the first may have got further, as to the scope
                         return first
-        return answer
+        return result
 
     def refused(self, value: str) -> None:
-        """Notes that a receiver answered 401 to a token. Does nothing if another request has noted that before."""
+        """Notes that a receiver responded with 401 to a token. Does nothing if another request has noted that before."""
         if value == self.value and self._ends_at > -math.inf:
             self._renew_at = self._ends_at = -math.inf
 
@@ -132,7 +132,7 @@ class Tokens:
 
     def of(self, target: Target) -> Token:
         """Returns the token of a target's login."""
-        key = target.destination, target.oauth2, target.tls
+        key = target.destination, target.http.oauth2, target.http.tls
         token = self._known[key] = self._known.get(key) or Token(self._clock, self._wall)
         self._known.move_to_end(key)
         if len(self._known) > TOKENS_MAX:
@@ -154,18 +154,18 @@ def _request(login: OAuth2, escaped: bool) -> tuple[bytes, dict[str, str]]:
     return urlencode(form).encode(), headers
 
 
-def _issued(answer: Answer) -> tuple[str, float]:
-    """Returns the token in an answer, and for how many seconds it is valid. Raises LoginFailed."""
-    if answer.failure is not None:
-        raise LoginFailed(f"{answer.failure.value}: {answer.detail}".removesuffix(": "))
-    if not 200 <= answer.status <= 299:
-        raise LoginFailed(f"HTTP {answer.status}: {answer.text}".removesuffix(": "))
+def _issued(result: Result) -> tuple[str, float]:
+    """Returns the token in a response, and for how many seconds it is valid. Raises LoginFailed."""
+    if result.failure is not None:
+        raise LoginFailed(f"{result.failure.value}: {result.detail}".removesuffix(": "))
+    if not 200 <= result.status <= 299:
+        raise LoginFailed(f"HTTP {result.status}: {result.text}".removesuffix(": "))
     try:
-        issued = msgspec.json.decode(answer.body.removeprefix(BOM_UTF8), type=_Issued)
+        issued = msgspec.json.decode(result.body.removeprefix(BOM_UTF8), type=_Issued)
     except (ValueError, RecursionError):
         issued = _Issued("")
     if not _TOKEN.fullmatch(issued.access_token):
-        raise LoginFailed(answer.detail or f"the response is {'not JSON with an access_token' if answer.complete else 'cut off'}")
+        raise LoginFailed(result.detail or f"the response is {'not JSON with an access_token' if result.complete else 'cut off'}")
     # Some servers write the time as a string, and some write -1 for a token that does not end.
     said = str(issued.expires_in)
     return issued.access_token, max(float(said), LIFE_SECONDS_MIN) if _SECONDS.fullmatch(said) else LIFE_SECONDS

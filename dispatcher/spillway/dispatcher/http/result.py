@@ -1,4 +1,4 @@
-"""Describes what came of one HTTP request. `Sender` makes answers, and `outcome` judges them."""
+"""Describes what came of one HTTP request. `Sender` makes results, and `statuses` judges them."""
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
@@ -17,7 +17,7 @@ def _plain_excerpt(body: bytes) -> str:
 
 
 class Failure(Enum):
-    """Tells why there is no answer."""
+    """Tells why there is no response."""
 
     CONNECT = "no connection"  # refused, unreachable, unknown host, TLS failure; nothing was sent
     CONNECT_TIMEOUT = "connect timeout"  # nothing was sent
@@ -28,14 +28,14 @@ class Failure(Enum):
     REDIRECT = "redirect not followed"  # by our own rules; the receiver that redirects has not taken the message
 
 
-class Answer(NamedTuple):
-    """Holds an answer's status and headers, or a failure."""
+class Result(NamedTuple):
+    """Holds a response, or the failure that came instead."""
 
     status: int  # 0 for a failure. If redirects were followed, it is that of the last request
     headers: Mapping[str, str] = _NO_HEADERS  # finds headers by name, in any case
     failure: Failure | None = None  # why there is no status; if there is one, this does not count
     detail: str = ""  # for people: the cause of the failure, or why the body cannot be read
-    text: str = ""  # for people: how the answer's body begins; empty for a success
+    text: str = ""  # for people: how the response's body begins; empty for a success
     body: bytes = b""  # as far as it was read; unpacked, unless `detail` says why not
     complete: bool = True  # whether nothing of the body is missing
     excerpt: Callable[[bytes], str] = _plain_excerpt  # returns the first words of a part of the body, without the request's secrets

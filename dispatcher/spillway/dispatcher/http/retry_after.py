@@ -1,4 +1,4 @@
-"""Reads from an answer's headers how long a receiver wants to be left alone. Pure.
+"""Reads from a response's headers how long a receiver wants to be left alone. Pure.
 
 `Retry-After` says it, with any status. With 429 there may be headers of rate limits instead. Their numbers have several meanings, which
 their size tells apart: seconds to wait, or seconds or milliseconds since 1970. A value that makes no sense is ignored, and the

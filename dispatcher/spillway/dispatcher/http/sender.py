@@ -1,10 +1,10 @@
-"""Sends messages to one HTTP endpoint, and returns its answers, or why there are none.
+"""Sends messages to one HTTP endpoint, and returns its responses, or why there are none.
 
-All senders share `Connections`, but each has connections of its own, so nothing that one endpoint does (hang, answer without end) can be
+All senders share `Connections`, but each has connections of its own, so nothing that one endpoint does (hang, response without end) can be
 felt at another. A sender that has nothing to send holds nothing.
 
 A receiver may close an idle connection at the very moment when a request arrives over it. Then the request is sent again at once, over a
-new connection. That may be a second delivery, as after any lost answer, but it is no failed attempt.
+new connection. That may be a second delivery, as after any lost response, but it is no failed attempt.
 """
 from __future__ import annotations
 
@@ -14,28 +14,28 @@ import time
 from base64 import b64encode
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from types import TracebackType
 from typing import Self
 
 from spillway.contract.limits import CONCURRENCY_MAX
-from spillway.dispatcher.http.addresses import AddressForbidden, check_public
 from spillway.dispatcher.http.excerpt import excerpt, pieces
-from spillway.dispatcher.http.failure_text import NO_HANDSHAKE, not_connected, unanswered
+from spillway.dispatcher.http.failure_text import NO_HANDSHAKE, no_response, not_connected
 from spillway.dispatcher.http.headers import message_headers
-from spillway.dispatcher.http.result import Answer, Failure
+from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http.signing import SIGNATURE_HEADERS, Signer
 from spillway.dispatcher.http1.connection import Connection, End
 from spillway.dispatcher.http1.decompress import CannotUnpack, unpacked
-from spillway.dispatcher.http1.dial import AddressCheck, connect, tls_context_with
+from spillway.dispatcher.http1.dial import AddressCheck, AddressForbidden, check_public, connect, tls_context_with
 from spillway.dispatcher.http1.pool import Connections, Pool
 from spillway.dispatcher.http1.read_shares import OWN_SECONDS, Receiver
 from spillway.dispatcher.http1.response import BODY_BYTES_MAX, Headers, Response
 from spillway.dispatcher.http1.url import HTTP, Endpoint, Origin, credentials, parse, redirected
-from spillway.dispatcher.source import Target
+from spillway.dispatcher.ports import Target
 
 CONNECT_SECONDS_MAX = 10.0  # connecting may take up to half of the timeout, and not longer than this
-BATCH_ANSWER_BYTES_MAX = 2 << 20  # it may say something of each message
+BATCH_RESPONSE_BYTES_MAX = 2 << 20  # it may say something of each message
 
 _FOLLOWED = frozenset((307, 308))  # redirects that keep method and body
 _REQUEST_TIMEOUT = 408
@@ -47,6 +47,14 @@ _DIGIT = re.compile(r"[0-9]")
 
 Lines = Mapping[str, str]
 """The lines of a request's headers as they are sent, by the headers' names in lower case."""
+
+
+@dataclass(frozen=True)
+class ResolvedTarget(Target):
+    """Is a target as one tenant has it: with its own fields, and with the values of secrets in place of their references."""
+
+    url_has_secret: bool = False  # one was put in by reference
+    referred: tuple[str, ...] = field(default=(), repr=False)  # the values of all secrets that were put in by reference
 
 
 class _Deadline:
@@ -61,7 +69,7 @@ class _Deadline:
 class Sender:
     """Sends messages to one target."""
 
-    def __init__(self, target: Target, connections: Connections, user_agent: str,
+    def __init__(self, target: ResolvedTarget, connections: Connections, user_agent: str,
                  address_check: AddressCheck | None = None, wall: Callable[[], float] = time.time) -> None:
         """
         Args:
@@ -74,44 +82,45 @@ class Sender:
         Raises:
             ValueError: the target's URL, or one of its secrets, cannot be used. The message shows neither.
         """
+        http = target.http
         try:
-            self.endpoint = parse(target.url)
-            user = credentials(target.url)
+            self.endpoint = parse(http.url)
+            user = credentials(http.url)
         except ValueError:
             raise ValueError(f"the URL of destination {target.destination!r} is not {HTTP}") from None
 
         # `message_headers`, because the target's headers may not forge the dispatcher's either.
-        own = {name.lower(): f"{name}: {value}\r\n" for name, value in message_headers(dict(target.headers)).items()
+        own = {name.lower(): f"{name}: {value}\r\n" for name, value in message_headers(http.headers).items()
                if name.lower() not in SIGNATURE_HEADERS}
-        if user is not None and target.oauth2 is None:
+        if user is not None and http.oauth2 is None:
             own.setdefault("authorization", f"Authorization: Basic {b64encode(':'.join(user).encode()).decode()}\r\n")
         self._own = own  # the target's headers, as Lines
         self._withheld = _CREDENTIALS | own.keys() - _FOR_ANYBODY  # headers that other origins do not get
         self._defaults = {"user-agent": f"User-Agent: {user_agent}\r\n", "accept": "Accept: */*\r\n"}
-        if target.batch is not None:  # only then the body of a success is needed
+        if http.batch is not None:  # only then the body of a success is needed
             self._defaults["accept-encoding"] = "Accept-Encoding: identity\r\n"
-        self._signer = Signer(target.signing_secrets) if target.signing_secrets else None
+        self._signer = Signer(http.signing_secrets) if http.signing_secrets else None
 
         self._timeout = target.timeout
         self._connect_seconds = min(target.timeout / 2, CONNECT_SECONDS_MAX)
-        self._redirects_max = target.redirects_max
-        self._checks: list[AddressCheck] = [] if target.allow_private_addresses else [check_public]
+        self._redirects_max = http.redirects_max or 0
+        self._checks: list[AddressCheck] = [] if http.allow_private_addresses else [check_public]
         if address_check is not None:
             self._checks.append(address_check)
 
         self._connections = connections
-        self._receiver = Receiver(target.destination, target.url)
+        self._receiver = Receiver(target.destination, http.url)
         self._share = connections.shares.of(self._receiver)
-        self._pool = Pool(CONCURRENCY_MAX if target.url_per_tenant else target.concurrency_max)  # then the broker limits each tenant
+        self._pool = Pool(CONCURRENCY_MAX if http.url_per_tenant else target.concurrency_max)  # then the broker limits each tenant
         self.idle_pool = self._pool
         """Holds its connections between requests. Senders of one destination may share one if they have the same certificates."""
-        self._method = target.method
-        self._tls = None if target.tls is None else tls_context_with(target.tls)
-        self._answer_bytes_max = BODY_BYTES_MAX if target.batch is None else BATCH_ANSWER_BYTES_MAX
+        self._method = http.method
+        self._tls = None if http.tls is None else tls_context_with(http.tls)
+        self._response_bytes_max = BODY_BYTES_MAX if http.batch is None else BATCH_RESPONSE_BYTES_MAX
         self._wall = wall
-        self._secrets = (*(user or ()), *target.referred, target.oauth2.client_secret if target.oauth2 else "")
+        self._secrets = (*(user or ()), *target.referred, http.oauth2.client_secret if http.oauth2 else "")
         self._path_is_secret = target.url_has_secret
-        self._hidden: frozenset[str] | None = None  # what excerpts of answers may not show; made for the first excerpt
+        self._hidden: frozenset[str] | None = None  # what excerpts of responses may not show; made for the first excerpt
 
     def __repr__(self) -> str:
         return f"<Sender: {self._pool.busy} requests under way>"
@@ -126,15 +135,15 @@ class Sender:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self.close()
 
-    async def post(self, payload: bytes, headers: Mapping[str, str]) -> Answer:
-        """Sends one message and waits for the whole answer, within the target's timeout. If redirects are followed, the answer is that to
-        the last request. Never raises but for cancellation and bugs.
+    async def post(self, payload: bytes, headers: Mapping[str, str]) -> Result:
+        """Sends a request and waits for the whole response, within the target's timeout. If redirects are followed, the result is that
+        of the last request. Never raises but for cancellation and bugs.
 
         Neither a slow name server nor other destinations use the timeout up, nor this process if it is too busy to look.
 
         Args:
             payload: the body.
-            headers: `request_headers` of the message; the target's headers and signatures are added.
+            headers: those of the message or batch; the target's headers and signatures are added.
         """
         pool, connections = self._pool, self._connections
         if self._share.overdrawn:
@@ -152,26 +161,26 @@ class Sender:
                 lines[name] = f"{name}: {value}\r\n"
         return lines
 
-    async def _post(self, payload: bytes, lines: Lines) -> Answer:
+    async def _post(self, payload: bytes, lines: Lines) -> Result:
         """Sends a request, and follows redirects."""
         deadline = _Deadline(self._connections.ticks.after(self._timeout))
         endpoint = self.endpoint
         for redirects_left in range(self._redirects_max, -1, -1):
-            answer = await self._post_once(endpoint, payload, lines, deadline)
-            if answer.status not in _FOLLOWED or not self._redirects_max:
-                return answer
+            result = await self._post_once(endpoint, payload, lines, deadline)
+            if result.status not in _FOLLOWED or not self._redirects_max:
+                return result
             if not redirects_left:
-                return Answer(0, failure=Failure.REDIRECT, detail=f"more than {self._redirects_max}")
+                return Result(0, failure=Failure.REDIRECT, detail=f"more than {self._redirects_max}")
 
-            to = redirected(endpoint, answer.headers.get("Location"))
+            to = redirected(endpoint, result.headers.get("Location"))
             if isinstance(to, str):
-                return Answer(0, failure=Failure.REDIRECT, detail=to)
+                return Result(0, failure=Failure.REDIRECT, detail=to)
             if to.origin != endpoint.origin:
                 lines = {name: line for name, line in lines.items() if name not in self._withheld}
             endpoint = to
-        raise AssertionError("a redirect beyond the last was answered above")
+        raise AssertionError("a redirect beyond the last was handled above")
 
-    async def _post_once(self, endpoint: Endpoint, payload: bytes, lines: Lines, deadline: _Deadline) -> Answer:
+    async def _post_once(self, endpoint: Endpoint, payload: bytes, lines: Lines, deadline: _Deadline) -> Result:
         """Sends a request, over an idle connection if there is one."""
         target, proxy = endpoint.target, self._connections.proxy
         if proxy is not None and not endpoint.origin.secure:
@@ -188,11 +197,11 @@ class Sender:
         while True:
             if connection is None:
                 made = await self._connect(endpoint, deadline)
-                if isinstance(made, Answer):
+                if isinstance(made, Result):
                     return made
                 connection = made
 
-            response = Response(self._answer_bytes_max)
+            response = Response(self._response_bytes_max)
             connection.share = self._share
             end = await connection.exchange(head, payload, response, max(deadline.tick, ticks.now + 1))
             if not reused or not _unheard(response, end):
@@ -205,15 +214,15 @@ class Sender:
             # A body that ends with the connection is complete only if that ends without an error (RFC 9112, 8).
             complete = response.whole or (end is End.CLOSED and response.open_ended and connection.error is None)
             if response.codings and response.body:
-                return await self._unpacked_answer(response, lines, complete, deadline)
-            return self._answer(response, lines, response.body, complete)
+                return await self._unpacked_result(response, lines, complete, deadline)
+            return self._result(response, lines, response.body, complete)
         if end is End.LATE:
-            return Answer(0, failure=Failure.TIMEOUT)
+            return Result(0, failure=Failure.TIMEOUT)
         if response.begun and not response.start:
-            return Answer(0, failure=Failure.BROKEN, detail="only interim (1xx) responses")
-        return unanswered(response.start, connection.error, endpoint.origin.secure, reused)
+            return Result(0, failure=Failure.BROKEN, detail="only interim (1xx) responses")
+        return no_response(response.start, connection.error, endpoint.origin.secure, reused)
 
-    async def _connect(self, endpoint: Endpoint, deadline: _Deadline) -> Connection | Answer:
+    async def _connect(self, endpoint: Endpoint, deadline: _Deadline) -> Connection | Result:
         """Returns a new connection, or why there is none."""
         connections = self._connections
         ticks = connections.ticks
@@ -233,13 +242,13 @@ class Sender:
                               self._tls if endpoint.origin == self.endpoint.origin else None,
                               proxy.tunnel if proxy is not None and endpoint.origin.secure else None)
         except AddressForbidden as e:
-            return Answer(0, failure=Failure.FORBIDDEN, detail=str(e))
+            return Result(0, failure=Failure.FORBIDDEN, detail=str(e))
         except TimeoutError:
-            return Answer(0, failure=Failure.CONNECT_TIMEOUT, detail=NO_HANDSHAKE if connection and connection.began_tls else "")
+            return Result(0, failure=Failure.CONNECT_TIMEOUT, detail=NO_HANDSHAKE if connection and connection.began_tls else "")
         except UnicodeError:
-            return Answer(0, failure=Failure.CONNECT, detail="unknown host")
+            return Result(0, failure=Failure.CONNECT, detail="unknown host")
         except OSError as e:
-            return Answer(0, failure=Failure.CONNECT, detail=not_connected(e, connection is not None and connection.began_tls))
+            return Result(0, failure=Failure.CONNECT, detail=not_connected(e, connection is not None and connection.began_tls))
         return connection
 
     async def _check_for_proxy(self, origin: Origin) -> None:
@@ -250,20 +259,20 @@ class Sender:
                     for check in self._checks:
                         check(address.host, address.port)
 
-    async def _unpacked_answer(self, response: Response, lines: Lines, complete: bool, deadline: _Deadline) -> Answer:
-        """Returns the answer with its body unpacked. A few bytes may unpack to megabytes, so beyond the usual size that waits for the
+    async def _unpacked_result(self, response: Response, lines: Lines, complete: bool, deadline: _Deadline) -> Result:
+        """Returns the response with its body unpacked. A few bytes may unpack to megabytes, so beyond the usual size that waits for the
         receiver's share, as reading a long body does."""
         share, packed = self._share, response.body
         try:
             with share.metered(OWN_SECONDS):
                 body, whole = unpacked(packed, response.codings, BODY_BYTES_MAX)
-            if not whole and len(body) == BODY_BYTES_MAX < self._answer_bytes_max and await self._turn(len(packed), deadline):
+            if not whole and len(body) == BODY_BYTES_MAX < self._response_bytes_max and await self._turn(len(packed), deadline):
                 with share.metered(0.0):
-                    body, whole = unpacked(packed, response.codings, self._answer_bytes_max)
+                    body, whole = unpacked(packed, response.codings, self._response_bytes_max)
         except CannotUnpack as error:  # the body is passed on, as it may be plain with a wrong header
-            return Answer(response.status, Headers(response.head), detail=str(error), body=packed, complete=complete,
+            return Result(response.status, Headers(response.head), detail=str(error), body=packed, complete=complete,
                           excerpt=partial(self._excerpt, lines), metered=share.metered)
-        return self._answer(response, lines, body, complete and whole)
+        return self._result(response, lines, body, complete and whole)
 
     async def _turn(self, held_bytes: int, deadline: _Deadline) -> bool:
         """Waits until the receiver may take more CPU time. Returns False if the request's time or the receiver's memory is used up."""
@@ -280,19 +289,19 @@ class Sender:
 
     # What people are shown
 
-    def _answer(self, response: Response, lines: Lines, body: bytes, complete: bool) -> Answer:
+    def _result(self, response: Response, lines: Lines, body: bytes, complete: bool) -> Result:
         status, headers = response.status, Headers(response.head)
         if not body:
-            return Answer(status, headers, complete=complete)
+            return Result(status, headers, complete=complete)
         text = ""
         if not 200 <= status <= 299:
             with self._share.metered(OWN_SECONDS):
                 text = self._excerpt(lines, body)
-        return Answer(status, headers, text=text, body=body, complete=complete, excerpt=partial(self._excerpt, lines),
+        return Result(status, headers, text=text, body=body, complete=complete, excerpt=partial(self._excerpt, lines),
                       metered=self._share.metered)
 
     def _excerpt(self, lines: Lines, body: bytes) -> str:
-        """Returns the first words of an answer's body, without secrets that the receiver repeats from the request."""
+        """Returns the first words of a response's body, without secrets that the receiver repeats from the request."""
         if self._hidden is None:
             path, _, query = self.endpoint.target.partition("?")
             self._hidden = pieces([

@@ -1,7 +1,7 @@
-"""Decides what an HTTP answer means for the message. Pure, without a clock.
+"""Decides what an HTTP response means for the message. Pure, without a clock.
 
 ==================================  ==========  ====================================================================
-answer                              outcome     why
+response                            outcome     why
 ==================================  ==========  ====================================================================
 2xx                                 ACK         delivered
 400, 413, 415, 422, 431             REJECT      the receiver will never want this message
@@ -19,51 +19,21 @@ address or redirect not allowed     DOWN        the destination's owner must con
 DOWN parks the destination. Neither DOWN nor THROTTLED counts as an attempt.
 
 A destination's own rules (`http.statuses` of its policy) win over the table. Once there is a status, it decides, no matter what became of
-the rest of the answer. All of this is only the first guess: `blame` finds out whether the event, the tenant or the destination is meant.
+the rest of the response. All of this is only the first guess: `blame` finds out whether the event, the tenant or the destination is meant.
 """
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
-from enum import Enum
 from types import MappingProxyType
 
 from spillway.contract.limits import HTTP_HEADERS_BYTES_MAX
 from spillway.dispatcher.http.excerpt import without_echo
-from spillway.dispatcher.http.result import Answer, Failure
+from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http.retry_after import rate_limit_reset, retry_after
+from spillway.dispatcher.ports import DELIVERED, Action, Outcome
 
-TEXT_CHARACTERS_MAX = 200  # of an answer's body in a reason: enough for an error's name, and short enough for a log line
-
-
-class Action(Enum):
-    """Names the settlement that a message gets."""
-
-    ACK = "ack"
-    RETRY = "retry"
-    THROTTLED = "throttled"
-    PARK = "park"  # the tenant, which did not ask for it; only `blame` says so
-    DOWN = "down"
-    REJECT = "reject"
-    RELEASE = "release"
-
-
-@dataclass(frozen=True, slots=True)
-class Outcome:
-    """Tells how to settle a message, and why."""
-
-    action: Action
-    delay: float | None = None  # seconds until the next try; None: the destination's backoff decides
-    reason: str = ""  # for people, on one line, without payloads, URLs and the request's secrets
-    by_status: bool = False  # whether an answer's status led to it
-    by_rule: bool = field(default=False, compare=False)  # whether the destination's own rule for that status did
-    timed_out: bool = field(default=False, compare=False)
-    busy: bool = field(default=False, compare=False)  # whether the status was 503
-
-
-DELIVERED = Outcome(Action.ACK)
-RELEASED = Outcome(Action.RELEASE)
+TEXT_CHARACTERS_MAX = 200  # of a response's body in a reason: enough for an error's name, and short enough for a log line
 
 Rules = Mapping[int, Action]
 """What to do after a status. A key is a status, or the first digit of all those that have no key of their own."""
@@ -80,7 +50,7 @@ ACTIONS = MappingProxyType({"delivered": Action.ACK, "retry": Action.RETRY, "thr
 
 MAYBE_OVERLOADED = 1 / 6  # many receivers fail now and then whatever their load
 _OVERLOADED = frozenset((503, 504))
-_TOO_LARGE = frozenset((400, 413, 431))  # what servers answer to large headers
+_TOO_LARGE = frozenset((400, 413, 431))  # what servers respond to large headers
 _MOVED = frozenset((301, 302, 303, 307, 308))
 # Error pages often repeat the URL, and the path of a webhook is often its secret. "and/or", "</p>" and dates do not match.
 _ADDRESS = re.compile(r"""(?:\b[a-z][a-z0-9+.-]*:/|(?<![\w<]))/[^\s"'<>,;)}\]]+""", re.ASCII | re.IGNORECASE)
@@ -93,26 +63,27 @@ def rules_of(statuses: Mapping[str, str]) -> Rules:
             if re.fullmatch(r"[1-9](?:\d\d|xx)", status, re.ASCII | re.IGNORECASE) and action in ACTIONS}
 
 
-def decide(answer: Answer, now: float, rules: Rules = NO_RULES, sent: Mapping[str, str] = NOTHING_SENT, payload: bytes = b"") -> Outcome:
+def decide(result: Result, now: float, rules: Rules = NO_RULES, sent: Mapping[str, str] = NOTHING_SENT, payload: bytes = b"") -> Outcome:
     """Returns the outcome of one request.
 
     Args:
-        answer: what came of the request.
+        result: what came of the request.
         now: seconds since 1970, to understand dates.
         rules: the destination's own.
         sent: the request's headers. If they are larger than web servers take, the reason of a refusal says so.
         payload: the request's body. The reason repeats nothing of it.
     """
-    status, headers, failure, detail, text = answer[:5]
+    status, headers, failure, detail, text = result[:5]
     if 200 <= status <= 299:
         return DELIVERED
 
     if not status:
-        assert failure is not None, "an answer has a status or a failure"
+        assert failure is not None, "a result has a status or a failure"
         action = Action.RETRY if failure is Failure.TIMEOUT or failure is Failure.BROKEN else Action.DOWN
         reason = f"{failure.value}: {readable(detail)}" if detail else failure.value
-        return Outcome(action, None, reason + _too_much(sent) if failure is Failure.BROKEN else reason,
-                       timed_out=failure is Failure.TIMEOUT or failure is Failure.CONNECT_TIMEOUT)
+        if failure is Failure.BROKEN:
+            reason += _too_much(sent)
+        return Outcome(action, None, reason, timed_out=failure is Failure.TIMEOUT or failure is Failure.CONNECT_TIMEOUT, detail=reason)
 
     own = rules.get(status) or rules.get(status // 100)
     action = own or RULES.get(status) or RULES.get(status // 100) or Action.RETRY
@@ -128,17 +99,14 @@ def decide(answer: Answer, now: float, rules: Rules = NO_RULES, sent: Mapping[st
     text = readable(without_echo(text, payload)) if text else ""
     if status in _MOVED and own is None:
         text = "redirects are not followed; set the destination's URL to the final one"
-    reason = f"HTTP {status}: {text}" if text else f"HTTP {status}"
-    if status in _TOO_LARGE:
-        reason += _too_much(sent)
+    detail = text + _too_much(sent) if status in _TOO_LARGE else text
+    reason = f"HTTP {status}{': ' if text else ''}{detail}"
     # A wait of 0 s would lead to a tight loop, so the destination's backoff decides then.
-    return Outcome(action, delay or None, reason, True, own is not None, busy=status == 503)
+    return Outcome(action, delay or None, reason, True, own is not None, busy=status == 503, detail=detail)
 
 
-def pressure(outcome: Outcome, status: int) -> float | None:
-    """Returns how much a first guess looks like an overloaded receiver, from 0 to 1; None for a success."""
-    if outcome.action is Action.ACK:
-        return None
+def pressure(outcome: Outcome, status: int) -> float:
+    """Returns how much a failure looks like an overloaded receiver, from 0 to 1."""
     if outcome.timed_out or outcome.action is Action.THROTTLED or status in _OVERLOADED:
         return 1.0
     return MAYBE_OVERLOADED if status >= 500 or not status else 0.0

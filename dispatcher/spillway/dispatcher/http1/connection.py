@@ -1,4 +1,4 @@
-"""Sends requests over one connection to a receiver, one at a time, and reads their answers."""
+"""Sends requests over one connection to a receiver, one at a time, and reads their responses."""
 from __future__ import annotations
 
 import asyncio
@@ -21,7 +21,7 @@ HANDSHAKE_SECONDS = 0.01  # of CPU time for a TLS handshake, which are not charg
 
 
 class End(Enum):
-    """Tells why nothing more of an answer is waited for."""
+    """Tells why nothing more of a response is waited for."""
 
     COMPLETE = "complete"  # or as much of it as is of interest
     CLOSED = "closed"
@@ -57,7 +57,7 @@ class Outbox:
 class Connection(asyncio.BufferedProtocol):
     """A connection that is open, or about to be. It is the protocol of its transport, and reads only as far as its share allows."""
 
-    __slots__ = ("_answered", "_last_look", "_lost", "_outbox", "_own_seconds", "_paused", "_reserved", "_response", "_ticks", "_tls",
+    __slots__ = ("_last_look", "_lost", "_outbox", "_own_seconds", "_paused", "_reserved", "_responded", "_response", "_ticks", "_tls",
                  "_transport", "_until", "error", "made_at", "origin", "share", "usable_until")
 
     def __init__(self, origin: Origin, made_at: float, outbox: Outbox, ticks: Ticks, share: Share,
@@ -81,8 +81,8 @@ class Connection(asyncio.BufferedProtocol):
         self._ticks = ticks
         self._lost = lost
         self._transport: asyncio.Transport | None = None
-        self._response: Response | None = None  # takes the answer; None until the request is sent
-        self._answered: asyncio.Future[End] | None = None  # ends the wait for a response, or for the handshake
+        self._response: Response | None = None  # takes the response; None until the request is sent
+        self._responded: asyncio.Future[End] | None = None  # ends the wait for a response, or for the handshake
         self._until = 0  # the tick at which the response is late
         self._last_look = False  # whether its time ran out while it was paused
         self._own_seconds = HANDSHAKE_SECONDS  # CPU time that reading may still take before it is charged
@@ -101,29 +101,29 @@ class Connection(asyncio.BufferedProtocol):
 
     async def handshake(self, context: ssl.SSLContext) -> None:
         """Does the TLS handshake. Raises OSError."""
-        self._answered = asyncio.get_running_loop().create_future()
+        self._responded = asyncio.get_running_loop().create_future()
         try:
             tls = self._tls = Tls(context, self.origin.host.rstrip("."))
             if self.usable:
                 self._take(b"")
-                await self._answered
+                await self._responded
             if not tls.ready:
                 raise self.error or ConnectionResetError()
         except BaseException:
             self.close()
             raise
         finally:
-            self._answered = None
+            self._responded = None
 
     async def exchange(self, head: bytes, payload: bytes, response: Response, until: int) -> End:
         """Sends a request and fills `response`, until the tick `until`. Closes the connection afterwards if it is not fit for another
         request."""
         transport = self._transport
-        assert self._answered is None, "one request at a time"
+        assert self._responded is None, "one request at a time"
         if transport is None:
             return End.CLOSED
         self._until, self._own_seconds = until, OWN_SECONDS
-        answered = self._answered = asyncio.get_running_loop().create_future()
+        answered = self._responded = asyncio.get_running_loop().create_future()
 
         if len(payload) > JOINED_BYTES_MAX:
             self.send(response, head)
@@ -139,20 +139,20 @@ class Connection(asyncio.BufferedProtocol):
             end = await answered
         finally:
             self._ticks.forget(self._until, self)
-            self._answered = self._response = None
+            self._responded = self._response = None
             if self._reserved:
                 self.share.release(self._reserved)
                 self._reserved = 0
-            # If the answer came before the whole request was sent, the rest must not be taken for the next request.
+            # If the response came before the whole request was sent, the rest must not be taken for the next request.
             if (end is not End.COMPLETE or not response.reusable or self._last_look or transport.get_write_buffer_size()
                     or (self._tls is not None and self._tls.unsent)):
                 self.close()
         return end
 
     def send(self, response: Response, request: bytes) -> None:
-        """Sends a request, and takes what comes from now on for its answer. Does nothing if the connection is closed by now. Only
+        """Sends a request, and takes what comes from now on for its response. Does nothing if the connection is closed by now. Only
         `exchange` and the outbox call it."""
-        if self._answered is not None and self._transport is not None and not self._transport.is_closing():
+        if self._responded is not None and self._transport is not None and not self._transport.is_closing():
             self._response = response
             self._write(request)
 
@@ -172,7 +172,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def expire(self) -> None:
         """Waits no longer for the response, because its time is up. If it is paused, it first reads once more."""
-        if self._paused and self._answered is not None and not self._answered.done():
+        if self._paused and self._responded is not None and not self._responded.done():
             self._last_look = True
             self._read_on()
             self._until = self._ticks.now + 1
@@ -224,8 +224,8 @@ class Connection(asyncio.BufferedProtocol):
             self.close()
 
     def _end(self, end: End) -> None:
-        if self._answered is not None and not self._answered.done():
-            self._answered.set_result(end)
+        if self._responded is not None and not self._responded.done():
+            self._responded.set_result(end)
 
     # Called by the event loop
 
@@ -253,8 +253,8 @@ class Connection(asyncio.BufferedProtocol):
 
         if not self.usable:
             return
-        if self._answered is None or self._answered.done():
-            if self._own_seconds <= 0 and self._answered is None:  # TLS records without content, while nothing was asked
+        if self._responded is None or self._responded.done():
+            if self._own_seconds <= 0 and self._responded is None:  # TLS records without content, while nothing was asked
                 self.close()
         elif self._last_look or not self._may_read():
             assert self._transport is not None

@@ -19,7 +19,7 @@ from pathlib import Path
 from aiohappyeyeballs import AddrInfoType, start_connection
 from spillway.client.endpoints import Certificates
 from spillway.contract.files import pem
-from spillway.dispatcher.http.addresses import AddressForbidden
+from spillway.contract.http.addresses import special
 from spillway.dispatcher.http1.connection import Connection
 from spillway.dispatcher.http1.resolver import Address
 from spillway.dispatcher.http1.url import Origin
@@ -37,6 +37,17 @@ _OWN_LACK = frozenset((errno.EMFILE, errno.ENFILE, errno.EADDRNOTAVAIL))
 Tunnel = Callable[[socket.socket, Origin], Awaitable[None]]
 AddressCheck = Callable[[str, int], None]
 """Called with the numeric address and the port of every connection right before it is made. Raises AddressForbidden to prevent it."""
+
+
+class AddressForbidden(OSError):
+    """Requests may not go to this address. The message tells people why."""
+
+
+def check_public(address: str, port: int) -> None:
+    """Raises AddressForbidden if an address is not public. It is an `AddressCheck` against SSRF."""
+    kind = special(address)
+    if kind is not None:
+        raise AddressForbidden(f"{address} is {kind}")
 
 
 @cache
@@ -152,7 +163,7 @@ async def _connect_once(connection: Connection, addresses: Sequence[Address], ch
 
 
 async def _fastest(addresses: Sequence[Address], checks: Sequence[AddressCheck]) -> socket.socket:
-    """Returns a socket that is connected to the first allowed address that answers."""
+    """Returns a socket that is connected to the first allowed address that responds."""
     forbidden: list[AddressForbidden] = []
 
     def checked(address: AddrInfoType) -> socket.socket:

@@ -16,7 +16,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable
 
-from spillway.dispatcher.engine.slots import room
+from spillway.dispatcher.fair_share import room
 from spillway.dispatcher.http1.connection import Connection, Outbox
 from spillway.dispatcher.http1.proxy import Proxy
 from spillway.dispatcher.http1.read_shares import Share, Shares
@@ -176,7 +176,7 @@ class Connections:
         Args:
             pool: the one that it was made for.
             connection: has no request under way.
-            keep_alive: the Keep-Alive header of its last answer, in lower case.
+            keep_alive: the Keep-Alive header of its last response, in lower case.
         """
         now = self._clock()
         connection.usable_until = min(now + idle_seconds(keep_alive), connection.made_at + AGE_SECONDS_MAX)
@@ -219,7 +219,7 @@ class Connections:
 
 
 def idle_seconds(keep_alive: bytes | None) -> float:
-    """Returns how long to keep an unused connection, by the Keep-Alive header of its last answer, in lower case."""
+    """Returns how long to keep an unused connection, by the Keep-Alive header of its last response, in lower case."""
     if keep_alive is None:
         return IDLE_SECONDS
     for option in keep_alive.split(b","):

@@ -1,8 +1,8 @@
-"""Reads an answer from bytes: its status, headers and body. Does no I/O.
+"""Reads a response from bytes: its status, headers and body. Does no I/O.
 
 Once the status line is there, it decides, no matter what headers and body say: the receiver has said what it did with the message.
 Anything else that does not quite follow HTTP only keeps the connection from being used again, so that no request can get the rest of
-another one's answer.
+another one's response.
 """
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ STATUS_BYTES_MAX = 64  # a status that has not come by then will not come
 FRAME_BYTES = 9  # of the header of a frame, by which HTTP/2 is recognised
 CHUNK_LINE_BYTES_MAX = 4096
 # Each of these takes time of the event loop that all receivers share, however few bytes it has.
-INTERIM_MAX = 64  # 1xx heads before the answer; enough for a 102 every ten seconds of the longest timeout
+INTERIM_MAX = 64  # 1xx heads before the response; enough for a 102 every ten seconds of the longest timeout
 CHUNK_LINES_MAX = 8192  # two for each chunk, and trailers; enough for a few chunks for each message of the largest batch
 LISTED_MAX = 16  # headers that say where the body ends, and values in each
 KNOWN_MAX, KNOWN_BYTES_MAX = 256, 1024  # how many heads are remembered, and how long they may be
@@ -72,7 +72,7 @@ class Headers(Mapping[str, str]):
 
 
 class Response:
-    """Reads one answer while it arrives."""
+    """Reads one response while it arrives."""
 
     __slots__ = ("_begin", "_body", "_body_left", "_body_max", "_chunks", "_in_head", "_interim", "_received", "begun", "codings",
                  "head", "keep_alive", "reusable", "status")
@@ -84,7 +84,7 @@ class Response:
         self.head = b""  # status line and headers, once they are complete
         self.codings: tuple[str, ...] = ()  # with which the body was compressed, in that order
         self.keep_alive: bytes | None = None  # the Keep-Alive header, in lower case
-        self.reusable = False  # once the answer is complete: whether the connection can take another request
+        self.reusable = False  # once the response is complete: whether the connection can take another request
         self._in_head = True
         self._interim = 0
         self._begin = bytearray()  # of a head that is not complete
@@ -128,7 +128,7 @@ class Response:
         return not self._in_head and self._body_left is not None and self._body_left <= 0
 
     def feed(self, data: bytes) -> bool:
-        """Takes what has arrived. Returns whether the answer is complete, as far as it is of interest."""
+        """Takes what has arrived. Returns whether the response is complete, as far as it is of interest."""
         self.begun = True
         while self._in_head:
             if begin := self._begin:
@@ -156,7 +156,7 @@ class Response:
         return len(begin) > HEAD_BYTES_MAX
 
     def _take_head(self, head: bytes) -> bool:
-        """Takes a complete head. Returns whether to read on: the body, or the real answer after an interim one."""
+        """Takes a complete head. Returns whether to read on: the body, or the real response after an interim one."""
         read = _known_head(head) if len(head) <= KNOWN_BYTES_MAX else _read_head(head)
         if read is None:
             self._begin += head[:STATUS_BYTES_MAX]
@@ -204,7 +204,7 @@ class Response:
 class _Head(NamedTuple):
     """Says what a head means for reading the rest."""
 
-    status: int  # 0: an interim answer, another head follows
+    status: int  # 0: an interim response, another head follows
     keep_alive: bytes | None = None
     reusable: bool = False  # whether the connection stays open, and it is clear where the body ends
     length: int | None = None  # of the body; None: it is `chunked`, or ends with the connection
@@ -256,7 +256,7 @@ def _framing(fields: bytes) -> tuple[int | None, bool, tuple[str, ...]]:
     return max(map(int, lengths)) if lengths and all(map(_LENGTH.fullmatch, lengths)) else None, False, codings
 
 
-_known_head = lru_cache(KNOWN_MAX)(_read_head)  # because a receiver answers all requests of a second with the same head
+_known_head = lru_cache(KNOWN_MAX)(_read_head)  # because a receiver responds to all requests of a second with the same head
 
 
 def _field(fields: bytes, name: bytes) -> bytes | None:

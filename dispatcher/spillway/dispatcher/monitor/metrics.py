@@ -9,9 +9,8 @@ from typing import Protocol
 
 from spillway.contract.telemetry import process
 from spillway.contract.telemetry.metrics import MILLISECOND_POWERS, Family, Metric, Sample, Value
-from spillway.dispatcher.engine.counts import NAMES, values
-from spillway.dispatcher.engine.courier import CLOSED, Courier
-from spillway.dispatcher.engine.totals import Total, Totals
+from spillway.dispatcher.engine.counts import NAMES, Total, Totals, values
+from spillway.dispatcher.engine.courier import Courier, Gate
 
 HTTP = Metric("spillway_dispatcher_http_seconds", "histogram", "s", "HTTP latency, until the response ends or the request fails.",
               ("destination",), MILLISECOND_POWERS, 1000)
@@ -51,14 +50,14 @@ class _Level:
     def __init__(self) -> None:
         self.in_flight = 0
         self.concurrency_max = 0
-        self.circuit_open = 0  # 1 if any of them is open
+        self.parked = 0  # 1 if the gate of any of them is not open
         self.failures_in_a_row = 0  # the most of all of them
 
     def add(self, courier: Courier) -> None:
         """Adds a courier."""
         self.in_flight += courier.in_flight
         self.concurrency_max += courier.slots
-        self.circuit_open = max(self.circuit_open, int(courier.circuit != CLOSED))
+        self.parked = max(self.parked, int(courier.gate is not Gate.OPEN))
         self.failures_in_a_row = max(self.failures_in_a_row, courier.failures_in_a_row)
 
 
@@ -83,7 +82,7 @@ async def collect(destinations: Measured, reachable: bool) -> list[Family]:
     for label, level in levels.items():
         add(IN_FLIGHT, level.in_flight, label)
         add(CONCURRENCY, level.concurrency_max, label)
-        add(CIRCUIT, level.circuit_open, label)
+        add(CIRCUIT, level.parked, label)
         add(FAILURES, level.failures_in_a_row, label)
 
     add(DESTINATIONS, len(couriers))

@@ -9,9 +9,9 @@ from dataclasses import asdict
 from datetime import UTC, datetime
 
 from spillway.dispatcher.engine.counts import Counts
-from spillway.dispatcher.engine.courier import CLOSED, Courier
+from spillway.dispatcher.engine.courier import Courier, Gate
 from spillway.dispatcher.engine.destinations import ActiveDestination, Destinations
-from spillway.dispatcher.outside import Outside
+from spillway.dispatcher.ports import Clocks
 
 log = logging.getLogger("spillway.dispatcher")
 
@@ -21,6 +21,8 @@ NAMES_SHOWN_MAX = 10  # of troubled destinations in a summary
 
 BACKOFF = "backoff"  # instead of a time that only the broker knows
 DELIVERING, FAILING, THROTTLED, DOWN = "delivering", "failing", "throttled", "down"
+# The field `circuit` speaks of a circuit breaker, whose "open" is the opposite of a gate's.
+CIRCUIT = {Gate.OPEN: "closed", Gate.PARKED: "open", Gate.PROBING: "half-open"}
 
 
 def state_of(recent: Counts, reachable: bool = False) -> str | None:
@@ -41,20 +43,20 @@ def state_of(recent: Counts, reachable: bool = False) -> str | None:
 class Reporter:
     """Logs what has changed since it last did, and describes what is going on now."""
 
-    def __init__(self, destinations: Destinations, outside: Outside, summary_seconds: float) -> None:
+    def __init__(self, destinations: Destinations, clocks: Clocks, summary_seconds: float) -> None:
         self.unreported: set[ActiveDestination] = set()
         """Destinations that were sent something since the last report."""
         self._destinations = destinations
-        self._outside = outside
+        self._clocks = clocks
         self._summary_seconds = summary_seconds
-        self._summary_due = self._outside.monotonic() + summary_seconds
+        self._summary_due = self._clocks.monotonic() + summary_seconds
         self._summarised = Counts()  # as of the last summary
-        self._begun = self._outside.monotonic()
+        self._begun = self._clocks.monotonic()
         self._reachable = True  # as last reported
 
     def report(self, reachable: bool) -> None:
         """Logs what has changed, and a summary if one is due. `reachable` tells whether a node of the broker can be reached."""
-        if reachable != self._reachable and (reachable or self._outside.monotonic() - self._begun > CONNECT_SECONDS):
+        if reachable != self._reachable and (reachable or self._clocks.monotonic() - self._begun > CONNECT_SECONDS):
             self._reachable = reachable
             if reachable:
                 log.info("the broker can be reached again")
@@ -66,7 +68,7 @@ class Reporter:
             if destination.courier is not None:
                 _report(destination, destination.courier)
 
-        if self._outside.monotonic() >= self._summary_due:
+        if self._clocks.monotonic() >= self._summary_due:
             self._summary_due += self._summary_seconds
             self.summary()
 
@@ -85,7 +87,7 @@ class Reporter:
         """Returns what is going on now, ready for JSON; `docs/deliver/dispatcher.md` describes the fields."""
         destinations = sorted(self._destinations.active.items())
         return {
-            "time": _moment(self._outside.wall()),
+            "time": _moment(self._clocks.wall()),
             "stopping": stopping,
             "broker_reachable": reachable,
             "counts": asdict(self._destinations.counts()),
@@ -97,18 +99,18 @@ class Reporter:
 def _report(destination: ActiveDestination, courier: Courier) -> None:
     """Logs a destination's state if it has changed."""
     counts = courier.counts.copy()
-    circuit = courier.circuit
-    state = state_of(counts.since(destination.reported), circuit == CLOSED) or destination.state
+    gate = courier.gate
+    state = state_of(counts.since(destination.reported), gate is Gate.OPEN) or destination.state
     destination.reported = counts
-    if (state, circuit) == (destination.state, destination.circuit):
+    if (state, gate) == (destination.state, destination.gate):
         return
 
-    # While a destination is down, each probe makes its circuit half-open for a moment. That is of interest for debugging only.
+    # While a destination is down, each probe changes its gate for a moment. That is of interest for debugging only.
     level = logging.INFO if state == DELIVERING else logging.WARNING if state != destination.state else logging.DEBUG
     log.log(level, "destination=%s state=%s was=%s circuit=%s failures_in_a_row=%d until=%s%s", destination.name, state,
-            destination.state or "new", circuit, courier.failures_in_a_row, _until(courier),
+            destination.state or "new", CIRCUIT[gate], courier.failures_in_a_row, _until(courier),
             "" if state == DELIVERING else f": {courier.last_failure}")
-    destination.state, destination.circuit = state, circuit
+    destination.state, destination.gate = state, gate
 
 
 def _moment(seconds: float | None) -> str | None:
@@ -118,7 +120,7 @@ def _moment(seconds: float | None) -> str | None:
 
 def _until(courier: Courier) -> str:
     """Returns until when nothing is sent, for a log line: for throttled tenants, when the last of them goes on."""
-    if courier.circuit != CLOSED:
+    if courier.gate is not Gate.OPEN:
         return BACKOFF
     throttled = courier.throttled_until()
     if not throttled:
@@ -136,7 +138,7 @@ def _status(name: str, destination: ActiveDestination) -> dict[str, object]:
     throttled = courier.throttled_until()
     known = [seconds for seconds in throttled.values() if seconds is not None]
     return {
-        **out, "circuit": courier.circuit, "failures_in_a_row": courier.failures_in_a_row, "last_status": courier.last_status,
+        **out, "circuit": CIRCUIT[courier.gate], "failures_in_a_row": courier.failures_in_a_row, "last_status": courier.last_code,
         "last_error": courier.last_failure or None, "last_error_time": _moment(courier.last_failure_at),
         "throttled_tenants": len(throttled), "throttled_until": _moment(max(known, default=None)),
         "in_flight": courier.in_flight, "concurrency_max": courier.slots,

@@ -9,15 +9,17 @@ from collections import Counter, defaultdict
 import pytest
 from spillway.client import Batch
 from spillway.dispatcher.engine.attempts import AttemptLog
-from spillway.dispatcher.engine.batch import NOT_JSON, Batches
+from spillway.dispatcher.engine.batch import Batches
 from spillway.dispatcher.engine.batch_courier import BatchCourier
 from spillway.dispatcher.engine.courier import Courier
+from spillway.dispatcher.http.batch_request import NOT_JSON, BatchFormat
 from spillway.dispatcher.http.batch_response import Unreadable, refusals_in
-from spillway.dispatcher.http.callers import Callers, Shared
+from spillway.dispatcher.http.delivery import HttpChannel
 from spillway.dispatcher.http.network import HttpNetwork
-from spillway.dispatcher.http.result import Answer, Failure
+from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http.sender import Sender
-from spillway.dispatcher.outside import Outside
+from spillway.dispatcher.http.tenant_senders import Shared
+from spillway.dispatcher.ports import Clocks
 
 from tests.unit.dispatcher.broker_model import FakeBroker
 from tests.unit.dispatcher.sending import connecting, local
@@ -31,15 +33,18 @@ def bundle_of(*queues, tenant="t"):
 
 
 def courier_of(connections, settings, broker):
-    return Courier(Callers(local("http://127.0.0.1/", batch=settings), Shared(Outside(HttpNetwork(connections)))), AttemptLog(broker))
+    channel = HttpChannel(local("http://127.0.0.1/", batch=settings), Shared(HttpNetwork(connections), Clocks()))
+    return Courier(channel, Clocks(), AttemptLog(broker))
 
 
-def bodies(batches, one_of_each=False):
-    sent = []
-    while items := batches.take(one_of_each):
-        sent.append(batches.request(items, "")[0])
-        batches.answered(items, {})
-    return sent
+def bodies(runs, settings):
+    """Returns the bodies of a bundle's batches, and how far its first run has come."""
+    form, sent = BatchFormat(runs[0], settings, ""), []
+    batches = Batches(runs, settings, form)
+    while items := batches.take(settings.partial):
+        sent.append(form.request(items)[0])
+        batches.taken(items, {})
+    return sent, batches.progress[0]
 
 
 @pytest.mark.parametrize(("settings", "expected"), [
@@ -49,25 +54,25 @@ def bodies(batches, one_of_each=False):
     (Batch(wrapper='{"of":${tenant},"all":${events}}'), [b'{"of":"\\"${events}","all":[1,{\r\n"a":2},3]}'])])
 async def test_bodies(settings, expected):
     runs = bundle_of([b"1", b'{\r\n"a":2}'], [b"\xef\xbb\xbf3"], tenant='"${events}')
-    assert bodies(Batches(runs, settings), settings.partial) == expected
+    assert bodies(runs, settings)[0] == expected
 
 
 async def test_an_envelope_says_what_the_headers_of_a_single_request_say():
-    body, = bodies(Batches(bundle_of([b"[1.10]"]), Batch(envelope=True)))
+    (body,), _ = bodies(bundle_of([b"[1.10]"]), Batch(envelope=True))
     assert body == b'[{"id":"1-1","key":"k0","lane":"live","sequence":"1","attempt":1,"headers":{},"data":[1.10]}]'
 
 
 @pytest.mark.parametrize("payload", [b"", b"text", b"1,2", b'1],"more":[2', b'"\xff"', b"NaN", b"[" * 100_000], ids=range(7))
 async def test_a_payload_that_is_not_json_never_gets_into_a_batch(payload):
-    batches = Batches(bundle_of([b"1", payload, b"2"], [b"3"]), Batch())
-    assert bodies(batches) == [b"[1,3]"]
-    assert (batches.progress[0].delivered, batches.progress[0].outcome) == (1, NOT_JSON)
+    sent, first = bodies(bundle_of([b"1", payload, b"2"], [b"3"]), Batch())
+    assert sent == [b"[1,3]"]
+    assert (first.delivered, first.outcome) == (1, NOT_JSON)
 
 
 def read(status, body, expression="", complete=True):
     failed, _, item = expression.partition(" -> ")
     settings = Batch(failed=failed, failed_item=item)
-    found = refusals_in(Answer(status, body=body.encode(), complete=complete), settings, 3, lambda: ["a", "b", "c"])
+    found = refusals_in(Result(status, body=body.encode(), complete=complete), settings, 3, lambda: ["a", "b", "c"])
     return {position: tuple(one) for position, one in found.items()}
 
 
@@ -103,7 +108,7 @@ async def test_live_events_go_first_and_do_not_wait_for_the_bulk_in_their_bundle
 
     async def post(sender, body, headers):
         seen.append((body, live.ended))
-        return Answer(204)
+        return Result(204)
 
     monkeypatch.setattr(Sender, "post", post)
     monkeypatch.setattr("spillway.dispatcher.engine.batch_courier.SLICE_SECONDS", 3600)
@@ -123,7 +128,7 @@ async def test_the_bulk_is_given_back_if_a_live_lease_turns_out_to_be_lost_after
         if live.ended:
             delivering.cancel()  # as `Dispatcher.lost` does
             await asyncio.sleep(0)
-        return Answer(204)
+        return Result(204)
 
     monkeypatch.setattr(Sender, "post", post)
     monkeypatch.setattr("spillway.dispatcher.engine.batch_courier.SLICE_SECONDS", 3600)
@@ -154,11 +159,11 @@ def settled(runs):
     return Counter(one[1] for one in runs[0].broker.settlements)
 
 
-@pytest.mark.parametrize("failure", [Answer(500), Answer(502), Answer(0, failure=Failure.BROKEN), Answer(207, body=b"<html>")],
+@pytest.mark.parametrize("failure", [Result(500), Result(502), Result(0, failure=Failure.BROKEN), Result(207, body=b"<html>")],
                          ids=range(4))
 async def test_a_batch_that_fails_again_is_halved_and_only_an_event_that_failed_alone_counts(monkeypatch, failure):
     runs = bundle_of(*[[b"%d" % i] for i in range(8)])
-    sent = await deliver(monkeypatch, runs, lambda events: failure if 5 in events else Answer(200))
+    sent = await deliver(monkeypatch, runs, lambda events: failure if 5 in events else Result(200))
     assert [len(one) for one in sent] == [8, 8, 4, 4, 2, 1, 1, 2]
     assert settled(runs) == {"ack": 7, "retry": 1}
 
@@ -166,19 +171,19 @@ async def test_a_batch_that_fails_again_is_halved_and_only_an_event_that_failed_
 async def test_a_retry_does_not_spoil_the_next_batch(monkeypatch):
     runs = bundle_of([b"1", b"2"], [b"3"], [b"4"])
     runs[0].messages[0].attempt = 2
-    assert await deliver(monkeypatch, runs, lambda events: Answer(500 if 1 in events else 200)) == [[3, 4], [1]]
+    assert await deliver(monkeypatch, runs, lambda events: Result(500 if 1 in events else 200)) == [[3, 4], [1]]
 
 
 @pytest.mark.parametrize("partial", [False, True])
 async def test_a_receiver_that_refuses_every_event_gets_few_requests_and_makes_few_dead_letters(monkeypatch, partial):
     runs = bundle_of(*[[b"%d" % i] for i in range(100)])
-    refusal = Answer(207, body=json.dumps([400] * 100).encode()) if partial else Answer(400)
+    refusal = Result(207, body=json.dumps([400] * 100).encode()) if partial else Result(400)
     sent = await deliver(monkeypatch, runs, lambda events: refusal, Batch(partial=partial))
     assert len(sent) < 20 and settled(runs)["reject"] == 4 and settled(runs)["throttled"] and not settled(runs)["retry"]
 
 
-REFUSALS = (*map(Answer, (429, 500, 503, 401)), Answer(0, failure=Failure.CONNECT), Answer(0, failure=Failure.TIMEOUT))
-UNREADABLE = (Answer(207, body=b"<html>"), Answer(207, body=b"[200,", complete=False), Answer(207, body=b'{"errors": [1000]}'))
+REFUSALS = (*map(Result, (429, 500, 503, 401)), Result(0, failure=Failure.CONNECT), Result(0, failure=Failure.TIMEOUT))
+UNREADABLE = (Result(207, body=b"<html>"), Result(207, body=b"[200,", complete=False), Result(207, body=b'{"errors": [1000]}'))
 
 
 class RandomReceiver:
@@ -201,14 +206,14 @@ class RandomReceiver:
         statuses = [422 if number in self.poison else chance.choice((200, 200, 200, 201, 500, 429, 503)) if each else 200
                     for _, number in events]
         if 422 in statuses and (not each or chance.random() < 0.3):
-            return Answer(422)
+            return Result(422)
         for (key, number), status in zip(events, statuses, strict=True):
             if status < 300:
                 self.applied[key].append(number)
         if settings.failed:
             errors = [{"index": i, "status": status} for i, status in enumerate(statuses) if status >= 300]
-            return Answer(200, body=json.dumps({"errors": chance.sample(errors, len(errors))}).encode())
-        return Answer(207, body=json.dumps(statuses).encode()) if each else Answer(204)
+            return Result(200, body=json.dumps({"errors": chance.sample(errors, len(errors))}).encode())
+        return Result(207, body=json.dumps(statuses).encode()) if each else Result(204)
 
 
 @pytest.mark.parametrize("form", [{}, {"partial": True}, {"failed": "body.errors"}], ids=["all or nothing", "207", "expression"])

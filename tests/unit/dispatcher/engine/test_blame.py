@@ -6,10 +6,11 @@ from collections import Counter
 import pytest
 from spillway.dispatcher.engine import blame
 from spillway.dispatcher.engine.blame import Blame, Event
-from spillway.dispatcher.http.result import Answer, Failure
-from spillway.dispatcher.http.statuses import Action, decide
+from spillway.dispatcher.http.result import Failure, Result
+from spillway.dispatcher.http.statuses import decide
+from spillway.dispatcher.ports import Action
 
-TIMEOUT, NOBODY = Answer(0, failure=Failure.TIMEOUT), Answer(0, failure=Failure.CONNECT)
+TIMEOUT, NOBODY = Result(0, failure=Failure.TIMEOUT), Result(0, failure=Failure.CONNECT)
 
 
 class Endpoint:
@@ -30,7 +31,7 @@ class Endpoint:
         """Returns the name of the action."""
         request = self.begin(tenant)
         self.blame.end(request)
-        guess = decide(Answer(answer) if isinstance(answer, int) else answer, 0.0, self.rules)
+        guess = decide(Result(answer) if isinstance(answer, int) else answer, 0.0, self.rules)
         self.outcome = self.blame.judge(request, guess, Event(key or f"k{number}", 1, number), self.now)
         assert self.outcome.reason == guess.reason
         return self.outcome.action.value
@@ -74,7 +75,7 @@ def test_an_event_that_is_refused_like_a_login_holds_up_only_its_queue_once_othe
     assert endpoint.fails("a", 1, 404) == "park"
     endpoint.takes("a", 2)
     assert endpoint.run("a", [1] * 3, 404) == {"retry": 3}
-    assert endpoint.fails("a", 1, Answer(404, {"Retry-After": "5"})) == "park", "the receiver has said when to come back"
+    assert endpoint.fails("a", 1, Result(404, {"Retry-After": "5"})) == "park", "the receiver has said when to come back"
 
 
 @pytest.mark.parametrize("own", [False, True])

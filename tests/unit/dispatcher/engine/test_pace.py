@@ -1,7 +1,8 @@
 """The window of requests grows as far as receivers need it, and no further than the process can keep up."""
 from __future__ import annotations
 
-from spillway.dispatcher.engine.pace import STEP_SECONDS, WINDOW_MIN, YOUNG_SECONDS, Pace
+import pytest
+from spillway.dispatcher.engine.pace import STEP_SECONDS, WINDOW_MIN, YOUNG_SECONDS, Pace, Turns
 
 
 def after(pace: Pace, seconds: float, full: bool, turns: int) -> int:
@@ -47,3 +48,37 @@ def test_requests_that_wait_for_their_receiver_leave_the_window() -> None:
     for generation in hanging:
         pace.ended(generation)
     assert pace.slots(2.0) == WINDOW_MIN
+
+
+class Clock:
+    """Tells the time and this thread's processor time, as tests set them."""
+
+    def __init__(self) -> None:
+        self.now = self.worked = 100.0
+        self.asked = 0  # for the processor time
+
+    def perf_counter(self) -> float:
+        return self.now
+
+    def thread_time(self) -> float:
+        self.asked += 1
+        return self.worked
+
+    def turn(self, measured: Turns, seconds: float, work: float) -> float | None:
+        measured.begin()
+        self.now += seconds
+        self.worked += work
+        return measured.end()
+
+
+def test_only_work_makes_a_turn_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A turn that waits for a processor is not taken for one with much work, and short turns need no system call."""
+    clock, measured = Clock(), Turns()
+    monkeypatch.setattr("spillway.dispatcher.engine.pace.time", clock)
+    assert clock.turn(measured, 0.002, 0.001) == pytest.approx(0.002) and not clock.asked
+    assert clock.turn(measured, 0.05, 0.001) is None, "nobody knows whether it worked or waited"
+    assert clock.turn(measured, 0.05, 0.001) == pytest.approx(0.001)
+    assert clock.turn(measured, 0.05, 0.04) == pytest.approx(0.04)
+    assert clock.turn(measured, 0.001, 0.001) == pytest.approx(0.001)
+    asked = clock.asked
+    assert clock.turn(measured, 0.001, 0.001) == pytest.approx(0.001) and clock.asked == asked

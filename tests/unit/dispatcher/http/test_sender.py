@@ -7,22 +7,21 @@ import time
 from base64 import b64encode
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from typing import NamedTuple
 
 import pytest
 from aiohttp import web
 from spillway.dispatcher.http import sender as module
-from spillway.dispatcher.http.addresses import AddressForbidden
 from spillway.dispatcher.http.result import Failure
 from spillway.dispatcher.http.sender import Sender
 from spillway.dispatcher.http1 import resolver
+from spillway.dispatcher.http1.dial import AddressForbidden
 from standardwebhooks import Webhook
 
 from tests.unit.dispatcher.sending import MESSAGE, Names, connecting, local, post, public, sending
 
 SECRET = "whsec_" + b64encode(b"s" * 32).decode()
-OWN = (("Authorization", "Bearer own"), ("X-Own", "own"), ("Content-Type", "application/own"))
+OWN = {"Authorization": "Bearer own", "X-Own": "own", "Content-Type": "application/own"}
 
 
 class Request(NamedTuple):
@@ -191,9 +190,9 @@ async def test_no_proxy_from_the_environment(server: Server, other: Server, monk
 
 async def test_own_headers(server: Server) -> None:
     """The target's headers win over the message's, in whatever case, and the dispatcher's win over both."""
-    target = local(server.url("/"), headers=(
-        *OWN, ("x-mine", "2"), ("Spillway-Message-Id", "forged"), ("Content-Length", "1"), ("Host", "elsewhere"),
-        ("Webhook-Id", "forged"), ("Connection", "close"), ("X-Bad", "a\r\nX-Forged: 1")))
+    target = local(server.url("/"), headers={
+        **OWN, "x-mine": "2", "Spillway-Message-Id": "forged", "Content-Length": "1", "Host": "elsewhere",
+        "Webhook-Id": "forged", "Connection": "close", "X-Bad": "a\r\nX-Forged: 1"})
     await post(target, headers={**MESSAGE, "AUTHORIZATION": "Bearer tenant", "x-OWN": "tenant"})
     headers = server.requests[0].headers
     assert {name: value for name, value in headers.items() if name not in ("Host", "Accept")} == {
@@ -239,7 +238,7 @@ def test_unusable(more: dict[str, object]) -> None:
     """A target that cannot be used is refused, and its secrets are not shown."""
     refusal = r"^(the URL of destination 'd'|signing_secrets\[0\]) is not"
     with connecting() as connections, pytest.raises(ValueError, match=refusal) as caught:
-        Sender(replace(public("http://a/"), **more), connections, "test")  # type: ignore[arg-type]
+        Sender(public(**{"url": "http://a/", **more}), connections, "test")  # type: ignore[arg-type]
     assert "whsec_secret" not in str(caught.value)
 
 
@@ -272,7 +271,8 @@ async def test_other_origin(server: Server, other: Server) -> None:
     stay away even if it redirects back."""
     server.redirect("/", other.url("/there").replace("://", "://user:password@"))
     other.redirect("/there", server.url("/back"))
-    target = local(server.url("/").replace("://", "://me:password@"), redirects_max=2, headers=OWN[1:], signing_secrets=(SECRET,))
+    own = {name: value for name, value in OWN.items() if name != "Authorization"}
+    target = local(server.url("/").replace("://", "://me:password@"), redirects_max=2, headers=own, signing_secrets=(SECRET,))
     answer = await post(target, headers={**MESSAGE, "Cookie": "tenant"})
     assert answer.status == 204
     first, back = server.requests

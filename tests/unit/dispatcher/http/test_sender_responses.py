@@ -5,14 +5,14 @@ import asyncio
 from base64 import b64encode
 
 import pytest
-from spillway.dispatcher.http.result import Answer, Failure
+from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http1.response import HEAD_BYTES_MAX, Headers, Response
 
 from tests.unit.dispatcher.sending import MESSAGE, local, sending
 
 
 async def answered(answer: bytes, path: str = "/", headers: dict[str, str] | None = None,
-                   own: tuple[tuple[str, str], ...] = ()) -> Answer:
+                   own: tuple[tuple[str, str], ...] = ()) -> Result:
     """Returns what a sender makes of an answer, after which the receiver closes the connection."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -23,7 +23,7 @@ async def answered(answer: bytes, path: str = "/", headers: dict[str, str] | Non
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
     url = f"http://user:pass-word@127.0.0.1:{server.sockets[0].getsockname()[1]}{path}"
     try:
-        with sending(local(url, headers=own)) as sender:
+        with sending(local(url, headers=dict(own))) as sender:
             return await sender.post(b"", headers or MESSAGE)
     finally:
         server.close()

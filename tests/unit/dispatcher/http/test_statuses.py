@@ -8,9 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from multidict import CIMultiDict
-from spillway.dispatcher.http.result import Answer, Failure
+from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http.retry_after import retry_after
-from spillway.dispatcher.http.statuses import Action, Outcome, decide, rules_of
+from spillway.dispatcher.http.statuses import decide, rules_of
+from spillway.dispatcher.ports import Action, Outcome
 
 NOW = 784_111_777.0  # Sun, 06 Nov 1994 08:49:37 GMT, the example of RFC 9110
 IN_A_MINUTE = "Sun, 06 Nov 1994 08:50:37 GMT"
@@ -74,7 +75,7 @@ IN_A_MINUTE = "Sun, 06 Nov 1994 08:50:37 GMT"
 def test_statuses(status: int, header: str | None, action: Action, delay: float | None) -> None:
     """Every status has the outcome of the table, with and without Retry-After."""
     headers = CIMultiDict({} if header is None else {"retry-after": header})
-    outcome = decide(Answer(status, headers), NOW)
+    outcome = decide(Result(status, headers), NOW)
     assert (outcome.action, outcome.delay) == (action, delay)
     assert action is Action.ACK or str(status) in outcome.reason
 
@@ -89,21 +90,21 @@ def test_statuses(status: int, header: str | None, action: Action, delay: float 
 ])
 def test_failures(failure: Failure, action: Action) -> None:
     """A message that never reached the receiver parks the destination. One that may have reached it is tried again."""
-    outcome = decide(Answer(0, {}, failure, "SomeError"), NOW)
+    outcome = decide(Result(0, {}, failure, "SomeError"), NOW)
     assert (outcome.action, outcome.delay) == (action, None)
     assert failure.value in outcome.reason and "SomeError" in outcome.reason
 
 
 def test_every_failure_is_in_the_table() -> None:
     """No failure counts as success."""
-    assert all(decide(Answer(0, {}, failure), NOW).action is not Action.ACK for failure in Failure)
+    assert all(decide(Result(0, {}, failure), NOW).action is not Action.ACK for failure in Failure)
 
 
 @pytest.mark.parametrize("failure", Failure)
 def test_a_status_decides(failure: Failure) -> None:
     """Once there is a status, it decides, whatever became of the rest of the answer."""
-    assert decide(Answer(204, {}, failure), NOW).action is Action.ACK
-    assert decide(Answer(422, {}, failure), NOW).action is Action.REJECT
+    assert decide(Result(204, {}, failure), NOW).action is Action.ACK
+    assert decide(Result(422, {}, failure), NOW).action is Action.REJECT
 
 
 RULES = rules_of({"404": "dead_letter", "4xx": "retry", "5XX": "throttle", "409": "delivered", "503": "park"})
@@ -114,13 +115,13 @@ RULES = rules_of({"404": "dead_letter", "4xx": "retry", "5XX": "throttle", "409"
     (301, Action.DOWN), (200, Action.ACK)])
 def test_rules(status: int, action: Action) -> None:
     """A destination's own rules win over the table, and a rule for a status wins over one for its class."""
-    assert decide(Answer(status), NOW, RULES).action is action
+    assert decide(Result(status), NOW, RULES).action is action
 
 
 def test_a_rule_holds_with_a_time_to_wait() -> None:
     """A rule that makes a status a dead letter holds, even if the receiver says when to come again."""
-    assert decide(Answer(404, {"Retry-After": "5"}), NOW, RULES).action is Action.REJECT
-    assert decide(Answer(400, {"Retry-After": "5"}), NOW, RULES) == Outcome(Action.RETRY, 5.0, "HTTP 400", True)
+    assert decide(Result(404, {"Retry-After": "5"}), NOW, RULES).action is Action.REJECT
+    assert decide(Result(400, {"Retry-After": "5"}), NOW, RULES) == Outcome(Action.RETRY, 5.0, "HTTP 400", True)
 
 
 def test_rules_that_are_not_known_are_left_out() -> None:
@@ -140,7 +141,7 @@ def test_rules_that_are_not_known_are_left_out() -> None:
 ])
 def test_reasons(text: str, reason: str) -> None:
     """A reason has what the receiver says, on one line, and without the address, whose path may be a secret."""
-    assert decide(Answer(401, text=text), NOW).reason == reason
+    assert decide(Result(401, text=text), NOW).reason == reason
 
 
 @pytest.mark.parametrize(("payload", "text", "reason"), [
@@ -152,13 +153,13 @@ def test_reasons(text: str, reason: str) -> None:
     (b"\xff" * 99, "no", "HTTP 422: no")])
 def test_reasons_end_where_the_payload_begins(payload: bytes, text: str, reason: str) -> None:
     """A reason repeats nothing of the payload, although frameworks send back what they refuse."""
-    assert decide(Answer(422, text=text), NOW, payload=payload).reason == reason
+    assert decide(Result(422, text=text), NOW, payload=payload).reason == reason
 
 
 @pytest.mark.parametrize(("answer", "named"), [
-    (Answer(400), True), (Answer(431, text="no"), True), (Answer(0, failure=Failure.BROKEN), True), (Answer(500), False),
-    (Answer(0, failure=Failure.CONNECT), False)])
-def test_headers_that_are_too_large_are_named(answer: Answer, named: bool) -> None:
+    (Result(400), True), (Result(431, text="no"), True), (Result(0, failure=Failure.BROKEN), True), (Result(500), False),
+    (Result(0, failure=Failure.CONNECT), False)])
+def test_headers_that_are_too_large_are_named(answer: Result, named: bool) -> None:
     """If the request has more headers than servers take, the reason says so, because servers hardly do."""
     said = " (the request has 9001 bytes of headers; web servers take 8192)"
     assert decide(answer, NOW, sent={"X": "x" * 9000}).reason.endswith(said) is named
@@ -187,16 +188,16 @@ def test_headers_that_are_too_large_are_named(answer: Answer, named: bool) -> No
 def test_rate_limits(headers: dict[str, str], seconds: float | None) -> None:
     """With 429, a receiver is left alone until its rate limit is reset. With other statuses, headers of rate limits do not count."""
     now = 1_800_000_000.0
-    assert decide(Answer(429, CIMultiDict(headers)), now) == Outcome(Action.THROTTLED, seconds, "HTTP 429", True)
+    assert decide(Result(429, CIMultiDict(headers)), now) == Outcome(Action.THROTTLED, seconds, "HTTP 429", True)
     if "Retry-After" not in headers:
-        assert decide(Answer(500, CIMultiDict(headers)), now).delay is None
+        assert decide(Result(500, CIMultiDict(headers)), now).delay is None
 
 
 @given(st.dictionaries(st.sampled_from(["RateLimit", "RateLimit-Reset", "X-RateLimit-Reset", "X-RateLimit-Remaining"]),
                        st.one_of(st.text(max_size=80), st.from_regex(r'[-"rt;=,.0-9 ]{0,70}'))), st.text())
 def test_any_answer_has_an_outcome(headers: dict[str, str], text: str) -> None:
     """Whatever a receiver writes, the wait is at most a day, and the reason has one line."""
-    outcome = decide(Answer(429, headers, text=text), NOW)
+    outcome = decide(Result(429, headers, text=text), NOW)
     assert outcome.action is Action.THROTTLED and (outcome.delay is None or 0 < outcome.delay <= 86_400)
     assert outcome.reason.isprintable()
 

@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from spillway.dispatcher.http.result import Answer
+from spillway.dispatcher.http.result import Result
 from spillway.dispatcher.http.signing import Signer
-from spillway.dispatcher.http.statuses import Action, decide
+from spillway.dispatcher.http.statuses import decide
+from spillway.dispatcher.ports import Action
 
 PAGE = (Path(__file__).resolve().parents[4] / "docs" / "deliver/webhooks.md").read_text()
 NEW, OLD, OTHER = ("whsec_" + b64encode(bytes([i]) * 32).decode() for i in range(3))
@@ -83,7 +84,7 @@ def test_answers() -> None:
     for status in range(200, 600):
         named = [action for answer, action in cells if re.search(rf"\b{status}\b", answer)]
         of_class = [action for answer, action in cells if f"{status // 100}xx" in answer]
-        assert [decide(Answer(status), 0.0).action] == (named or of_class), status
+        assert [decide(Result(status), 0.0).action] == (named or of_class), status
 
 
 def test_headers_of_waiting_are_on_the_page() -> None:

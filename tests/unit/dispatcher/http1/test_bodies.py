@@ -10,7 +10,7 @@ import zlib
 import pytest
 from spillway.client import Batch
 from spillway.dispatcher.http.batch_response import Unreadable, refusals_in
-from spillway.dispatcher.http.sender import BATCH_ANSWER_BYTES_MAX
+from spillway.dispatcher.http.sender import BATCH_RESPONSE_BYTES_MAX
 from spillway.dispatcher.http1.read_shares import CREDIT_SECONDS, Receiver, Shares
 from spillway.dispatcher.http1.response import BODY_BYTES_MAX, Headers, Response
 from spillway.dispatcher.http1.timeouts import Ticks
@@ -80,7 +80,7 @@ async def test_what_cannot_be_unpacked_is_no_success(coding, body, words):
         failed_in(await answered(coded(coding, body)))
 
 
-@pytest.mark.parametrize(("batch", "most"), [(None, BODY_BYTES_MAX), (BATCH, BATCH_ANSWER_BYTES_MAX)])
+@pytest.mark.parametrize(("batch", "most"), [(None, BODY_BYTES_MAX), (BATCH, BATCH_RESPONSE_BYTES_MAX)])
 async def test_unpacking_is_bounded(batch, most):
     answer = await answered(coded(b"gzip", gzip.compress(b"too much" + b" " * (8 << 20)), b"HTTP/1.1 400 No\r\n"), batch=batch)
     assert (len(answer.body), answer.complete, answer.text) == (most, False, "too much")

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 import trustme
 from spillway.dispatcher.http.result import Failure
-from spillway.dispatcher.http.sender import Sender
+from spillway.dispatcher.http.sender import ResolvedTarget, Sender
 from spillway.dispatcher.http1 import dial as tls
 from spillway.dispatcher.http1 import timeouts
 from spillway.dispatcher.http1.connection import TOGETHER_MAX, Connection, End, Outbox
@@ -32,7 +32,6 @@ from spillway.dispatcher.http1.pool import (
 from spillway.dispatcher.http1.read_shares import Share, Shares
 from spillway.dispatcher.http1.response import Response
 from spillway.dispatcher.http1.url import Origin
-from spillway.dispatcher.source import Target
 
 from tests.unit.dispatcher.sending import MESSAGE, FakeTransport, arrive, connecting, local, post, public, sending
 
@@ -279,7 +278,7 @@ async def hang(connection: int, request: int, writer: asyncio.StreamWriter) -> N
 
 
 @contextmanager
-def many(count: int, target: Target, connections: Connections) -> Iterator[list[Sender]]:
+def many(count: int, target: ResolvedTarget, connections: Connections) -> Iterator[list[Sender]]:
     """Makes a sender for each of `count` destinations."""
     with ExitStack() as stack:
         yield [stack.enter_context(Sender(target, connections, "test")) for _ in range(count)]

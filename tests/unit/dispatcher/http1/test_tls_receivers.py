@@ -15,9 +15,10 @@ import trustme
 from spillway.client import Certificates, Endpoint
 from spillway.dispatcher.http.result import Failure
 from spillway.dispatcher.http.secrets import values_of
-from spillway.dispatcher.http.statuses import Action, decide
+from spillway.dispatcher.http.statuses import decide
 from spillway.dispatcher.http1.dial import tls_context_with
 from spillway.dispatcher.http1.tls import Tls
+from spillway.dispatcher.ports import Action
 
 from tests.unit.dispatcher.sending import local, post
 

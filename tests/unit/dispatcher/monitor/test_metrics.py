@@ -5,8 +5,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from spillway.contract.telemetry.metrics import Histogram
-from spillway.dispatcher.engine.counts import Counts
-from spillway.dispatcher.engine.totals import DESTINATIONS_MAX, Totals
+from spillway.dispatcher.engine.counts import DESTINATIONS_MAX, Counts, Totals
+from spillway.dispatcher.engine.courier import Gate
 from spillway.dispatcher.monitor.metrics import collect
 
 
@@ -15,7 +15,7 @@ def courier(delivered: int = 0) -> Any:
     latency = Histogram()
     for _ in range(delivered):
         latency.add(3)
-    return SimpleNamespace(counts=Counts(delivered=delivered), latency=latency, in_flight=1, circuit="closed", failures_in_a_row=0,
+    return SimpleNamespace(counts=Counts(delivered=delivered), latency=latency, in_flight=1, gate=Gate.OPEN, failures_in_a_row=0,
                            slots=4)
 
 
@@ -31,6 +31,11 @@ class Destinations:
         """See Measured."""
         return list(self.running.items())
 
+    def end(self, name: str) -> None:
+        """Ends a courier."""
+        ended = self.running.pop(name)
+        self.totals.ended(name, ended.counts, ended.latency)
+
     async def told(self) -> dict[tuple[str, ...], Any]:
         """Collects (metric, labels...) -> value."""
         return {(f.metric.name, *labels): value for f in await collect(self, True) for labels, value in f.samples}
@@ -41,7 +46,7 @@ async def test_totals_only_grow() -> None:
     destinations = Destinations()
     destinations.running["d"] = courier(3)
     before = await destinations.told()
-    destinations.totals.ended("d", destinations.running.pop("d"))
+    destinations.end("d")
     between = await destinations.told()
     destinations.running["d"] = courier(2)
     after = await destinations.told()
@@ -63,7 +68,7 @@ async def test_series_are_bounded() -> None:
     assert again.keys() == told.keys()
 
     for name in list(destinations.running):
-        destinations.totals.ended(name, destinations.running.pop(name))
+        destinations.end(name)
     ended = await destinations.told()
     assert sum(v for k, v in ended.items() if k[0] == "spillway_dispatcher_outcomes_total") == DESTINATIONS_MAX + 530
     assert destinations.totals.counts().delivered == DESTINATIONS_MAX + 530

@@ -13,7 +13,7 @@ from spillway.client.admin.convert import destination_from_pb, destination_to_pb
 from spillway.client.files.policy_export import as_tables
 from spillway.client.files.policy_file import _http
 from spillway.contract.limits import CONCURRENCY, CONCURRENCY_MAX
-from spillway.dispatcher.engine.broker import _target
+from spillway.dispatcher.ports import Target
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.web.api.json_form import parse
 from spillway.web.errors import Refusal
@@ -33,8 +33,10 @@ def test_it_is_stored_and_reaches_the_dispatcher() -> None:
     shown = stored(destination_to_pb(AUTO))
     assert (shown.http.concurrency_auto, shown.http.concurrency_max) == (True, CONCURRENCY)
     assert stored(shown) == shown
-    target = _target(destination_from_pb(shown))
-    assert target is not None and (target.concurrency_auto, target.concurrency_max) == (True, CONCURRENCY_MAX)
+    http = destination_from_pb(shown).http
+    assert http is not None
+    target = Target("d", http)
+    assert (target.concurrency_auto, target.concurrency_max) == (True, CONCURRENCY_MAX)
 
 
 def test_files_and_exports_have_it() -> None:

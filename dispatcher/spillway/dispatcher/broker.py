@@ -9,15 +9,13 @@ from spillway.client.client import Client
 from spillway.client.consumer.on_demand import Listener
 from spillway.client.errors import Unavailable
 from spillway.client.model import Destination
-from spillway.contract.limits import CONCURRENCY, CONCURRENCY_MAX, OTHER_DESTINATIONS_MAX
-from spillway.dispatcher.http.statuses import rules_of
-from spillway.dispatcher.source import Leases, Run, Target
+from spillway.contract.limits import OTHER_DESTINATIONS_MAX
+from spillway.dispatcher.ports import Leases, Run, Target
 from spillway.v1.history_pb2 import RecordAttemptsRequest
 
-TIMEOUT_SECONDS = 10.0  # if a target names none; the broker has the same default
 READ_SECONDS_MAX = 3.0
 READ_TOGETHER_MAX = OTHER_DESTINATIONS_MAX + 1  # destinations in one call
-CREDIT_BYTES = 4 << 20  # of messages that the stand-in holds for one destination
+CREDIT_BYTES = 4 << 20  # of messages that a fallback consumer holds for one destination
 
 
 class ClientBroker:
@@ -39,7 +37,9 @@ class ClientBroker:
         if wanted is None:
             wanted = self._wanted[destination] = loop.create_future()
         found = await asyncio.shield(wanted)
-        return (found.etag, _target(found)) if found is not None else ("", None)
+        if found is None:
+            return "", None
+        return found.etag, None if found.http is None else Target(found.name, found.http)
 
     def _read_wanted(self) -> None:
         """Reads all destinations that were asked for in this turn."""
@@ -84,23 +84,3 @@ class ClientBroker:
         async with self._client.consumer([destination], name=self._name, credit_messages=leases, credit_bytes=CREDIT_BYTES,
                                          run_messages_max=1, lease_seconds=lease_seconds, endpoints=True) as consumer:
             yield consumer.runs()
-
-
-def _target(destination: Destination) -> Target | None:
-    http = destination.http
-    if http is None:
-        return None
-    return Target(
-        destination=destination.name,
-        url=http.url,
-        timeout=http.timeout or TIMEOUT_SECONDS,
-        concurrency_max=CONCURRENCY_MAX if http.concurrency_max == "auto" else http.concurrency_max or CONCURRENCY,
-        concurrency_auto=http.concurrency_max == "auto",
-        headers=tuple(sorted(http.headers.items())),
-        signing_secrets=tuple(http.signing_secrets),
-        allow_private_addresses=http.allow_private_addresses,
-        redirects_max=http.redirects_max or 0,
-        rules=rules_of(http.statuses),
-        content_type=http.content_type,
-        method=http.method, oauth2=http.oauth2, tls=http.tls, secrets=http.secrets, batch=http.batch, url_per_tenant=http.url_per_tenant,
-        withheld=frozenset(http.withhold_from_tenants))

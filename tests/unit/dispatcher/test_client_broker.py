@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from spillway.client import Destination, HttpTarget, PermissionDenied, Unavailable
-from spillway.dispatcher.engine.broker import ClientBroker
+from spillway.dispatcher.broker import ClientBroker
 
 URL = "http://host/"
 

@@ -17,15 +17,16 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from spillway.client import Certificates, OAuth2
 from spillway.client.spans import Tracing
-from spillway.dispatcher.engine.attempts import AttemptLog, Exchange
+from spillway.dispatcher.engine.attempts import AttemptLog
 from spillway.dispatcher.engine.courier import Courier
-from spillway.dispatcher.http.callers import SECRETS_SECONDS, Caller, Callers, Shared
+from spillway.dispatcher.http.delivery import HttpChannel
 from spillway.dispatcher.http.network import HttpNetwork
-from spillway.dispatcher.http.oauth import AGAIN_SECONDS, Tokens
-from spillway.dispatcher.http.result import Answer, Failure
-from spillway.dispatcher.http.statuses import DELIVERED, decide
+from spillway.dispatcher.http.oauth import AGAIN_SECONDS
+from spillway.dispatcher.http.result import Failure, Result
+from spillway.dispatcher.http.statuses import decide
+from spillway.dispatcher.http.tenant_senders import SECRETS_SECONDS, Shared, TenantSender
 from spillway.dispatcher.http1.proxy import Proxy
-from spillway.dispatcher.outside import Outside
+from spillway.dispatcher.ports import DELIVERED, Clocks
 from spillway.v1.http_pb2 import Endpoint
 
 from tests.unit.dispatcher.broker_model import FakeBroker
@@ -33,11 +34,11 @@ from tests.unit.dispatcher.sending import MESSAGE, connecting, local, public
 
 
 class Api:
-    """Issues tokens at /token, and takes other requests unless their token is revoked. Also makes callers, whose time is `now`."""
+    """Issues tokens at /token, and takes other requests unless their token is revoked. Also makes senders, whose time is `now`."""
 
     def __init__(self, connections, folder):
         self.now = 0.0
-        self.shared = Shared(Outside(HttpNetwork(connections), lambda: self.now), folder, Tokens(lambda: self.now))
+        self.shared = Shared(HttpNetwork(connections), Clocks(lambda: self.now), folder)
         self.logins, self.requests, self.revoked, self.made = [], [], set(), []
         self.refusal = None
         self.revoked_status = 401
@@ -62,12 +63,15 @@ class Api:
             return web.Response(text=" ".join(request.headers[name] for name in self.echoed))
         return web.Response(status=self.revoked_status if request.headers.get("Authorization") in self.revoked else 204)
 
-    def caller(self, target=None, own=None, **fields):
-        self.made.append(Callers(target or local(self.url, **fields), self.shared))
-        return self.made[-1].of("t", Endpoint(**own or {}).SerializeToString())
+    def channel(self, target=None, tracing=None, **fields):
+        self.made.append(HttpChannel(target or local(self.url, **fields), self.shared, tracing))
+        return self.made[-1]
+
+    def sender(self, target=None, own=None, **fields):
+        return self.channel(target, **fields).senders.of("t", Endpoint(**own or {}).SerializeToString())
 
     def with_login(self, **fields):
-        return self.caller(oauth2=OAuth2(f"{self.url}/token", "my id", "very:secret", **fields))
+        return self.sender(oauth2=OAuth2(f"{self.url}/token", "my id", "very:secret", **fields))
 
     def seen(self, header="Authorization"):
         return [request.headers.get(header) for request in self.requests]
@@ -80,20 +84,20 @@ async def api(tmp_path):
         await made.runner.setup()
         made.url = await made.listen()
         yield made
-        for callers in made.made:
-            callers.close()
+        for channel in made.made:
+            channel.close()
         await made.runner.cleanup()
 
 
-def post(caller):
-    return caller.post(b"{}", MESSAGE)
+def post(sender):
+    return sender.post(b"{}", MESSAGE)
 
 
 async def test_one_token_serves_all_requests_and_is_renewed_before_it_ends(api):
-    caller = api.with_login(parameters={"scope": "a b"})
-    await asyncio.gather(*(post(caller) for _ in range(4)))
+    sender = api.with_login(parameters={"scope": "a b"})
+    await asyncio.gather(*(post(sender) for _ in range(4)))
     for api.now in (79, 81):
-        await post(caller)
+        await post(sender)
     assert api.seen() == ["Bearer token-1"] * 5 + ["Bearer token-2"]
     assert api.logins[0] == (f"Basic {b64encode(b'my+id:very%3Asecret').decode()}", {"grant_type": "client_credentials", "scope": "a b"})
 
@@ -104,47 +108,47 @@ async def test_credentials_can_be_in_the_body(api):
 
 
 async def test_a_401_gets_one_new_token(api):
-    caller = api.with_login()
-    await post(caller)
+    sender = api.with_login()
+    await post(sender)
     api.revoked.add("Bearer token-1")
-    assert [one.status for one in await asyncio.gather(*(post(caller) for _ in range(4)))] == [204] * 4 and len(api.logins) == 2
+    assert [one.status for one in await asyncio.gather(*(post(sender) for _ in range(4)))] == [204] * 4 and len(api.logins) == 2
     api.revoked.update(("Bearer token-2", "Bearer token-3"))
-    assert (await post(caller)).status == 401 and len(api.logins) == 3
+    assert (await post(sender)).status == 401 and len(api.logins) == 3
 
 
 @pytest.mark.parametrize("refusal", [{"status": 400, "text": "very:secret is wrong"}, {"text": "<html>"},
                                      {"text": '{"access_token": "a\\r\\nX-Smuggled: 1"}'}])
 async def test_a_token_is_used_to_its_end_while_its_server_fails(api, refusal):
-    caller = api.with_login()
-    await post(caller)
+    sender = api.with_login()
+    await post(sender)
     api.now, api.refusal = 90, refusal
-    assert (await post(caller)).status == 204
+    assert (await post(sender)).status == 204
     api.now = 100
-    for answer in await asyncio.gather(*(post(caller) for _ in range(4))):
+    for answer in await asyncio.gather(*(post(sender) for _ in range(4))):
         assert answer.failure is Failure.LOGIN and answer.detail.startswith("token URL") and "very:secret" not in answer.detail
     assert (len(api.logins), len(api.requests)) == (3, 2)
     api.now, api.refusal = 100 + AGAIN_SECONDS, None
-    assert (await post(caller)).status == 204
+    assert (await post(sender)).status == 204
 
 
 async def test_a_token_server_that_repeats_the_request_shows_no_secret(api):
     api.refusal = {"status": 400, "text": "bad request: key=query-hush password=p%40s%2Fs+w%2Bd"}
-    answer = await post(api.caller(oauth2=OAuth2(f"{api.url}/token?key=query-hush", "id", "secret", {"password": "p@s/s w+d"})))
+    answer = await post(api.sender(oauth2=OAuth2(f"{api.url}/token?key=query-hush", "id", "secret", {"password": "p@s/s w+d"})))
     assert answer.detail == "token URL: HTTP 400: bad request: key=*** password=***"
 
 
 async def test_an_attempt_hides_the_secrets_that_its_own_request_had(api, tmp_path):
     """Attempts are reported later, when the secret may be another one. A message can have secrets, too."""
-    caller, broker = api.caller(headers=(("X-Key", "${key}"),), secrets={"key": "file:key"}), FakeBroker()
+    channel, broker = api.channel(headers={"X-Key": "${key}"}, secrets={"key": "file:key"}), FakeBroker()
     log = AttemptLog(broker)
-    broker.put("d", b"{}")
+    broker.put("d", b"{}", headers={"X-Session": "of-the-message"})
     run = broker._lease(*broker.queues.values(), 1, 30.0)
     api.echoed = ("X-Key", "X-Session")
     for secret in ("first-hush", "another"):
         (tmp_path / "key").write_text(secret)
         api.now += SECRETS_SECONDS
-        answer = await caller.post(b"{}", {**MESSAGE, "X-Session": "of-the-message"})
-        log.note(Exchange(answer, 0, 0), run, run.messages[0], DELIVERED, 1, 0)
+        report = await channel.delivery(run).send(run.messages[0], None, False)
+        log.note(report, 0, run, run.messages[0], DELIVERED, 1, 0)
     await log.report()
     assert [one.answer for one in broker.reported.tenants[0].attempts] == ["*** ***"] * 2
 
@@ -152,7 +156,7 @@ async def test_an_attempt_hides_the_secrets_that_its_own_request_had(api, tmp_pa
 async def test_a_secret_in_a_path_is_hidden_even_if_it_looks_like_a_word(api, tmp_path):
     (tmp_path / "hook").write_text("OnlyLetters")
     api.refusal = {"status": 404, "text": "there is no hook OnlyLetters"}
-    answer = await post(api.caller(own={"url": f"{api.url}/token/${{hook}}", "secrets": {"hook": "file:hook"}}))
+    answer = await post(api.sender(own={"url": f"{api.url}/token/${{hook}}", "secrets": {"hook": "file:hook"}}))
     assert answer.text == "there is no hook ***"
 
 
@@ -162,7 +166,7 @@ async def test_a_password_in_a_url_may_have_any_character(api, tmp_path, passwor
     (tmp_path / "password").write_text(password)
     (tmp_path / "rest").write_text("a/b?c=%2B&d")
     url = api.url.replace("//", "//127.0.0.1:${password}@") + "/${rest}"
-    await post(api.caller(local(url, secrets={"password": "file:password", "rest": "file:rest"})))
+    await post(api.sender(local(url, secrets={"password": "file:password", "rest": "file:rest"})))
     assert api.seen() == ["Basic " + b64encode(f"127.0.0.1:{password}".encode()).decode()] and api.requests[0].raw_path == "/a/b?c=%2B&d"
 
 
@@ -172,7 +176,8 @@ async def test_a_traced_message_to_a_tenant_with_an_unusable_url_is_settled(api)
     broker.put("d", b"{}", headers={"traceparent": f"00-{'1' * 32}-{'2' * 16}-01"})
     run = broker._lease(*broker.queues.values(), 1, 30.0)
     run.endpoint = Endpoint(url="http://127.0.0.1\\events/").SerializeToString()
-    await Courier(api.caller(method="PUT").callers, AttemptLog(broker), tracing=Tracing(provider)).deliver(run)
+    tracing = Tracing(provider)
+    await Courier(api.channel(tracing=tracing, method="PUT"), Clocks(), AttemptLog(broker), tracing).deliver(run)
     assert broker.parked == {("d", "t")} and spans.get_finished_spans()[0].name == "PUT"
 
 
@@ -184,11 +189,11 @@ async def test_a_traced_message_to_a_tenant_with_an_unusable_url_is_settled(api)
 async def test_a_tenant_is_parked_when_none_of_its_messages_is_answered(api, monkeypatch, url, keys, outcomes):
     """Otherwise each of its queues would hold a request for a whole timeout, and a few hundred such tenants would hold all."""
     async def post(self, payload, headers):
-        return Answer(204) if payload == b"+" else Answer(0, failure=Failure.TIMEOUT)
+        return Result(204) if payload == b"+" else Result(0, failure=Failure.TIMEOUT)
 
-    monkeypatch.setattr(Caller, "post", post)
+    monkeypatch.setattr(TenantSender, "post", post)
     broker = FakeBroker()
-    courier = Courier(api.caller().callers, AttemptLog(broker))
+    courier = Courier(api.channel(), api.shared.clocks, AttemptLog(broker))
     for key in keys:
         broker.put("d", key.encode(), key=key)
         run = broker._lease(broker.queues["d", "t", key], 1, 30.0)
@@ -198,14 +203,14 @@ async def test_a_tenant_is_parked_when_none_of_its_messages_is_answered(api, mon
 
 
 async def test_the_token_url_must_be_public_too(api):
-    answer = await post(api.caller(public(api.url, oauth2=OAuth2(f"{api.url}/token", "id", "secret"))))
+    answer = await post(api.sender(public(api.url, oauth2=OAuth2(f"{api.url}/token", "id", "secret"))))
     assert "token URL: address not allowed" in answer.detail and not api.logins
 
 
 @pytest.mark.parametrize("method", ["PUT", "PATCH"])
 async def test_a_tenant_overrides_some_fields_and_inherits_the_rest(api, method):
     own = {"url": f"{api.url}/mine", "headers": {"x-a": "own", "Authorization": "Key own"}}
-    await post(api.caller(own=own, method=method, headers=(("X-A", "all"), ("X-B", "all")), oauth2=OAuth2(f"{api.url}/token", "id")))
+    await post(api.sender(own=own, method=method, headers={"X-A": "all", "X-B": "all"}, oauth2=OAuth2(f"{api.url}/token", "id")))
     request, = api.requests
     assert (request.method, request.path, request.headers.getall("X-A"), request.headers["X-B"]) == (method, "/mine", ["own"], "all")
     assert (api.seen(), api.logins) == (["Key own"], [])
@@ -213,24 +218,24 @@ async def test_a_tenant_overrides_some_fields_and_inherits_the_rest(api, method)
 
 async def test_secrets_are_read_again_and_their_faults_are_named(api, tmp_path, monkeypatch):
     monkeypatch.setenv("SPILLWAY_SECRET_USER", "me")
-    caller = api.caller(headers=(("X-Key", "${user}:${key}"),), secrets={"key": "file:key", "user": "env:SPILLWAY_SECRET_USER"})
-    assert (await post(caller)).detail == "file:key is missing or empty at the dispatcher"
+    sender = api.sender(headers={"X-Key": "${user}:${key}"}, secrets={"key": "file:key", "user": "env:SPILLWAY_SECRET_USER"})
+    assert (await post(sender)).detail == "file:key is missing or empty at the dispatcher"
     for content in (b"one\n", "two\r\n".encode("utf-16"), b"three\nX-Smuggled: 1"):
         (tmp_path / "key").write_bytes(content)
         api.now += SECRETS_SECONDS
-        answer = await post(caller)
+        answer = await post(sender)
     assert api.seen("X-Key") == ["me:one", "me:two"] and answer.failure is Failure.LOGIN and "three" not in answer.detail
 
 
 async def test_a_tenant_cannot_use_the_secrets_of_its_destination(api, tmp_path):
     (tmp_path / "key").write_text("hush")
-    await post(api.caller(own={"headers": {"X-Key": "${key}"}}, secrets={"key": "file:key"}))
+    await post(api.sender(own={"headers": {"X-Key": "${key}"}}, secrets={"key": "file:key"}))
     assert api.seen("X-Key") == ["${key}"]
 
 
 async def test_an_asymmetric_signature_is_checked_with_the_public_key(api):
     key = Ed25519PrivateKey.generate()
-    await post(api.caller(own={"signing_secrets": ["whsk_" + b64encode(key.private_bytes_raw()).decode()]}))
+    await post(api.sender(own={"signing_secrets": ["whsk_" + b64encode(key.private_bytes_raw()).decode()]}))
     headers = api.requests[0].headers
     version, signature = headers["webhook-signature"].split(",")
     assert version == "v1a"
@@ -251,14 +256,14 @@ async def with_certificates(api):
 async def test_a_client_certificate_is_not_lent_to_other_tenants(api):
     url, tls = await with_certificates(api)
     own = {"tls": {"certificate": tls.certificate, "key": tls.key, "ca": tls.ca}}
-    caller = api.caller(local(url, tls=Certificates(ca=tls.ca)), own)
-    assert (await post(caller)).status == 204
-    assert (await post(caller.callers.of("other", b""))).failure is not None and len(api.requests) == 1
+    sender = api.sender(local(url, tls=Certificates(ca=tls.ca)), own)
+    assert (await post(sender)).status == 204
+    assert (await post(sender.group.of("other", b""))).failure is not None and len(api.requests) == 1
 
 
 @asynccontextmanager
 async def proxy_to(api, url, refusal=b""):
-    """Makes callers use a proxy that passes everything to the port of `url`. Yields the first request of each connection."""
+    """Makes senders use a proxy that passes everything to the port of `url`. Yields the first request of each connection."""
     heads = []
 
     async def pipe(reader, writer):
@@ -277,7 +282,7 @@ async def proxy_to(api, url, refusal=b""):
         await asyncio.gather(pipe(reader, onward), pipe(back, writer))
 
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
-    api.shared.outside.network.connections.proxy = Proxy(f"http://u:p@127.0.0.1:{server.sockets[0].getsockname()[1]}")
+    api.shared.network.connections.proxy = Proxy(f"http://u:p@127.0.0.1:{server.sockets[0].getsockname()[1]}")
     yield heads
     server.close()
 
@@ -285,101 +290,101 @@ async def proxy_to(api, url, refusal=b""):
 async def test_https_goes_through_a_tunnel_and_the_receiver_sees_no_proxy_login(api):
     url, tls = await with_certificates(api)
     async with proxy_to(api, url) as heads:
-        assert (await post(api.caller(local(url, tls=tls)))).status == 204
+        assert (await post(api.sender(local(url, tls=tls)))).status == 204
     assert heads[0].startswith(f"CONNECT {url.removeprefix('https://')} ".encode()) and b"Proxy-Authorization: Basic dTpw" in heads[0]
     assert api.seen("Proxy-Authorization") == [None]
     async with proxy_to(api, url, b"HTTP/1.1 407 No\r\n\r\n"):
-        assert (await post(api.caller(local(url, tls=tls)))).detail == "the proxy answers 407"
+        assert (await post(api.sender(local(url, tls=tls)))).detail == "the proxy answers 407"
 
 
 async def test_http_goes_through_the_proxy_and_private_addresses_stay_forbidden(api):
     async with proxy_to(api, api.url) as heads:
-        assert (await post(api.caller(public(api.url)))).failure is Failure.FORBIDDEN and not heads
-        assert (await post(api.caller())).status == 204
+        assert (await post(api.sender(public(api.url)))).failure is Failure.FORBIDDEN and not heads
+        assert (await post(api.sender())).status == 204
     assert heads[0].startswith(f"POST {api.url}/ ".encode())
 
 
 async def test_a_403_gets_a_new_token(api):
-    caller, api.revoked_status = api.with_login(), 403
-    await post(caller)
+    sender, api.revoked_status = api.with_login(), 403
+    await post(sender)
     for count in (1, 2):
         api.revoked.add(f"Bearer token-{count}")
-        assert [one.status for one in await asyncio.gather(*(post(caller) for _ in range(4)))] == [204] * 4
+        assert [one.status for one in await asyncio.gather(*(post(sender) for _ in range(4)))] == [204] * 4
         assert len(api.logins) == count + 1
 
 
 async def test_a_403_that_no_token_mends_costs_few_tokens_and_nobody_theirs(api):
-    caller, api.revoked_status = api.with_login(), 403
+    sender, api.revoked_status = api.with_login(), 403
     api.revoked.update(f"Bearer token-{count}" for count in range(100))
     for api.now in range(60):
-        assert (await post(caller)).status == 403
+        assert (await post(sender)).status == 403
     assert len(api.logins) == 7
     api.now, api.refusal = 70, {"status": 500}
-    assert (await post(caller)).status == 403 and len(api.logins) == 8
+    assert (await post(sender)).status == 403 and len(api.logins) == 8
     api.revoked.clear()
-    assert (await post(caller)).status == 204
+    assert (await post(sender)).status == 204
 
 
 @pytest.mark.parametrize("login", ["my+id:very%3Asecret", "my id:very:secret"])
 async def test_a_token_server_may_want_the_secret_escaped_or_not(api, login):
-    caller, api.basic = api.with_login(), f"Basic {b64encode(login.encode()).decode()}"
-    assert (await post(caller)).status == 204
+    sender, api.basic = api.with_login(), f"Basic {b64encode(login.encode()).decode()}"
+    assert (await post(sender)).status == 204
     api.now, tried = 90, len(api.logins)
-    assert (await post(caller)).status == 204 and [one for one, _ in api.logins[tried:]] == [api.basic]
+    assert (await post(sender)).status == 204 and [one for one, _ in api.logins[tried:]] == [api.basic]
 
 
 @pytest.mark.parametrize(("expires_in", "tokens"), [(0, 2), ("0", 2), (1.5, 2), (None, 1), (-1, 1), ("", 1)])
 async def test_a_token_response_as_servers_write_it(api, expires_in, tokens):
     body = json.dumps({"access_token": "t", "expires_in": expires_in}).encode("utf-8-sig")
-    caller, api.refusal = api.with_login(), {"body": gzip.compress(body), "headers": {"Content-Encoding": "gzip"}}
+    sender, api.refusal = api.with_login(), {"body": gzip.compress(body), "headers": {"Content-Encoding": "gzip"}}
     for api.now in (0, 0.5, 2):
-        assert (await post(caller)).status == 204
+        assert (await post(sender)).status == 204
     assert len(api.logins) == tokens
 
 
 async def test_a_token_server_is_left_alone_for_as_long_as_it_asks(api):
-    caller, api.refusal = api.with_login(), {"status": 429, "headers": {"Retry-After": "600"}}
-    assert (await post(caller)).detail == "token URL, which asked to wait 600 s: HTTP 429"
+    sender, api.refusal = api.with_login(), {"status": 429, "headers": {"Retry-After": "600"}}
+    assert (await post(sender)).detail == "token URL, which asked to wait 600 s: HTTP 429"
     api.now, api.refusal = 599, None
-    assert (await post(caller)).failure is Failure.LOGIN and len(api.logins) == 1
+    assert (await post(sender)).failure is Failure.LOGIN and len(api.logins) == 1
     api.now = 600
-    assert (await post(caller)).status == 204
+    assert (await post(sender)).status == 204
 
 
 async def test_no_secret_by_reference_and_no_decoded_password_is_shown(api, tmp_path):
     (tmp_path / "id").write_text("hush/hush")
     api.refusal = {"status": 401, "text": r"no hush/hush, hush\/hush or hush%2Fhush"}
     login, secrets = OAuth2(f"{api.url}/token", "${id}", "secret"), {"id": "file:id"}
-    assert (await post(api.caller(oauth2=login, secrets=secrets))).detail == "token URL: HTTP 401: no ***, *** or ***"
+    assert (await post(api.sender(oauth2=login, secrets=secrets))).detail == "token URL: HTTP 401: no ***, *** or ***"
     api.now, api.refusal = AGAIN_SECONDS, None
-    assert (await post(api.caller(oauth2=login, secrets=secrets))).status == 204
+    assert (await post(api.sender(oauth2=login, secrets=secrets))).status == 204
     api.echoed = ("X-Client",)
-    answer = await api.caller(oauth2=login, secrets=secrets).post(b"", {**MESSAGE, "X-Client": "hush/hush"})
+    answer = await api.sender(oauth2=login, secrets=secrets).post(b"", {**MESSAGE, "X-Client": "hush/hush"})
     assert answer.excerpt(answer.body) == "***"
 
     api.refusal = {"status": 401, "text": "pa55 is wrong"}
-    basic = (("Authorization", f"Basic {b64encode(b'me:pa55').decode()}"),)
-    assert (await post(api.caller(local(f"{api.url}/token", headers=basic)))).text == "*** is wrong"
+    basic = {"Authorization": f"Basic {b64encode(b'me:pa55').decode()}"}
+    assert (await post(api.sender(local(f"{api.url}/token", headers=basic)))).text == "*** is wrong"
 
 
 async def test_credentials_can_be_withheld_from_a_tenants_url(api, tmp_path):
     url, tls = await with_certificates(api)
     (tmp_path / "key").write_text("hush")
-    fields = {"headers": (("X-Key", "${key}"),), "secrets": {"key": "file:key"}, "oauth2": OAuth2(f"{api.url}/token", "id"), "tls": tls,
-              "signing_secrets": ("whsec_" + "A" * 32,), "withheld": frozenset(["credentials"])}
+    fields = {"headers": {"X-Key": "${key}"}, "secrets": {"key": "file:key"}, "oauth2": OAuth2(f"{api.url}/token", "id"), "tls": tls,
+              "signing_secrets": ("whsec_" + "A" * 32,), "withhold_from_tenants": ("credentials",)}
     for own in ({"url": f"{api.url}/mine"}, {"headers": {"X-Own": "1"}}):
-        await post(api.caller(own=own, **fields))
+        await post(api.sender(own=own, **fields))
     assert (api.seen(), api.seen("X-Key")) == ([None, "Bearer token-1"], [None, "hush"]) and all(api.seen("webhook-signature"))
     for own in ({"url": url}, {"oauth2": {"token_url": f"{url}/token", "client_id": "mine"}},
                 {"url": api.url, "headers": {"X": "${it}"}, "secrets": {"it": "file:key"}}):
-        assert (await post(api.caller(own=own, **fields))).failure is not None
+        assert (await post(api.sender(own=own, **fields))).failure is not None
     assert (len(api.requests), len(api.logins)) == (2, 1)
 
 
 async def test_private_addresses_can_be_withheld_from_a_tenants_urls(api):
     """The destination's idle connection to the same server must not serve the tenant either."""
-    callers = api.caller(withheld=frozenset(["private_addresses"])).callers
-    assert (await post(callers.of("shared", b""))).status == 204
+    senders = api.channel(withhold_from_tenants=("private_addresses",)).senders
+    assert (await post(senders.of("shared", b""))).status == 204
     for own in ({"url": f"{api.url}/mine"}, {"oauth2": {"token_url": f"{api.url}/token", "client_id": "mine"}}):
-        assert "address not allowed" in decide(await post(callers.of("t", Endpoint(**own).SerializeToString())), 0).reason
+        assert "address not allowed" in decide(await post(senders.of("t", Endpoint(**own).SerializeToString())), 0).reason
     assert (len(api.requests), api.logins) == (1, [])

@@ -1,0 +1,74 @@
+"""Makes the body and the headers of a batch. Pure. docs/deliver/batches.md has the forms."""
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+from spillway.client.endpoints import Batch
+from spillway.contract.http.secrets import expanded
+from spillway.dispatcher.http.headers import JSON, encode
+from spillway.dispatcher.ports import Action, Item, Message, Outcome, Run
+
+JSON_LINES = "application/x-ndjson"
+NOT_JSON = Outcome(Action.REJECT, reason="the payload is not JSON, so it cannot be part of a batch")
+_BOM = b"\xef\xbb\xbf"
+_check_json = msgspec.json.Decoder(msgspec.Raw).decode
+
+
+class BatchFormat:
+    """Makes the requests for the batches of one tenant."""
+
+    def __init__(self, first: Run, settings: Batch, content_type: str) -> None:
+        """`first` is a run of the tenant. If `content_type` is empty, the settings decide."""
+        self._settings = settings
+        self._headers = {"Content-Type": content_type or (JSON_LINES if settings.lines else JSON),
+                         "Spillway-Destination": encode(first.destination), "Spillway-Tenant": encode(first.tenant)}
+        before, _, after = settings.wrapper.partition("${events}")
+        tenant = {"tenant": msgspec.json.encode(first.tenant).decode()}
+        self._before, self._between, self._after = (b"", b"\n", b"\n") if settings.lines else (
+            f"{expanded(before, tenant)}[".encode(), b",", f"]{expanded(after, tenant)}".encode())
+        self.frame_bytes = len(self._before) + len(self._after) - len(self._between)  # the last event needs no separator
+
+    def encode(self, run: Run) -> tuple[list[bytes], Outcome | None]:
+        """See BatchDelivery."""
+        payloads = run.payloads
+        events = _as_json(payloads, self._settings.lines)
+        if self._settings.envelope:
+            events = [_envelope(run, i, payload) for i, payload in enumerate(events)]
+        return events, None if len(events) == len(payloads) else NOT_JSON
+
+    def request(self, items: Sequence[Item]) -> tuple[bytes, dict[str, str]]:
+        """Returns the body and the headers for a batch. Its id is new with each lease, because a retry may have other messages."""
+        body = b"".join((self._before, self._between.join([one.events[position] for one, position in items]), self._after))
+        first, position = items[0]
+        name = f"batch-{first.run.shard}-{first.run.fencing_token}-{position}-{len(items)}"
+        return body, {**self._headers, "Spillway-Message-Id": name, "Spillway-Batch-Size": str(len(items))}
+
+
+def id_of(run: Run, message: Message) -> str:
+    """Returns the id by which a receiver knows a message."""
+    return message.id or f"{run.shard}-{message.sequence}"
+
+
+def _as_json(payloads: list[bytes], on_one_line: bool) -> list[bytes]:
+    """Returns the payloads up to the first one that is not a JSON value. Such a one could add events to a batch, or spoil all of it."""
+    events = []
+    for payload in payloads:
+        try:
+            if not payload.isascii():
+                payload = payload.removeprefix(_BOM)
+                payload.decode()
+            _check_json(payload)
+        except (ValueError, RecursionError):
+            break
+        events.append(payload.translate(None, b"\r\n") if on_one_line else payload)  # JSON has line ends only between its tokens
+    return events
+
+
+def _envelope(run: Run, position: int, payload: bytes) -> bytes:
+    message = run.message_at(position)
+    fields = {"id": id_of(run, message), "key": run.key, "lane": run.lane, "sequence": str(message.sequence), "attempt": message.attempt,
+              "headers": dict(message.headers), "data": msgspec.Raw(payload)}
+    if not position and run.gap is not None:
+        fields["gap"] = run.gap.count
+    return msgspec.json.encode(fields)

@@ -1,0 +1,186 @@
+"""Sends a destination's requests as the right tenant: with its URL, its secrets as they are now, and its token."""
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from spillway.client.admin.convert import endpoint_from_pb
+from spillway.client.endpoints import Endpoint
+from spillway.client.model import HttpTarget
+from spillway.contract.http.withholding import CREDENTIALS, PRIVATE_ADDRESSES
+from spillway.dispatcher.http.network import Network, Sends
+from spillway.dispatcher.http.oauth import LoginFailed, Tokens
+from spillway.dispatcher.http.result import Failure, Result
+from spillway.dispatcher.http.secrets import PEM_MARK, resolved, values_of
+from spillway.dispatcher.http.sender import ResolvedTarget
+from spillway.dispatcher.http.statuses import rules_of
+from spillway.dispatcher.http1.url import credentials
+from spillway.dispatcher.ports import Action, Clocks, Target
+from spillway.v1 import http_pb2
+
+SECRETS_SECONDS = 2.0  # for which a secret is used before it is read again
+SENDERS_MAX = 16_384  # of tenants, in all destinations; the one that was unused longest is forgotten first
+_UNAUTHORIZED, _FORBIDDEN = 401, 403
+_NOTHING_OWN = Endpoint()
+
+
+class Shared:
+    """Holds what the senders of all destinations share."""
+
+    def __init__(self, network: Network, clocks: Clocks, secrets_dir: Path | None = None) -> None:
+        self.network = network
+        self.clocks = clocks
+        self.secrets_dir = secrets_dir
+        self.tokens = Tokens(clocks.monotonic, clocks.wall)
+        self.recent: OrderedDict[tuple[TenantSenders, str, bytes], TenantSender] = OrderedDict()
+
+
+class TenantSenders:
+    """Has the senders of one version of a destination."""
+
+    def __init__(self, target: Target, shared: Shared) -> None:
+        """Raises ValueError if the target can never be used."""
+        http = target.http
+        self.target = target
+        self.rules = rules_of(http.statuses)
+        self.shared = shared
+        self.inherited = Endpoint(http.url, http.headers, http.signing_secrets, http.oauth2, http.tls, http.secrets)
+        self.senders = shared.network.senders()
+        self._common = TenantSender(self, _NOTHING_OWN)
+        if not http.secrets and not http.url_per_tenant:
+            self._common.prepare()
+
+    def of(self, tenant: str, endpoint: bytes) -> TenantSender:
+        """Returns the sender for a tenant, by the endpoint that came with its lease."""
+        if not endpoint:
+            return self._common
+        recent, key = self.shared.recent, (self, tenant, endpoint)
+        sender = recent[key] = recent.get(key) or TenantSender(self, endpoint_from_pb(http_pb2.Endpoint.FromString(endpoint)))
+        recent.move_to_end(key)
+        if len(recent) > SENDERS_MAX:
+            recent.popitem(last=False)
+        return sender
+
+    def close(self) -> None:
+        """Closes idle connections now, and the others when their requests are done."""
+        self.senders.close()
+
+
+class TenantSender:
+    """Sends the requests of one tenant, or of all that have no endpoint of their own."""
+
+    __slots__ = ("_fresh_until", "_sender", "_token_server", "group", "own", "own_endpoint", "refused_some", "target")
+
+    def __init__(self, group: TenantSenders, own: Endpoint) -> None:
+        self.group = group
+        self.own = own
+        self.own_endpoint = bool(own.url or own.tls)  # so its failures say nothing about the destination
+        self.refused_some = False  # its receiver has refused single messages of a batch, whatever the target says
+        self.target = group.target  # with the tenant's fields and all secrets, after `prepare`
+        self._sender: Sends | None = None
+        self._token_server: ResolvedTarget | None = None  # after `prepare`, if it authenticates with OAuth 2
+        self._fresh_until = -math.inf
+
+    def prepare(self) -> Sends:
+        """Returns what sends, which is new if a secret has changed. Raises ValueError."""
+        group, shared = self.group, self.group.shared
+        if self._sender is None or shared.clocks.monotonic() >= self._fresh_until:
+            stored = group.target.http
+            _check_references(stored, self.own)
+            values, own_values = values_of(group.inherited, shared.secrets_dir), values_of(self.own, shared.secrets_dir)
+            inherited, own = resolved(group.inherited, values), resolved(self.own, own_values)
+            http = _merged(stored, inherited, own)
+            referred = tuple(one for one in (*values.values(), *own_values.values()) if PEM_MARK not in one)
+            target = ResolvedTarget(group.target.destination, http, http.url != (self.own.url or stored.url), referred)
+            if self._sender is None or target != self.target:
+                self._sender, self.target = group.senders.of(target), target
+            self._token_server = _token_server(stored, target, inherited, own)
+            self._fresh_until = shared.clocks.monotonic() + SECRETS_SECONDS if self.own.secrets or stored.secrets else math.inf
+        return self._sender
+
+    async def post(self, payload: bytes, headers: Mapping[str, str]) -> Result:
+        """Sends a request; see Sends.post."""
+        try:
+            sender = self.prepare()
+            if self.target.http.oauth2 is None:
+                return await sender.post(payload, headers)
+            return await self._post_with_token(sender, payload, headers)
+        except (ValueError, LoginFailed) as error:
+            return Result(0, failure=Failure.LOGIN, detail=str(error))
+
+    async def _post_with_token(self, sender: Sends, payload: bytes, headers: Mapping[str, str]) -> Result:
+        """Sends a request. If the receiver refuses a token that was not fetched just now, sends it once more with a new one."""
+        server, shared, rules = self._token_server, self.group.shared, self.group.rules
+        login, token = self.target.http.oauth2, shared.tokens.of(self.target)
+        assert login is not None and server is not None
+        others = {name: value for name, value in headers.items() if name.lower() != "authorization"}
+
+        @contextmanager
+        def to_server() -> Iterator[Sends]:
+            with closing(shared.network.senders()) as senders:
+                yield senders.of(server)
+
+        before = token.value
+        value = await token.get(login, to_server)
+        result = await sender.post(payload, {**others, "Authorization": f"Bearer {value}"})
+        if result.status not in (_UNAUTHORIZED, _FORBIDDEN) or value != before:
+            return result
+        if result.status == _UNAUTHORIZED:
+            token.refused(value)
+            return await sender.post(payload, {**others, "Authorization": f"Bearer {await token.get(login, to_server)}"})
+
+        if (rules.get(_FORBIDDEN) or rules.get(_FORBIDDEN // 100)) is Action.ACK or (
+                other := await token.instead_of(value, login, to_server)) == value:
+            return result
+        result = await sender.post(payload, {**others, "Authorization": f"Bearer {other}"})
+        if 200 <= result.status <= 299:
+            token.renewal_helped()
+        return result
+
+    def cannot_log_in(self, result: Result) -> bool:
+        """Returns whether a request was not sent because of the tenant's own login or secrets."""
+        return result.failure is Failure.LOGIN and bool(self.own.oauth2 or self.own.secrets)
+
+
+def _check_references(target: HttpTarget, own: Endpoint) -> None:
+    """Raises ValueError if a tenant would send a secret to a URL of its own that the destination withholds."""
+    if CREDENTIALS in target.withhold_from_tenants and (own.url or own.oauth2):
+        for reference in own.secrets.values():
+            if reference in target.secrets.values():
+                raise ValueError(f"{reference} is a secret of the destination, which withholds credentials; give the tenant its own")
+
+
+def _merged(target: HttpTarget, inherited: Endpoint, own: Endpoint) -> HttpTarget:
+    """Returns the target for a tenant. Its login replaces the destination's, whatever kind each is."""
+    if own.url and CREDENTIALS in target.withhold_from_tenants:
+        inherited = Endpoint(signing_secrets=inherited.signing_secrets)  # a signature gives no secret away
+    if own.url and PRIVATE_ADDRESSES in target.withhold_from_tenants:
+        target = replace(target, allow_private_addresses=False)
+    replaced = {name.lower() for name in own.headers}
+    logs_in = own.oauth2 is not None or "authorization" in replaced or ("@" in own.url and credentials(own.url) is not None)
+    if logs_in:
+        replaced.add("authorization")
+    headers = {name: value for name, value in inherited.headers.items() if name.lower() not in replaced} | dict(own.headers)
+    return replace(target, url=own.url or inherited.url, headers=headers, tls=own.tls or inherited.tls,
+                   signing_secrets=own.signing_secrets or inherited.signing_secrets, oauth2=own.oauth2 if logs_in else inherited.oauth2)
+
+
+def _token_server(stored: HttpTarget, target: ResolvedTarget, inherited: Endpoint, own: Endpoint) -> ResolvedTarget | None:
+    """Returns how to reach the token URL of a tenant's `target`. A tenant's certificates do not apply to the destination's login, nor a
+    CA to other hosts."""
+    login = target.http.oauth2
+    if login is None:
+        return None
+    url, tls, private = inherited.url, inherited.tls, stored.allow_private_addresses
+    if own.oauth2:
+        url, tls = target.http.url, own.tls if CREDENTIALS in stored.withhold_from_tenants else target.http.tls
+        private = private and PRIVATE_ADDRESSES not in stored.withhold_from_tenants
+    if tls is not None and urlsplit(url).hostname != urlsplit(login.token_url).hostname:
+        tls = replace(tls, ca="")
+    server = HttpTarget(login.token_url, target.timeout, 1, tls=tls, allow_private_addresses=private)
+    return ResolvedTarget(target.destination, server, referred=(*target.referred, login.client_secret, *login.parameters.values()))

@@ -1,0 +1,362 @@
+"""Defines what the engine asks of the world, and nothing of how it is done.
+
+- Of a `Broker`: how destinations are delivered, and leases. `ClientBroker` fulfils it; tests have a small model of a broker.
+- Of a `Transport`: send these messages, and give an `Outcome` for each. `http` fulfils it. URLs, headers and statuses stay there.
+"""
+from __future__ import annotations
+
+import builtins
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, field
+from enum import Enum
+from functools import cached_property
+from typing import NamedTuple, Protocol
+
+from spillway.client.consumer.on_demand import Listener
+from spillway.client.endpoints import Batch
+from spillway.client.errors import SpillwayError
+from spillway.client.model import HttpTarget
+from spillway.contract.limits import CONCURRENCY, CONCURRENCY_MAX
+from spillway.v1.history_pb2 import RecordAttemptsRequest
+from spillway.v1.queue_service_pb2 import BundleDemand
+
+TIMEOUT_SECONDS = 10.0  # if a target names none; the broker has the same default
+
+
+@dataclass(frozen=True, slots=True)
+class Clocks:
+    """Holds the clocks, which the simulation replaces."""
+
+    monotonic: Callable[[], float] = time.monotonic
+    wall: Callable[[], float] = time.time  # seconds since 1970
+
+
+@dataclass(frozen=True)
+class Target:
+    """Says how a destination is delivered. The engine reads only the properties, and passes `http` on to the transport."""
+
+    destination: str
+    http: HttpTarget = field(repr=False)  # its URL may have a password
+
+    @cached_property
+    def timeout(self) -> float:
+        """Seconds per request, redirects included."""
+        return self.http.timeout or TIMEOUT_SECONDS
+
+    @cached_property
+    def concurrency_max(self) -> int:
+        """How many requests may be in flight. With `concurrency_auto`, it is only the ceiling."""
+        return CONCURRENCY_MAX if self.http.concurrency_max == "auto" else self.http.concurrency_max or CONCURRENCY
+
+    @cached_property
+    def concurrency_auto(self) -> bool:
+        """Whether the number of requests in flight adapts to the receiver."""
+        return self.http.concurrency_max == "auto"
+
+    @cached_property
+    def per_tenant(self) -> bool:
+        """Whether only tenants have endpoints. Then the broker applies `concurrency_max` to each tenant."""
+        return self.http.url_per_tenant
+
+    @cached_property
+    def batch(self) -> Batch | None:
+        """The limits of a batch, or None if each request has one message."""
+        return self.http.batch
+
+    @cached_property
+    def partial(self) -> bool:
+        """Whether the receiver is known to refuse single messages of a batch."""
+        return self.batch is not None and (self.batch.partial or bool(self.batch.failed))
+
+
+class Message(Protocol):
+    """A leased message."""
+
+    @property
+    def sequence(self) -> int:
+        """Its place in the shard."""
+
+    @property
+    def attempt(self) -> int:
+        """1 for the first delivery."""
+
+    @property
+    def id(self) -> str:
+        """The producer's id; may be empty."""
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The headers, as produced."""
+
+    @property
+    def payload(self) -> bytes:
+        """The payload, as produced."""
+
+
+class Gap(Protocol):
+    """Messages before the run that went to the dead letters."""
+
+    @property
+    def count(self) -> int:
+        """How many they are."""
+
+    @property
+    def first_sequence(self) -> int:
+        """The sequence of the first one."""
+
+    @property
+    def last_sequence(self) -> int:
+        """The sequence of the last one."""
+
+
+class Run(Protocol):
+    """A lease of consecutive messages of one queue.
+
+    Methods that settle return at once. The one who gives out runs commits their settlements, keeps the leases from expiring until then, and
+    calls `Listener.lost` if one was lost all the same.
+    """
+
+    @property
+    def shard(self) -> int:
+        """The queue's shard."""
+
+    @property
+    def fencing_token(self) -> int:
+        """Names the lease; grows with every lease of the queue."""
+
+    @property
+    def destination(self) -> str:
+        """The queue's destination."""
+
+    @property
+    def tenant(self) -> str:
+        """The queue's tenant."""
+
+    @property
+    def key(self) -> str:
+        """The queue's key."""
+
+    @property
+    def lane(self) -> str:
+        """The queue's lane: "live" or "bulk"."""
+
+    @property
+    def endpoint(self) -> builtins.bytes:
+        """The tenant's serialized Endpoint, or nothing. In a bundle, only the first run has it."""
+
+    @property
+    def payloads(self) -> list[builtins.bytes]:
+        """The payloads of the messages."""
+
+    @property
+    def messages(self) -> Sequence[Message]:
+        """The messages, oldest first."""
+
+    @property
+    def bytes(self) -> int:
+        """About the size of the messages that are not settled."""
+
+    @property
+    def gap(self) -> Gap | None:
+        """The messages missing before the first one."""
+
+    @property
+    def ended(self) -> bool:
+        """Whether all messages are settled, or the lease was lost."""
+
+    def message_at(self, position: int) -> Message:
+        """Returns one of the `messages`. That costs less than all of them, which a batch does not need."""
+
+    def seconds_left(self) -> float:
+        """Returns how long the lease lasts, by the caller's clock; negative if it has ended."""
+
+    def ack(self, upto: int | None = None) -> object:
+        """Acknowledges the message with this sequence and all before it, or the whole run."""
+
+    def retry(self, delay: float | None, reason: str) -> object:
+        """Settles the first unsettled message as failed. It is tried again after `delay` seconds. Here and below, None leaves the time to
+        the destination's backoff."""
+
+    def throttled(self, delay: float | None, reason: str) -> object:
+        """Parks the tenant for `delay` seconds, because the receiver asked it to slow down. Counts no attempt."""
+
+    def down(self, delay: float | None, reason: str) -> object:
+        """Parks the destination for `delay` seconds, because the receiver cannot be reached. Counts no attempt."""
+
+    def reject(self, reason: str) -> object:
+        """Moves the first unsettled message to the dead letters, because it can never be delivered."""
+
+    def release(self) -> object:
+        """Gives unsettled messages back untouched."""
+
+    def extend(self, seconds: float) -> Awaitable[None]:
+        """Makes the lease last this long from now. Awaiting it raises SpillwayError if that fails."""
+
+
+class Leases(Protocol):
+    """Gives leases on demand, of all destinations with an HTTP target that were subscribed to."""
+
+    def ask(self, node: str, destination: str, leases: int, run_messages_max: int, bundle: BundleDemand | None) -> None:
+        """Asks a node for more leases; a negative number takes some back. `Listener.unused` is told of those that will not come."""
+
+    @property
+    def failed(self) -> SpillwayError | None:
+        """Why the broker refused the subscription for good, or None."""
+
+    @property
+    def reachable(self) -> bool:
+        """Whether any node can be reached."""
+
+    @property
+    def wants_stand_in(self) -> bool:
+        """Whether some nodes cannot lease on demand, or cannot be reached."""
+
+
+class Broker(Protocol):
+    """A connection to a broker."""
+
+    async def target(self, destination: str) -> tuple[str, Target | None]:
+        """Returns a destination's etag, and how it is delivered now; None: not by HTTP. Raises SpillwayError."""
+
+    async def destinations(self) -> list[str]:
+        """Returns the names of all destinations with an HTTP target. Raises SpillwayError."""
+
+    async def record(self, attempts: RecordAttemptsRequest) -> None:
+        """Reports attempts. Raises SpillwayError."""
+
+    def lease(self, patterns: Sequence[str], listener: Listener, lease_seconds: float) -> AbstractAsyncContextManager[Leases]:
+        """Subscribes to destinations whose names fit one of the patterns. Leaving gives back the leases that are held, and waits for
+        settlements."""
+
+    def consume(self, destination: str, leases: int, lease_seconds: float) -> AbstractAsyncContextManager[AsyncIterator[Run]]:
+        """Leases messages of one destination from all nodes, for the fallback: one message in each lease, and at most `leases` at a time.
+        Iterating raises SpillwayError if the subscription has ended for good."""
+
+
+class Action(Enum):
+    """Names the settlement that a message gets."""
+
+    ACK = "ack"
+    RETRY = "retry"
+    THROTTLED = "throttled"
+    PARK = "park"  # the tenant, which did not ask for it; only `blame` says so
+    DOWN = "down"
+    REJECT = "reject"
+    RELEASE = "release"
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """Tells how to settle a message, and why. A transport's is only a first guess: `blame` has the last word."""
+
+    action: Action
+    delay: float | None = None  # seconds until the next try; None: the destination's backoff decides
+    reason: str = ""  # for people, on one line, without payloads, URLs and the request's secrets
+    responded: bool = False  # whether the receiver said so, and did not just fail to respond
+    by_rule: bool = field(default=False, compare=False)  # whether the destination's own rule for that response says so
+    timed_out: bool = field(default=False, compare=False)
+    busy: bool = field(default=False, compare=False)  # whether the receiver said that it is unavailable for now
+    detail: str = field(default="", compare=False)  # the reason without the report's `code`, for where both are shown
+
+
+DELIVERED = Outcome(Action.ACK)
+RELEASED = Outcome(Action.RELEASE)
+
+
+class Report(NamedTuple):
+    """Tells what came of one request."""
+
+    outcome: Outcome  # of all its messages but those in `refused`
+    refused: Mapping[int, Outcome]  # messages of a batch that failed although `outcome` is ACK, by their positions in it
+    pressure: float | None  # how much it looks like an overloaded receiver, from 0 to 1; None for a success
+    tenants_fault: bool  # it was not sent because of the tenant's own settings, so it says nothing about the destination
+    ended_at: float  # seconds since 1970
+    code: int  # names the response for people, and decides nothing; 0: there was none
+    said: Callable[[], str] | None  # returns what the receiver said with a success; few of these texts are ever needed
+
+
+class Encoded(Protocol):
+    """A run whose messages are ready for batches."""
+
+    @property
+    def run(self) -> Run:
+        """The run."""
+
+    @property
+    def events(self) -> list[bytes]:
+        """Its messages, from `BatchDelivery.encode`."""
+
+
+Item = tuple[Encoded, int]
+"""A message of a batch, by its position in its run."""
+
+
+def message_of(item: Item) -> Message:
+    """Returns the message that an item stands for."""
+    return item[0].run.message_at(item[1])
+
+
+class Delivery(Protocol):
+    """Sends the messages of one run, each in a request of its own."""
+
+    @property
+    def own_endpoint(self) -> bool:
+        """Whether the tenant has an endpoint of its own, so that its failures say nothing about the destination."""
+
+    async def send(self, message: Message, gap: Gap | None, traced: bool) -> Report:
+        """Sends a message, and returns within the target's timeout. Raises only for cancellation.
+
+        Args:
+            message: one of the run.
+            gap: the messages missing right before it.
+            traced: whether the request gets a span, as a child of the current one.
+        """
+
+
+class BatchDelivery(Protocol):
+    """Sends the messages of one tenant's bundle, many in a request."""
+
+    @property
+    def own_endpoint(self) -> bool:
+        """See Delivery."""
+
+    @property
+    def partial(self) -> bool:
+        """Whether the receiver may refuse single messages of a batch: the target says so, or it has done so before."""
+
+    @property
+    def frame_bytes(self) -> int:
+        """How many bytes a batch has besides its events and one separator for each."""
+
+    def encode(self, run: Run) -> tuple[list[bytes], Outcome | None]:
+        """Returns a run's messages as events, up to the first that cannot be part of a batch, and that one's outcome if there is one."""
+
+    async def send(self, items: Sequence[Item], traced: bool) -> Report:
+        """Sends a batch; see Delivery."""
+
+
+class Channel(Protocol):
+    """Reaches the receivers of one version of a target."""
+
+    @property
+    def target(self) -> Target:
+        """That version."""
+
+    @property
+    def lag(self) -> float:
+        """How many seconds responses have lately waited for this process to look at them."""
+
+    def delivery(self, run: Run) -> Delivery:
+        """Prepares the requests for a run."""
+
+    def batch_delivery(self, first: Run) -> BatchDelivery:
+        """Prepares the requests for the bundle that begins with a run."""
+
+    def close(self) -> None:
+        """Closes idle connections now, and the others when their requests are done."""
+
+
+Transport = Callable[[Target], Channel]
+"""Opens a channel. Raises ValueError if the target can never be used."""
