@@ -97,7 +97,7 @@ cli-page: dev  ## write docs/reference/cli.md from the commands and their help
 settings-page: dev  ## write docs/reference/settings.md from the settings of a node
 	@$(PY) scripts/settings_page.py
 
-policies: dev  ## write docs/reference/policies.md and the client's policy classes from the table of policy fields
+policies: dev  ## write docs/reference/policies.md and the client's classes from the tables of policy fields and HTTP fields
 	@$(PY) scripts/policies.py
 
 screenshots: dev  ## run commands on a new cluster, and write what they print into docs/reference/cli.md

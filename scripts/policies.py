@@ -1,22 +1,28 @@
-"""Writes the fields of the classes in `client/policy.py`, and the tables of `docs/reference/policies.md`, from the table of policy fields
-in `spillway/contract/policy.py`. `--check` only names the files that are not up to date.
+"""Writes what follows from the tables of policy fields and HTTP fields in `spillway/contract`: the fields of the client's classes, the
+tables of `docs/reference/policies.md`, and the console's list of secrets. `--check` only names the files that are not up to date.
 
 Each table of the page is between the lines `<!-- begin NAME -->` and `<!-- end NAME -->`, where NAME is a topic or a class. The text around
 them, and the docstrings of the classes, are written by hand.
 """
 from __future__ import annotations
 
+import json
 import sys
 from pathlib import Path
 from textwrap import wrap
 
-from spillway.contract.policy import BYTES, COUNT, FIELDS, NUMBER, SECONDS, SWITCH, TENANTS, Field, duration_text
+from spillway.contract import policy as kinds
+from spillway.contract.http import fields as http
+from spillway.contract.policy import Field, duration_text
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGE = ROOT / "docs/reference/policies.md"
-CLASSES = ROOT / "client/spillway/client/policy.py"
+CLASSES = {ROOT / "client/spillway/client/policy.py": kinds.FIELDS, ROOT / "client/spillway/client/endpoints.py": http.FIELDS}
+CONSOLE = ROOT / "web/spillway/web/console/secret_fields.js"
 LINE_CHARACTERS = 140
-TYPES = {COUNT: "int", BYTES: "int", NUMBER: "float", SECONDS: "float", SWITCH: "bool"}
+OPTIONAL = {kinds.COUNT: "int", kinds.BYTES: "int", kinds.NUMBER: "float", kinds.SECONDS: "float", kinds.SWITCH: "bool",
+            kinds.COUNT_OR_AUTO: 'int | Literal["auto"]'}  # kind -> type, of fields that may be None
+MAPPINGS = {kinds.TENANTS: "TenantPolicy", kinds.TABLE: "str", kinds.STATUSES: "str"}  # kind -> type of the values
 
 
 def default(field: Field) -> str:
@@ -28,15 +34,25 @@ def default(field: Field) -> str:
         return f"`{value}`".lower()
     if isinstance(value, str):
         return f'`"{value}"`'
-    return duration_text(value) if field.kind == SECONDS else f"{value:g}"
+    return duration_text(value) if field.kind == kinds.SECONDS else f"{value:,g}"
+
+
+def row(key: str, field: Field) -> str:
+    """Returns the row of a field in its table."""
+    marks = " and ".join(mark for mark, has in (("secret", field.secret), ("per tenant", field.tenant)) if has)
+    return f"| `{key}` | {'required' if field.required else default(field)} | {field.range} | {field.help}{marks and f' ({marks})'} |\n"
 
 
 def page(text: str) -> str:
     """Returns the page with its tables up to date."""
     tables: dict[str, list[str]] = {}
-    for name, fields in FIELDS.items():
+    for name, fields in kinds.FIELDS.items():
         for one in fields:
-            tables.setdefault(one.topic or name, []).append(f"| `{one.name}` | {default(one)} | {one.range} | {one.help} |\n")
+            tables.setdefault(one.topic or name, []).append(row(one.name, one))
+    for one in http.FIELDS["HttpTarget"]:
+        tables.setdefault("HttpTarget", []).append(row(one.name, one))
+        for inner in http.FIELDS.get(one.kind, ()):
+            tables["HttpTarget"].append(row(f"{one.name}.{inner.name}", inner))
     for name, rows in tables.items():
         head, found, rest = text.partition(f"<!-- begin {name} -->\n")
         _, ended, tail = rest.partition(f"<!-- end {name} -->")
@@ -49,29 +65,39 @@ def attribute(field: Field) -> str:
     """Returns the lines of a field in its class."""
     facts = ", ".join(filter(None, (field.range, f"default {default(field)}" if field.default not in (None, False, {}) else "")))
     comment = (f"{field.help} ({facts})" if facts else field.help).replace("`", "")
-    if field.kind == TENANTS:
-        line = f"{field.name}: Mapping[str, TenantPolicy] = field(default_factory=dict, hash=False)"
+    if field.kind in MAPPINGS:
+        kind, value = f"Mapping[str, {MAPPINGS[field.kind]}]", ""
+    elif field.kind in (kinds.TEXT, kinds.CHOICE):
+        kind, value = "str", json.dumps(field.default or "")
+    elif field.kind in (kinds.TEXTS, kinds.CHOICES):
+        kind, value = "tuple[str, ...]", "()"
     elif field.default is False:
-        line = f"{field.name}: bool = False"
+        kind, value = "bool", "False"
     else:
-        line = f"{field.name}: {TYPES.get(field.kind, field.kind)} | None = None"
+        kind, value = f"{OPTIONAL.get(field.kind, field.kind)} | None", "None"
+    if field.secret or not value:
+        value = f"field({f'default={value}' if value else 'default_factory=dict, hash=False'}{', repr=False' * bool(field.secret)})"
+    line = f"{field.name}: {kind} = {value}"
     return "".join(f"    {one}\n" for one in (*wrap(comment, LINE_CHARACTERS - 4, initial_indent="# ", subsequent_indent="# "), line))
 
 
-def classes(text: str) -> str:
+def classes(path: Path) -> str:
     """Returns the module with the fields of its classes up to date."""
-    for name, fields in FIELDS.items():
+    text = path.read_text()
+    for name, fields in CLASSES[path].items():
         head, found, rest = text.partition(f"\nclass {name}:\n")
         doc, blank, rest = rest.partition('"""\n\n')
         _, end, tail = rest.partition("\n\n")
-        assert found and blank and end, f"{CLASSES} has no class {name}"
+        assert found and blank and end, f"{path} has no class {name}"
         text = "".join((head, found, doc, blank, *map(attribute, fields), end[1:], tail))
     return text
 
 
 def wanted() -> dict[Path, str]:
     """Returns path -> what the file should say."""
-    return {PAGE: page(PAGE.read_text()), CLASSES: classes(CLASSES.read_text())}
+    secrets = json.dumps({path: field.secret for path, field in http.SECRETS.items()}, indent=2)
+    return {PAGE: page(PAGE.read_text()), **{path: classes(path) for path in CLASSES},
+            CONSOLE: f"// Written by `make policies` from the table of HTTP fields.\nexport const SECRETS = {secrets};\n"}
 
 
 def main(argv: list[str]) -> int:
@@ -79,7 +105,7 @@ def main(argv: list[str]) -> int:
     wrong = {path: text for path, text in wanted().items() if path.read_text() != text}
     for path, text in wrong.items():
         if "--check" in argv:
-            print(f"{path.relative_to(ROOT)} is not up to date with the table of policy fields: run make policies")
+            print(f"{path.relative_to(ROOT)} is not up to date with the tables of fields: run make policies")
         else:
             path.write_text(text)
     return bool(wrong) if "--check" in argv else 0

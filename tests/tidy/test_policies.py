@@ -16,8 +16,10 @@ from spillway.broker.core.policy import Adaptive, Limit, Policy, Retention, Tena
 from spillway.broker.services.admin.convert.destination import destination_proto, parse_destination
 from spillway.client.admin.convert import destination_from_pb
 from spillway.client.files.policy_defaults import DEFAULT_POLICY
+from spillway.contract.http.fields import FIELDS as HTTP_FIELDS
 from spillway.contract.policy import BYTES, COUNT, FIELDS, NACK_POLICY, NUMBER, SWITCH, TENANTS
 from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1 import http_pb2
 
 from tests.checkout import SOURCES
 from tests.scripts import load
@@ -54,6 +56,13 @@ def test_the_protocol_and_what_is_stored_have_the_fields_of_the_table(kind: str)
 
     names = {"discard" if name == "dead_letters_kept" else name for name in map(stored_name, FIELDS[kind])}
     assert names == set(STORED[kind].__struct_fields__)
+
+
+@pytest.mark.parametrize("kind", HTTP_FIELDS)
+def test_the_protocol_has_the_http_fields_of_the_table(kind: str) -> None:
+    """A field that only the protocol has would be stored unchecked, at any feature level, and shown even if it is a secret."""
+    message = getattr(http_pb2, kind, None) or getattr(pb, kind)
+    assert {field.name for field in HTTP_FIELDS[kind]} == set(message.DESCRIPTOR.fields_by_name) - {"concurrency_auto"}
 
 
 def test_the_broker_fills_in_the_defaults_of_the_table() -> None:

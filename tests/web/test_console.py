@@ -12,6 +12,7 @@ import pytest
 from playwright.sync_api import expect, sync_playwright
 
 from demo.ports import free_ports
+from tests.marked_secrets import MARKED, MARKER
 from tests.web.server import SECONDS_MAX, is_settled, running, until
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
@@ -254,6 +255,12 @@ def test_a_delivered_message_is_sent_again_and_secrets_stay_hidden(page, server)
     page.get_by_text("Settings").click()
     shows(page, f"127.0.0.1:{port}/events")
     assert "hush" not in page.content()
+
+    server.call("CreateDestination", destination={"name": "marked", "http": MARKED})
+    page.visit("show", destination="marked")
+    page.get_by_text("Settings").click()
+    shows(page, "token.example/token")
+    assert MARKER not in page.content()
 
 
 def test_texts_of_users_stay_text(page, server):

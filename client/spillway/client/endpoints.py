@@ -1,53 +1,123 @@
-"""Defines the parts of HTTP targets: batches, logins, and what a tenant may have of its own. `repr` leaves out what may be secret."""
+"""Defines HTTP targets and their parts. `make policies` writes the fields from `spillway/contract/http/fields.py`.
+
+Durations are seconds, and None takes the broker's default. `repr` leaves out what may be secret.
+"""
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Any, Literal
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """Sends many messages of one tenant in a request. Their payloads must be JSON. None takes the broker's default."""
+    """Sends many messages of one tenant in a request. Their payloads must be JSON."""
 
-    messages_max: int | None = None  # in a request; 1 to 1024, default 100
-    bytes_max: int | None = None  # of its body; 1 KiB to 4 MiB, default 500,000
-    wait: float | None = None  # seconds that a message waits for its batch to fill; up to 10 min, default 0
-    lines: bool = False  # JSON lines instead of an array
-    wrapper: str = ""  # JSON around the array, such as '{"batch": ${events}}'; ${tenant} is the tenant's name
-    envelope: bool = False  # each payload comes in an object with its message's id, key, sequence and headers
-    partial: bool = False  # the receiver may refuse single messages, so a request has at most one of each key
-    failed: str = ""  # CEL over the answer's `body` and `status` that lists the failed messages; implies `partial`
-    failed_item: str = ""  # CEL that translates each `item` of that list
+    # Put at most this many events in a request (1 to 1,024, default 100)
+    messages_max: int | None = None
+    # Keep the body within this size; a larger event goes alone (1,024 to 4,194,304, default 500,000)
+    bytes_max: int | None = None
+    # Wait this long for a batch to fill (0 s to 10 min)
+    wait: float | None = None
+    # Send JSON lines instead of an array
+    lines: bool = False
+    # Send this JSON, with the array in place of ${events} and the tenant's name in place of ${tenant} (up to 4,096 bytes)
+    wrapper: str = field(default="", repr=False)
+    # Wrap each payload in an object with its id, key, sequence and headers
+    envelope: bool = False
+    # Let the receiver refuse single events; a request then has at most one of each key
+    partial: bool = False
+    # List the failed events with this CEL expression over the response; implies partial (up to 4,096 bytes)
+    failed: str = ""
+    # Translate each item of that list with this CEL expression (up to 4,096 bytes)
+    failed_item: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class OAuth2:
-    """Logs in with the client credentials of OAuth 2."""
+    """Authenticates with the client credentials of OAuth 2."""
 
-    token_url: str = ""
+    # Fetch tokens from this URL (up to 2,048 bytes)
+    token_url: str = field(default="", repr=False)
+    # Authenticate as this client
     client_id: str = ""
+    # Authenticate with this secret
     client_secret: str = field(default="", repr=False)
-    parameters: Mapping[str, str] = field(default_factory=dict, hash=False, repr=False)  # of the token request, such as "scope"
-    credentials_in_body: bool = False  # instead of in an Authorization header
+    # Add these to the token request, such as scope
+    parameters: Mapping[str, str] = field(default_factory=dict, hash=False, repr=False)
+    # Send id and secret in the body instead of an Authorization header
+    credentials_in_body: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Certificates:
     """Holds certificates for https, each as PEM text."""
 
-    certificate: str = ""  # the client's, followed by its intermediate ones
-    key: str = field(default="", repr=False)  # its private key, without a password
-    ca: str = ""  # the authorities to trust, instead of the system's
+    # Present this client certificate, followed by its intermediates
+    certificate: str = field(default="", repr=False)
+    # Use this private key, which must have no password
+    key: str = field(default="", repr=False)
+    # Trust these CAs instead of the system's
+    ca: str = field(default="", repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class HttpTarget:
+    """Says where and how the HTTP dispatcher sends a destination's messages. `list_destinations` leaves out its signing secrets,
+    client secret and private key."""
+
+    # Send requests to this http:// or https:// URL (up to 2,048 bytes)
+    url: str = field(default="", repr=False)
+    # Give up on a request after this time (100 ms to 10 min, default 10 s)
+    timeout: float | None = None
+    # Send at most this many requests at a time from each dispatcher; auto adapts it to the receiver (1 to 8,192, default 16)
+    concurrency_max: int | Literal["auto"] | None = None
+    # Add these headers to every request; at most 8 KiB in all (up to 64)
+    headers: Mapping[str, str] = field(default_factory=dict, hash=False, repr=False)
+    # Sign requests with each of these: whsec_ and base64 of 24 to 64 bytes, or whsk_ and an Ed25519 key (up to 4)
+    signing_secrets: tuple[str, ...] = field(default=(), repr=False)
+    # Also call loopback, private and link-local addresses, which SSRF protection refuses
+    allow_private_addresses: bool = False
+    # Follow this many 307 and 308 redirects (0 to 5)
+    redirects_max: int | None = None
+    # Give an HTTP status (404) or a class (5xx) another outcome; a status wins over its class (delivered, retry, throttle, park,
+    # dead_letter)
+    statuses: Mapping[str, str] = field(default_factory=dict, hash=False)
+    # Send this Content-Type for messages that have none; if empty, the payload decides (up to 255 bytes)
+    content_type: str = ""
+    # Send requests with this method (POST, PUT, PATCH, default "POST")
+    method: str = "POST"
+    # Authenticate with OAuth 2 client credentials
+    oauth2: OAuth2 | None = None
+    # Use a client certificate (mTLS) or a private CA, as PEM text
+    tls: Certificates | None = None
+    # Name secrets that only dispatchers have (file:PATH, env:SPILLWAY_SECRET_NAME), to use them as ${name} (up to 16)
+    secrets: Mapping[str, str] = field(default_factory=dict, hash=False)
+    # Send many events in one request
+    batch: Batch | None = None
+    # Send each tenant's messages to its own URL instead of url; concurrency_max then applies to each tenant
+    url_per_tenant: bool = False
+    # Keep these from tenants' own URLs (credentials, private_addresses)
+    withhold_from_tenants: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """Says how a tenant's requests differ from its destination's. The fields are those of `HttpTarget`, and an empty one comes from there.
-    Headers are merged by name."""
+    """Says how a tenant's requests differ from its destination's. An empty field comes from the destination, and headers are merged by
+    name. The destination's `secrets` do not apply to the fields here."""
 
-    url: str = ""
+    # Send requests to this http:// or https:// URL (up to 2,048 bytes)
+    url: str = field(default="", repr=False)
+    # Add these headers to every request; at most 8 KiB in all (up to 64)
     headers: Mapping[str, str] = field(default_factory=dict, hash=False, repr=False)
+    # Sign requests with each of these: whsec_ and base64 of 24 to 64 bytes, or whsk_ and an Ed25519 key (up to 4)
     signing_secrets: tuple[str, ...] = field(default=(), repr=False)
+    # Authenticate with OAuth 2 client credentials
     oauth2: OAuth2 | None = None
+    # Use a client certificate (mTLS) or a private CA, as PEM text
     tls: Certificates | None = None
-    secrets: Mapping[str, str] = field(default_factory=dict, hash=False)  # for the fields here; the destination's do not apply to them
+    # Name secrets that only dispatchers have (file:PATH, env:SPILLWAY_SECRET_NAME), to use them as ${name} (up to 16)
+    secrets: Mapping[str, str] = field(default_factory=dict, hash=False)
+
+
+CLASSES: dict[str, Any] = {one.__name__: one for one in (Batch, OAuth2, Certificates, HttpTarget, Endpoint)}

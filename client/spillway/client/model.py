@@ -5,9 +5,10 @@ import enum
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
-from spillway.client.endpoints import Batch, Certificates, Endpoint, OAuth2
+from spillway.client.endpoints import Endpoint
+from spillway.client.endpoints import HttpTarget as HttpTarget  # pickles and programs of 0.4 name it here
 from spillway.client.policy import DeliveryPolicy, TenantPolicy
 
 
@@ -47,34 +48,6 @@ class Gap:
     count: int
     first_sequence: int
     last_sequence: int
-
-
-@dataclass(frozen=True, slots=True)
-class HttpTarget:
-    """Says where the HTTP dispatcher sends a destination's messages. None takes the broker's default. Its `repr` leaves out what may
-    be secret."""
-
-    url: str = ""  # http:// or https://; empty only with `url_per_tenant`
-    timeout: float | None = None  # seconds per request; 100 ms to 10 min, default 10 s
-    # How many requests a dispatcher makes at a time; 1 to 8192, default 16. "auto" adapts it to the receiver's latency and failures.
-    concurrency_max: int | Literal["auto"] | None = None
-    headers: Mapping[str, str] = field(default_factory=dict, hash=False, repr=False)  # sent with every request; up to 64, 8 KiB in all
-    # Each is "whsec_" and the base64 of 24 to 64 bytes. Requests are signed with each of up to 4. `list_destinations` leaves them out.
-    signing_secrets: tuple[str, ...] = field(default=(), repr=False)
-    allow_private_addresses: bool = False  # whether loopback, private and link-local addresses may be called
-    redirects_max: int | None = None  # how many redirects (307, 308) are followed; up to 5, default 0
-    # What statuses mean where it is not the default. Keys are "404", or "5xx" for all others of the class. Values are "delivered",
-    # "retry", "throttle" (the tenant waits), "park" (the destination waits) and "dead_letter".
-    statuses: Mapping[str, str] = field(default_factory=dict, hash=False)
-    content_type: str = ""  # for messages without a Content-Type header; "": chosen by the payload, as JSON, text or bytes
-    method: str = "POST"  # or "PUT" or "PATCH"
-    oauth2: OAuth2 | None = None
-    tls: Certificates | None = None
-    # Secrets that only dispatchers have: name -> "file:PATH" or "env:SPILLWAY_SECRET_...". Other fields use one as ${name}.
-    secrets: Mapping[str, str] = field(default_factory=dict, hash=False)
-    batch: Batch | None = None
-    url_per_tenant: bool = False  # only tenants have URLs, and `concurrency_max` counts for each
-    withhold_from_tenants: tuple[str, ...] = ()  # what tenants' own URLs do not get from here: "credentials", "private_addresses"
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,6 +23,10 @@ BYTES = "bytes"  # a whole number; files may say "10MiB"
 NUMBER = "number"
 SECONDS = "seconds"  # a duration; files may say "30s"
 SWITCH = "switch"  # true or false
+COUNT_OR_AUTO = "count or auto"  # a whole number, or "auto"
+TEXT, TEXTS, TABLE = "text", "texts", "table"  # a text, a list of texts, and texts by name; `most` bounds their bytes or entries
+CHOICE, CHOICES = "choice", "choices"  # one, or any, of the field's `choices`
+STATUSES = "statuses"  # "404" or "5xx" -> one of the field's `choices`
 NACK_POLICY = "NackPolicy"
 TENANTS = "tenants"  # name of a tenant -> table "TenantPolicy"
 
@@ -31,7 +35,7 @@ LEASES, FAILURES, KEPT, PACE = "leases and order", "failures", "how old, how lar
 
 
 class Field(NamedTuple):
-    """Describes one field."""
+    """Describes one field of a policy, or of an HTTP target (`http/fields.py`)."""
 
     name: str  # in Python and in policy files
     kind: str
@@ -43,29 +47,46 @@ class Field(NamedTuple):
     option: str = ""  # its option of `destination apply` or `tenant limits`; "": it has none
     level: int = 1  # feature level from which it may be stored; see docs/internals/formats.md
     help: str = ""  # what it makes the broker do, for the docs and for the help of commands
+    choices: tuple[str, ...] = ()
+    required: bool = False  # a file must have it, if it has the table around it
+    secret: str = ""  # how it is hidden, see `http/fields.py`; "": it is no secret
+    tenant: bool = False  # a tenant's endpoint has it, too
 
     @property
     def range(self) -> str:
         """Says between what values it must be, as "1 s to 12 h"; "" if only what can be stored limits it."""
+        if self.choices:
+            return ", ".join(f"`{one}`" for one in self.choices)
+        if self.kind in (TEXT, TEXTS, TABLE):
+            return f"up to {self.most:,}{' bytes' * (self.kind == TEXT)}" if self.most < COUNT_MAX else ""
         if isinstance(self.least, str):
             return f"`{self.least}` to {duration_text(self.most)}"
         if self.kind == SECONDS:
             return f"{duration_text(self.least)} to {duration_text(self.most)}"
-        return f"{self.least:g} to {self.most:,.15g}" if self.most < COUNT_MAX else ""
+        return f"{self.least:,g} to {self.most:,.15g}" if self.most < COUNT_MAX else ""
+
+    def chosen(self, text: str) -> str:
+        """Returns the choice that a text names in any case, or else the text, which the broker then refuses."""
+        return next((one for one in self.choices if one.lower() == text.lower()), text)
 
 
 def duration_text(seconds: float) -> str:
     """Formats a duration for people: "200 ms", "30 s", "12 h", "7 days"."""
     if seconds < 1:
-        return f"{seconds * 1000:g} ms"
+        return f"{seconds * 1000:g} ms" if seconds else "0 s"
     for unit, length in (("days", DAY), ("h", HOUR), ("min", 60.0)):
         if seconds % length == 0:
             return f"{seconds / length:g} {unit}" if seconds != DAY else "1 day"
     return f"{seconds:g} s"
 
 
+def named(table: dict[str, tuple[Field, ...]]) -> dict[str, list[Field]]:
+    """Returns a table in which every field has its name in the protocol."""
+    return {kind: [field if field.proto else field._replace(proto=field.name) for field in fields] for kind, fields in table.items()}
+
+
 # Name of a Python class, and of a message in the protocol -> its fields. Python takes them without names in this order: add new ones last.
-_TABLE = {
+FIELDS = named({
     "Limit": (
         Field("messages_per_second", NUMBER, 0.01, 1_000_000, option="--rate",
               help="Deliver at most this many messages per second, on average"),
@@ -149,8 +170,7 @@ _TABLE = {
               help="With `keep_delivered`: keep at most this much, by default 1 GiB. Each shard gets an equal part. The tenant "
                    "with the most makes room"),
     ),
-}
-FIELDS = {kind: [field if field.proto else field._replace(proto=field.name) for field in fields] for kind, fields in _TABLE.items()}
+})
 
 
 def given(message: Any) -> dict[str, Any]:
@@ -169,6 +189,10 @@ def put(message: Any, field: Field, value: Any) -> None:
         message = getattr(message, outer)
     if field.kind == SECONDS:
         getattr(message, name).CopyFrom(value)
+    elif field.kind in (TEXTS, CHOICES):
+        getattr(message, name).extend(value)
+    elif field.kind in (TABLE, STATUSES):
+        getattr(message, name).update(value)
     elif field.kind == SWITCH and not isinstance(getattr(message, name), bool):
         setattr(message, name, 1 if value else 2)  # the oldest switches are enumerations in the protocol
     else:

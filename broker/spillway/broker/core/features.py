@@ -46,7 +46,6 @@ KEPT_SHARES = 5  # entries of shards of version 4, and the rows of kept messages
 TENANT_LIMITS = 5  # reports of the demand of single tenants
 SINGLE_LETTERS = 4  # older leaders would purge or redrive all dead letters instead of one
 AUTO_CONCURRENCY = 5  # of HTTP targets
-WITHHOLDING = 5  # of credentials and private addresses, from tenants' own URLs
 ROUTE_DEDUP = 5  # the meta group's command 14, and rows of routes of version 2
 PARCELS = 5  # ForwardService
 

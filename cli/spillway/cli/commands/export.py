@@ -11,6 +11,7 @@ from spillway.cli.frame.running import run_admin
 from spillway.cli.options.shared import HERE, Connection, command
 from spillway.cli.output.formatting import plural
 from spillway.cli.output.printing import emit, print_json, remark
+from spillway.contract.http.fields import has_secrets
 
 if TYPE_CHECKING:
     from spillway.client import Admin, Destination
@@ -58,8 +59,7 @@ def export(
                 emit("".join(_toml(kind, one) for kind, some in found.items() for one in some).encode())
 
         async for some in _definitions(admin, wanted):
-            secrets += sum(one.http is not None and bool(one.http.signing_secrets or one.http.headers or one.http.oauth2 or one.http.tls)
-                           for one in some)
+            secrets += sum(has_secrets(one.http) for one in some)
             take(as_tables(some, []))
         take(as_tables([], [one async for one in admin.list_routes() if wanted(one.source)]))
         if output is FileForm.JSON:
@@ -67,7 +67,7 @@ def export(
         if not count:
             remark("no destination or route matches")
         if secrets:
-            remark(f"{plural(secrets, 'destination')} with signing secrets or headers: keep the file as a secret")
+            remark(f"{plural(secrets, 'destination')} with secrets: keep the file as a secret")
         return 0
 
     run_admin(connection, work)

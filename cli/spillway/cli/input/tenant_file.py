@@ -15,12 +15,15 @@ from spillway.client.files.policy_file import Cell, parse_tenant
 from spillway.client.files.policy_text import in_response, unique_pairs
 from spillway.client.model import Tenant
 from spillway.contract.files.text import parse_json, parse_toml, text_of
+from spillway.contract.http.fields import PATHS
+from spillway.contract.policy import TABLE
 
 TOML_BYTES_MAX = 256 << 20  # it must be read as a whole
 _JSON = re.compile(rb"\s*(\{|\[\s*[{\]])")  # no TOML begins like this
 _TOML = re.compile(rb"(?!\s*sep=.\r?\n)\s*(#|\[|[\w\"'. -]+=|$)")  # no header of CSV begins like this
 _COLUMNS = {"tenant": "name", "url": "http.url", "signing_secrets": "http.signing_secrets"}  # short names
-_FREE_KEY = re.compile(r"(http\.(?:headers|secrets|oauth2\.parameters))\.(.+)", re.IGNORECASE)  # keeps its case and its dots
+_TABLES = "|".join(re.escape(path) for path, field in PATHS.items() if field.kind == TABLE)
+_FREE_KEY = re.compile(rf"({_TABLES})\.(.+)", re.IGNORECASE)  # keeps its case and its dots
 
 
 def tenants_in(file: IO[bytes], delimiter: str = "") -> Iterator[tuple[str, Tenant]]:

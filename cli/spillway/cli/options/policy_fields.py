@@ -1,4 +1,4 @@
-"""Gives commands an option for each field of a policy that has one in the table of policy fields."""
+"""Gives commands an option for each field that has one in the tables of policy fields and HTTP fields."""
 from __future__ import annotations
 
 import functools
@@ -9,18 +9,21 @@ from typing import Annotated, Any
 
 import typer
 from spillway.cli.options.shared import seconds, size_of
-from spillway.contract.policy import BYTES, COUNT, FIELDS, NACK_POLICY, NUMBER, SECONDS, SWITCH, Field
+from spillway.contract import policy as kinds
+from spillway.contract.http.fields import FIELDS as HTTP_FIELDS
+from spillway.contract.policy import Field
 
+FIELDS = kinds.FIELDS | HTTP_FIELDS
 Given = Mapping[str, Any]  # field -> value, of the options that the user gave
 NOTHING: Given = MappingProxyType({})  # marks the parameter that `policy_options` fills
 
 
-def policy_options(**kinds: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Wraps a function so that it has the options of a policy, or of a part of one, instead of a parameter.
+def policy_options(**tables: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Wraps a function so that it has the options of a policy, an HTTP target or a part of one, instead of a parameter.
 
-    `kinds` maps each such parameter to its key in FIELDS. The function gets the values there as a `Given`.
+    `tables` maps each such parameter to its key in FIELDS. The function gets the values there as a `Given`.
     """
-    fields = {name: [field for field in FIELDS[kind] if field.option] for name, kind in kinds.items()}
+    fields = {name: [field for field in FIELDS[kind] if field.option] for name, kind in tables.items()}
 
     def made(function: Callable[..., None]) -> Callable[..., None]:
         signature = inspect.signature(function, eval_str=True)
@@ -28,8 +31,8 @@ def policy_options(**kinds: str) -> Callable[[Callable[..., None]], Callable[...
         @functools.wraps(function)
         def callback(**arguments: Any) -> None:
             for name, some in fields.items():
-                values = {field.name: arguments.pop(field.name) for field in some}
-                arguments[name] = {field: value for field, value in values.items() if value is not None}
+                values = [(field, arguments.pop(field.name)) for field in some]
+                arguments[name] = {field.name: _value(field, value) for field, value in values if value is not None}
             function(**arguments)
 
         parameters: list[inspect.Parameter] = []
@@ -44,10 +47,40 @@ def policy_options(**kinds: str) -> Callable[[Callable[..., None]], Callable[...
 def _parameter(field: Field) -> inspect.Parameter:
     """Returns the option of a field as the parameter of a function."""
     kind, options = _KINDS[field.kind]
-    facts = field.range or ("10MiB, 1GB, or bytes" if field.kind == BYTES else "")
+    facts = field.range or ("10MiB, 1GB, or bytes" if field.kind == kinds.BYTES else "")
+    if field.kind == kinds.CHOICE:
+        options, facts = {"metavar": "|".join(field.choices)}, "" if field.default else "'' turns it off"
+    elif field.kind == kinds.STATUSES:
+        facts += " or default; repeatable"
+    elif field.kind == kinds.TEXT:
+        facts = "'' removes it"
     text = (f"{field.help} ({facts})." if facts else f"{field.help}.").replace("`", "")
     return inspect.Parameter(field.name, inspect.Parameter.POSITIONAL_OR_KEYWORD, default=None,
                              annotation=Annotated[kind | None, typer.Option(field.option, help=text, **options)])
+
+
+def _value(field: Field, given: Any) -> Any:
+    """Returns the value of a field for what its option says."""
+    if field.kind == kinds.STATUSES:
+        return dict(_status(field, one) for one in given)
+    return field.chosen(given) if field.kind == kinds.CHOICE else given
+
+
+def _status(field: Field, option: str) -> tuple[str, str]:
+    """Parses STATUS=OUTCOME. The outcome "default" removes what is stored for a status."""
+    status, _, outcome = option.partition("=")
+    outcome = outcome.strip().lower().replace("-", "_")
+    if outcome not in (*field.choices, "default"):
+        raise typer.BadParameter(f"{option!r} is not STATUS=OUTCOME, such as 404=retry; outcomes are {', '.join(field.choices)} and "
+                                 "default", param_hint=field.option)
+    return status.strip().lower(), outcome
+
+
+def _count_or_auto(text: str) -> int | str:
+    try:
+        return text if text == "auto" else int(text)
+    except ValueError:
+        raise typer.BadParameter(f"{text!r} is not a whole number or auto") from None
 
 
 def _nack_policy(text: str) -> Any:
@@ -59,6 +92,8 @@ def _nack_policy(text: str) -> Any:
 
 
 _KINDS: dict[str, tuple[Any, dict[str, Any]]] = {  # kind of a field -> type and arguments of its option
-    COUNT: (int, {"metavar": "N"}), NUMBER: (float, {"metavar": "N"}), SWITCH: (bool, {}),
-    BYTES: (int, {"metavar": "SIZE", "parser": size_of}), SECONDS: (float, {"metavar": "DURATION", "parser": seconds}),
-    NACK_POLICY: (str, {"metavar": "block|block_until|skip", "parser": _nack_policy})}
+    kinds.COUNT: (int, {"metavar": "N"}), kinds.NUMBER: (float, {"metavar": "N"}), kinds.SWITCH: (bool, {}),
+    kinds.BYTES: (int, {"metavar": "SIZE", "parser": size_of}), kinds.SECONDS: (float, {"metavar": "DURATION", "parser": seconds}),
+    kinds.NACK_POLICY: (str, {"metavar": "block|block_until|skip", "parser": _nack_policy}),
+    kinds.COUNT_OR_AUTO: (str, {"metavar": "N|auto", "parser": _count_or_auto}), kinds.TEXT: (str, {}), kinds.CHOICE: (str, {}),
+    kinds.STATUSES: (list[str], {"metavar": "STATUS=OUTCOME"})}

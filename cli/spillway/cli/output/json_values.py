@@ -4,10 +4,11 @@ from __future__ import annotations
 import base64
 import dataclasses
 import enum
-import re
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
+
+from spillway.contract.http.fields import SECRETS, hidden
 
 
 def plain(value: Any) -> Any:
@@ -47,20 +48,13 @@ def masked(owner: Any, secrets: bool = False) -> dict[str, Any]:
     """Returns a destination or a tenant. Unless `secrets`, hides what only its receiver should know."""
     out: dict[str, Any] = plain(owner)
     out.pop("warnings", None)  # not part of a destination; printed when it is changed
-    if (http := out["http"]) is not None and not secrets:
-        http["signing_secrets"] = ["whsk_…" if one.startswith("whsk_") else "whsec_…" for one in http["signing_secrets"]]
-        http["headers"] = dict.fromkeys(http["headers"], "…")
-        http["url"] = without_credentials(http["url"])
-        if (login := http["oauth2"]) is not None:
-            login.update(client_secret=login["client_secret"] and "…", parameters=dict.fromkeys(login["parameters"], "…"))
-        if http["tls"] is not None:
-            http["tls"] = {name: text and "…" for name, text in http["tls"].items()}
+    for path, field in SECRETS.items():
+        table = out
+        for name in path.split(".")[:-1]:
+            table = table.get(name) or {}
+        if field.name in table and not secrets:
+            table[field.name] = hidden(field.secret, table[field.name])
     return out
-
-
-def without_credentials(url: str) -> str:
-    """Hides the user and password of a URL."""
-    return re.sub(r"(?<=//)[^/?#]*@", "…@", url, count=1)
 
 
 def flat(value: Mapping[str, Any], prefix: str = "") -> dict[str, str]:

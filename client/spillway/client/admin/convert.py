@@ -14,7 +14,8 @@ from typing import Any, TypeVar
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
-from spillway.client.endpoints import Batch, Certificates, Endpoint, OAuth2
+from spillway.client.endpoints import CLASSES as HTTP_CLASSES
+from spillway.client.endpoints import Endpoint
 from spillway.client.errors import InternalError, InvalidArgument, wrong_type
 from spillway.client.model import (
     Attempt,
@@ -29,7 +30,6 @@ from spillway.client.model import (
     FoundMessage,
     Gate,
     GateCause,
-    HttpTarget,
     MessageFate,
     PeekedMessage,
     Problem,
@@ -45,20 +45,23 @@ from spillway.client.model import (
     WayOut,
     WayOutKind,
 )
-from spillway.client.policy import CLASSES, NackPolicy
-from spillway.contract.policy import BYTES, COUNT, COUNT_MAX, FIELDS, NACK_POLICY, NUMBER, SECONDS, SWITCH, TENANTS, Field, given, put
+from spillway.client.policy import CLASSES as POLICY_CLASSES
+from spillway.client.policy import NackPolicy
+from spillway.contract import policy as kinds
+from spillway.contract.http.fields import FIELDS as HTTP_FIELDS
+from spillway.contract.policy import COUNT_MAX, Field, given, put
 from spillway.contract.reasons import is_throttling
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import history_pb2, http_pb2, token_pb2
 from spillway.v1.queue_service_pb2 import Outcome
 
 ACTIONS = {token_pb2.TOKEN_ACTION_PRODUCE: "produce", token_pb2.TOKEN_ACTION_LEASE: "lease", token_pb2.TOKEN_ACTION_ADMIN: "admin"}
-STATUS_OUTCOMES = {
-    "delivered": pb.STATUS_OUTCOME_DELIVERED, "retry": pb.STATUS_OUTCOME_RETRY, "throttle": pb.STATUS_OUTCOME_THROTTLE,
-    "park": pb.STATUS_OUTCOME_PARK, "dead_letter": pb.STATUS_OUTCOME_DEAD_LETTER}
+FIELDS, CLASSES = kinds.FIELDS | HTTP_FIELDS, POLICY_CLASSES | HTTP_CLASSES
 DURATION_SECONDS_MAX = 315_576_000_000  # google.protobuf.Duration allows no more
 
 _NACK_POLICIES = frozenset(policy.value for policy in NackPolicy)  # later brokers may have others
+_OUTCOMES = {name.removeprefix("STATUS_OUTCOME_").lower(): number for name, number in pb.StatusOutcome.items() if number}
+_OUTCOME_NAMES = {number: name for name, number in _OUTCOMES.items()}
 E = TypeVar("E", bound=enum.Enum)
 
 # Names in the protocol -> names in Python, where they differ.
@@ -141,29 +144,9 @@ def destination_to_pb(destination: Destination | str) -> pb.Destination:
     if isinstance(destination, str):
         return pb.Destination(name=destination)
     out = pb.Destination(name=destination.name, etag=destination.etag)
-    _policy_to_pb("destination.policy", "DeliveryPolicy", destination.policy, out.policy)
-    if (http := destination.http) is not None:
-        _endpoint_to_pb("destination.http", http, out.http)
-        if http.concurrency_max == "auto":
-            out.http.concurrency_auto = True
-        elif isinstance(http.concurrency_max, str):
-            raise InvalidArgument("destination.http.concurrency_max", f'{http.concurrency_max!r} is not a whole number or "auto"')
-        else:
-            out.http.concurrency_max = count("destination.http.concurrency_max", http.concurrency_max)
-        out.http.allow_private_addresses = http.allow_private_addresses
-        out.http.redirects_max = count("destination.http.redirects_max", http.redirects_max)
-        out.http.content_type = http.content_type
-        out.http.method = "" if http.method == "POST" else http.method
-        out.http.url_per_tenant = http.url_per_tenant
-        out.http.withhold_from_tenants.extend(http.withhold_from_tenants)
-        if http.batch is not None:
-            out.http.batch.CopyFrom(_batch_to_pb("destination.http.batch", http.batch))
-        for status, outcome in http.statuses.items():
-            if outcome not in STATUS_OUTCOMES:
-                raise InvalidArgument(f'destination.http.statuses["{status}"]', f"{outcome!r} is not one of {', '.join(STATUS_OUTCOMES)}")
-            out.http.statuses[status] = STATUS_OUTCOMES[outcome]
-        if http.timeout is not None:
-            out.http.timeout.CopyFrom(duration("destination.http.timeout", http.timeout))
+    _fields_to_pb("destination.policy", "DeliveryPolicy", destination.policy, out.policy)
+    if destination.http is not None:
+        _fields_to_pb("destination.http", "HttpTarget", destination.http, out.http)
     return out
 
 
@@ -174,109 +157,84 @@ def ignored(sent: pb.Destination, stored: pb.Destination) -> list[str]:
     return [f"destination.{field}: the node is too old for it and left it out; upgrade every node, then apply it again" for field in fields]
 
 
-def _policy_to_pb(path: str, kind: str, policy: Any, out: Any) -> None:
-    """Writes a policy, or a part of one, into its message. Raises InvalidArgument naming the field."""
+def _fields_to_pb(path: str, kind: str, values: Any, out: Any) -> None:
+    """Writes a policy, an HTTP target or a part of one into its message. Raises InvalidArgument naming the field."""
+    if kind not in ("DeliveryPolicy", "TenantPolicy"):
+        out.SetInParent()  # even if it is empty: a tenant's unlimited limit stands instead of the others'
     for field in FIELDS[kind]:
-        value, where = getattr(policy, field.name), f"{path}.{field.name}"
+        value, where = getattr(values, field.name), f"{path}.{field.name}"
         if value is None:
             continue
-        if field.kind == TENANTS:
+        if field.kind == kinds.TENANTS:
             for tenant, own in value.items():
-                _policy_to_pb(f'{where}["{tenant}"]', "TenantPolicy", own, out.tenants[tenant])
+                _fields_to_pb(f'{where}["{tenant}"]', "TenantPolicy", own, out.tenants[tenant])
         elif field.kind in FIELDS:
-            part = getattr(out, field.name)
-            part.SetInParent()  # an unlimited one stands instead of the others', too
-            _policy_to_pb(where, field.kind, value, part)
+            _fields_to_pb(where, field.kind, value, getattr(out, field.name))
+        elif field.kind == kinds.COUNT_OR_AUTO and value == "auto":
+            out.concurrency_auto = True
         else:
-            put(out, field, _value_to_pb(where, field, value))
+            try:
+                put(out, field, _value_to_pb(where, field, value))
+            except (TypeError, UnicodeError):  # their texts may repeat a secret
+                raise InvalidArgument(where, "has the wrong type, or text that UTF-8 cannot encode") from None
 
 
 def _value_to_pb(path: str, field: Field, value: Any) -> Any:
-    if field.kind in (COUNT, BYTES):
+    if field.kind == kinds.COUNT_OR_AUTO and isinstance(value, str):
+        raise InvalidArgument(path, f'{value!r} is not a whole number or "auto"')
+    if field.kind in (kinds.COUNT, kinds.COUNT_OR_AUTO, kinds.BYTES):
         return count(path, value, 32 if field.most <= COUNT_MAX else 64)
-    if field.kind == NUMBER:
+    if field.kind == kinds.NUMBER:
         return _number(path, value)
-    if field.kind == SECONDS:
+    if field.kind == kinds.SECONDS:
         return duration(path, value)
-    return value.value if field.kind == NACK_POLICY else value
+    if field.kind == kinds.CHOICE and value == field.default:
+        return ""  # unset, as older nodes may not know the field
+    if field.kind == kinds.STATUSES:
+        for status, outcome in value.items():
+            if outcome not in field.choices:
+                raise InvalidArgument(f'{path}["{status}"]', f"{outcome!r} is not one of {', '.join(field.choices)}")
+        return {status: _OUTCOMES[outcome] for status, outcome in value.items()}
+    return value.value if field.kind == kinds.NACK_POLICY else value
 
 
 def destination_from_pb(found: pb.Destination, warnings: Iterable[str] = ()) -> Destination:
     """Translates a destination."""
-    http = None
-    if found.HasField("http"):
-        names = {number: name for name, number in STATUS_OUTCOMES.items()}
-        own = endpoint_from_pb(found.http)
-        http = HttpTarget(
-            own.url, _seconds_of(found.http, "timeout"), "auto" if found.http.concurrency_auto else found.http.concurrency_max or None,
-            own.headers, own.signing_secrets, found.http.allow_private_addresses, found.http.redirects_max or None,
-            {status: names.get(outcome, str(outcome)) for status, outcome in sorted(found.http.statuses.items())},
-            found.http.content_type, found.http.method or "POST", own.oauth2, own.tls, own.secrets, _batch_from_pb(found.http),
-            found.http.url_per_tenant, tuple(found.http.withhold_from_tenants))
-    return Destination(found.name, _policy_from_pb("DeliveryPolicy", found.policy), http, found.etag, tuple(warnings))
+    http = _fields_from_pb("HttpTarget", found.http) if found.HasField("http") else None
+    return Destination(found.name, _fields_from_pb("DeliveryPolicy", found.policy), http, found.etag, tuple(warnings))
 
 
-def _policy_from_pb(kind: str, message: Any) -> Any:
-    """Makes a policy, or a part of one, of its message. What the message does not say is None."""
+def _fields_from_pb(kind: str, message: Any) -> Any:
+    """Makes a policy, an HTTP target or a part of one of its message. What the message does not say keeps the default of the class."""
     found = given(message)
+    if found.get("concurrency_auto"):
+        found["concurrency_max"] = "auto"
     return CLASSES[kind](**{field.name: _value_from_pb(field, found[field.proto]) for field in FIELDS[kind] if field.proto in found})
 
 
 def _value_from_pb(field: Field, value: Any) -> Any:
-    if field.kind == SECONDS:
+    if field.kind == kinds.SECONDS:
         return _seconds(value)
-    if field.kind == SWITCH:
+    if field.kind == kinds.SWITCH:
         return value if isinstance(value, bool) else value == 1
-    if field.kind == NACK_POLICY:
+    if field.kind == kinds.NACK_POLICY:
         return NackPolicy(value) if value in _NACK_POLICIES else None
-    if field.kind == TENANTS:
-        return {tenant: _policy_from_pb("TenantPolicy", own) for tenant, own in sorted(value.items())}
-    return _policy_from_pb(field.kind, value) if field.kind in FIELDS else value
+    if field.kind == kinds.TENANTS:
+        return {tenant: _fields_from_pb("TenantPolicy", own) for tenant, own in sorted(value.items())}
+    if field.kind == kinds.STATUSES:
+        return {status: _OUTCOME_NAMES.get(outcome, str(outcome)) for status, outcome in sorted(value.items())}
+    if field.kind in (kinds.TEXTS, kinds.CHOICES, kinds.TABLE):
+        return dict(value) if field.kind == kinds.TABLE else tuple(value)
+    return _fields_from_pb(field.kind, value) if field.kind in FIELDS else value
 
 
 # Endpoints and tenants
 
 
-def _endpoint_to_pb(path: str, http: Endpoint | HttpTarget, out: http_pb2.Endpoint | pb.HttpTarget) -> None:
-    """Writes the fields that endpoints and targets have in common."""
-    try:
-        out.url = http.url
-        out.headers.update(http.headers)
-        out.signing_secrets.extend(http.signing_secrets)
-        out.secrets.update(http.secrets)
-        if (login := http.oauth2) is not None:
-            out.oauth2.CopyFrom(http_pb2.OAuth2(token_url=login.token_url, client_id=login.client_id, client_secret=login.client_secret,
-                                                parameters=login.parameters, credentials_in_body=login.credentials_in_body))
-        if (tls := http.tls) is not None:
-            out.tls.CopyFrom(http_pb2.Certificates(certificate=tls.certificate, key=tls.key, ca=tls.ca))
-    except (TypeError, UnicodeError):
-        raise InvalidArgument(path, "its URL, headers and secrets must be text that UTF-8 can encode") from None
-
-
-def endpoint_from_pb(found: http_pb2.Endpoint | pb.HttpTarget) -> Endpoint:
-    """Translates an endpoint, or the same fields of a target."""
-    login = tls = None
-    if found.HasField("oauth2"):
-        one = found.oauth2
-        login = OAuth2(one.token_url, one.client_id, one.client_secret, dict(one.parameters), one.credentials_in_body)
-    if found.HasField("tls"):
-        tls = Certificates(found.tls.certificate, found.tls.key, found.tls.ca)
-    return Endpoint(found.url, dict(found.headers), tuple(found.signing_secrets), login, tls, dict(found.secrets))
-
-
-def _batch_to_pb(path: str, batch: Batch) -> http_pb2.Batch:
-    return http_pb2.Batch(
-        messages_max=count(f"{path}.messages_max", batch.messages_max), bytes_max=count(f"{path}.bytes_max", batch.bytes_max),
-        wait=duration(f"{path}.wait", batch.wait or 0), lines=batch.lines, wrapper=batch.wrapper, envelope=batch.envelope,
-        partial=batch.partial, failed=batch.failed, failed_item=batch.failed_item)
-
-
-def _batch_from_pb(http: pb.HttpTarget) -> Batch | None:
-    if not http.HasField("batch"):
-        return None
-    one = http.batch
-    return Batch(one.messages_max, one.bytes_max, _seconds(one.wait), one.lines, one.wrapper, one.envelope, one.partial, one.failed,
-                 one.failed_item)
+def endpoint_from_pb(found: http_pb2.Endpoint) -> Endpoint:
+    """Translates a tenant's endpoint."""
+    endpoint: Endpoint = _fields_from_pb("Endpoint", found)
+    return endpoint
 
 
 def tenant_to_pb(path: str, tenant: Tenant) -> pb.Tenant:
@@ -288,16 +246,16 @@ def tenant_to_pb(path: str, tenant: Tenant) -> pb.Tenant:
     except (TypeError, UnicodeError):
         raise InvalidArgument(path, "name and filter must be text that UTF-8 can encode, and disabled a bool") from None
     if tenant.http is not None:
-        _endpoint_to_pb(f"{path}.http", tenant.http, out.http)
+        _fields_to_pb(f"{path}.http", "Endpoint", tenant.http, out.http)
     if tenant.policy is not None:
-        _policy_to_pb(f"{path}.policy", "TenantPolicy", tenant.policy, out.policy)
+        _fields_to_pb(f"{path}.policy", "TenantPolicy", tenant.policy, out.policy)
     return out
 
 
 def tenant_from_pb(found: pb.Tenant) -> Tenant:
     """Translates the settings of a tenant."""
     return Tenant(found.name, endpoint_from_pb(found.http) if found.HasField("http") else None,
-                  _policy_from_pb("TenantPolicy", found.policy) if found.HasField("policy") else None, found.disabled, found.filter)
+                  _fields_from_pb("TenantPolicy", found.policy) if found.HasField("policy") else None, found.disabled, found.filter)
 
 
 def replayed_from_pb(response: history_pb2.ReplayMessagesResponse) -> Replayed:

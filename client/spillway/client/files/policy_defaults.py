@@ -1,16 +1,15 @@
 """Fills in a destination's defaults as the broker does, to compare a destination from a file with a stored one."""
 from __future__ import annotations
 
-from dataclasses import fields, replace
+from dataclasses import replace
 from typing import Any
 
 from spillway.client.model import Destination, HttpTarget
 from spillway.client.policy import CLASSES, DeliveryPolicy, NackPolicy
-from spillway.contract.limits import BATCH_BYTES, BATCH_MESSAGES, CONCURRENCY
-from spillway.contract.policy import FIELDS, NACK_POLICY, TENANTS
+from spillway.contract.http.fields import FIELDS as HTTP_FIELDS
+from spillway.contract.policy import CHOICES, COUNT, FIELDS, NACK_POLICY, STATUSES, TABLE, TENANTS
 
 FILLED_MAX = 1000  # policies that are remembered; in a large file, many destinations have the same one
-DEFAULT_HTTP = HttpTarget("", 10.0, CONCURRENCY)
 _FILLED: dict[str, DeliveryPolicy] = {}
 
 
@@ -23,7 +22,7 @@ def filled(destination: Destination) -> Destination:
             _FILLED.clear()
         policy = _FILLED[key] = _filled_policy("DeliveryPolicy", destination.policy)
     http = destination.http
-    return replace(destination, policy=policy, http=None if http is None else _filled_http(http))
+    return replace(destination, policy=policy, http=None if http is None else _filled_http("HttpTarget", http))
 
 
 def _filled_policy(kind: str, given: Any) -> Any:
@@ -47,13 +46,21 @@ def _filled_policy(kind: str, given: Any) -> Any:
     return CLASSES[kind](**found)
 
 
-def _filled_http(given: HttpTarget) -> HttpTarget:
-    changes = {field.name: getattr(DEFAULT_HTTP, field.name) for field in fields(given)
-               if (value := getattr(given, field.name)) is None or (value == 0 and value is not False)}
-    if (batch := given.batch) is not None:
-        changes["batch"] = replace(batch, messages_max=batch.messages_max or BATCH_MESSAGES, bytes_max=batch.bytes_max or BATCH_BYTES,
-                                   wait=batch.wait or 0.0)
-    return replace(given, **changes, headers=dict(sorted(given.headers.items())), statuses=dict(sorted(given.statuses.items())))
+def _filled_http(kind: str, given: Any) -> Any:
+    """Fills in an HTTP target, or a part of one, and sorts what has no order."""
+    found: dict[str, Any] = {}
+    for field in HTTP_FIELDS[kind]:
+        value = getattr(given, field.name)
+        if field.kind in HTTP_FIELDS:
+            found[field.name] = value and _filled_http(field.kind, value)
+        elif field.kind in (TABLE, STATUSES):
+            found[field.name] = dict(sorted(value.items()))
+        elif field.kind == CHOICES:
+            found[field.name] = tuple(sorted(set(value)))
+        elif field.default is not None or field.kind == COUNT:
+            found[field.name] = value or field.default
+    return replace(given, **found)
 
 
 DEFAULT_POLICY: DeliveryPolicy = _filled_policy("DeliveryPolicy", DeliveryPolicy())
+DEFAULT_HTTP: HttpTarget = _filled_http("HttpTarget", HttpTarget())

@@ -10,23 +10,24 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from decimal import Decimal
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from spillway.client.admin.convert import STATUS_OUTCOMES
-from spillway.client.endpoints import Batch, Certificates, Endpoint, OAuth2
+from spillway.client.admin.convert import CLASSES, FIELDS
 from spillway.client.errors import InvalidArgument
 from spillway.client.files.policy_json import from_protobuf
 from spillway.client.files.policy_text import JsonObject, read_tables
 from spillway.client.model import Destination, HttpTarget, Route, RouteTarget, Tenant
-from spillway.client.policy import CLASSES, DeliveryPolicy, NackPolicy, TenantPolicy
-from spillway.contract.policy import BYTES, COUNT, FIELDS, NACK_POLICY, NUMBER, SECONDS, SWITCH, TENANTS
+from spillway.client.policy import DeliveryPolicy, NackPolicy, TenantPolicy
+from spillway.contract import policy as kinds
+from spillway.contract.http.fields import HIDDEN, SECRETS, secret_at
+from spillway.contract.policy import Field
 
 _NUMBER_MAX = 1e30  # beyond every limit, but small enough that sums and products stay finite
 _UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86_400}
 _UNIT_BYTES = {"": 1, "b": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9, "tb": 10**12,
                "kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30, "tib": 1 << 40}
-_SECRET_PATH = re.compile(r"(?:^|\.)http(?:$|\.(?:url|headers|signing_secrets|secrets|oauth2|tls)\b)")
 _HARMLESS_CHARACTERS = 5  # with quotes; too short for a secret
 _SWITCHES = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
 _KINDS = {str: "string", int: "number", float: "number", list: "list", dict: "table"}
@@ -114,9 +115,15 @@ def _typed(kind: type | tuple[type, ...], what: str) -> Parse:
 def _wrong_type(path: str, value: Any, what: str) -> InvalidArgument:
     """Returns the error for a value of the wrong type. It does not repeat a value that may be a secret, or contain one."""
     shown = repr(value)
-    if len(shown) > _HARMLESS_CHARACTERS and (isinstance(value, list | Mapping) or _SECRET_PATH.search(path)):
+    if len(shown) > _HARMLESS_CHARACTERS and (isinstance(value, list | Mapping) or _may_be_secret(path)):
         shown = f"the {_KINDS.get(type(value), 'value')}"
     return InvalidArgument(path, f"{shown} is not {what}")
+
+
+def _may_be_secret(path: str) -> bool:
+    """Returns whether a path leads to a secret, or to a table that has one."""
+    inner = re.sub(r"^\w+\[\d+\]\.", "", path)
+    return bool(secret_at(inner)) or any(known.startswith(f"{inner}.") for known in SECRETS)
 
 
 def _number(path: str, value: Any) -> float:
@@ -144,15 +151,23 @@ def _nack(path: str, value: Any) -> NackPolicy:
     return NackPolicy[value.upper()]
 
 
-def _statuses(path: str, value: Any) -> dict[str, str]:
+def _statuses(field: Field, path: str, value: Any) -> dict[str, str]:
     """Returns statuses and outcomes as the broker spells them. A file may also say "5XX" and "dead-letter"."""
     found = {}
     for status, outcome in _mapping(_text)(path, value).items():
         name = outcome.lower().replace("-", "_")
-        if name not in STATUS_OUTCOMES:
-            raise InvalidArgument(f"{path}.{_key(status)}", f"{outcome!r} is none of {', '.join(map(repr, STATUS_OUTCOMES))}")
+        if name not in field.choices:
+            raise InvalidArgument(f"{path}.{_key(status)}", f"{outcome!r} is none of {', '.join(map(repr, field.choices))}")
         found[status.lower()] = name
     return found
+
+
+def _secret_text(path: str, value: Any) -> str:
+    """Refuses what a command has printed in place of a secret, as that would replace the secret."""
+    text: str = _text(path, value)
+    if re.search(f"^{HIDDEN}$|//{HIDDEN}@|\\?{HIDDEN}$", text):
+        raise InvalidArgument(path, f"has {HIDDEN} in place of a secret; write the file with `show --secrets` or `export`")
+    return text
 
 
 def _texts(path: str, value: Any) -> tuple[str, ...]:
@@ -206,17 +221,30 @@ def _key(name: str) -> str:
 
 _duration, _size = _with(parse_duration), _with(parse_size)
 _flag, _text = _typed(bool, "true or false"), _typed(str, "a string")
-_PARSERS: dict[str, Parse] = {COUNT: _whole, BYTES: _size, NUMBER: _number, SECONDS: _duration, SWITCH: _flag, NACK_POLICY: _nack}
+_PARSERS: dict[str, Parse] = {
+    kinds.COUNT: _whole, kinds.BYTES: _size, kinds.NUMBER: _number, kinds.SECONDS: _duration, kinds.SWITCH: _flag, kinds.NACK_POLICY: _nack,
+    kinds.COUNT_OR_AUTO: _concurrency, kinds.TEXT: _text, kinds.TEXTS: _texts, kinds.CHOICES: _texts, kinds.TABLE: _mapping(_text)}
 
 
-def _policy_keys(kind: str) -> dict[str, Parse]:
-    """Returns how to parse each key of a policy, or of a part of one."""
-    return {field.name: _mapping(_part("TenantPolicy")) if field.kind == TENANTS else _PARSERS.get(field.kind) or _part(field.kind)
-            for field in FIELDS[kind]}
+def _parser(field: Field) -> Parse:
+    if field.kind == kinds.TENANTS:
+        return _mapping(_part("TenantPolicy"))
+    if field.kind == kinds.STATUSES:
+        return partial(_statuses, field)
+    if field.kind == kinds.CHOICE:
+        return lambda path, value: field.chosen(_text(path, value))
+    if field.secret and field.kind in (kinds.TEXT, kinds.TABLE):
+        return _secret_text if field.kind == kinds.TEXT else _mapping(_secret_text)
+    return _PARSERS.get(field.kind) or _part(field.kind)
+
+
+def _keys(kind: str) -> dict[str, Parse]:
+    """Returns how to parse each key of a policy, an HTTP target, or a part of one."""
+    return {field.name: _parser(field) for field in FIELDS[kind]}
 
 
 def _part(kind: str) -> Parse:
-    return _struct(CLASSES[kind], _policy_keys(kind))
+    return _struct(CLASSES[kind], _keys(kind), tuple(field.name for field in FIELDS[kind] if field.required))
 
 
 def _http(path: str, value: Any) -> HttpTarget:
@@ -224,20 +252,9 @@ def _http(path: str, value: Any) -> HttpTarget:
     return HttpTarget(**_fields(path, table, _HTTP, () if table.get("url_per_tenant") else ("url",)))
 
 
-_ENDPOINT: dict[str, Parse] = {
-    "url": _text, "headers": _mapping(_text), "signing_secrets": _texts, "secrets": _mapping(_text),
-    "oauth2": _struct(OAuth2, {"token_url": _text, "client_id": _text, "client_secret": _text, "parameters": _mapping(_text),
-                               "credentials_in_body": _flag}, ("token_url", "client_id")),
-    "tls": _struct(Certificates, {"certificate": _text, "key": _text, "ca": _text})}
-_HTTP: dict[str, Parse] = {
-    **_ENDPOINT, "timeout": _duration, "concurrency_max": _concurrency, "allow_private_addresses": _flag, "redirects_max": _whole,
-    "statuses": _statuses, "content_type": _text, "method": lambda path, value: _text(path, value).upper(), "url_per_tenant": _flag,
-    "withhold_from_tenants": _texts,
-    "batch": _struct(Batch, {"messages_max": _whole, "bytes_max": _size, "wait": _duration, "lines": _flag, "wrapper": _text,
-                             "envelope": _flag, "partial": _flag, "failed": _text, "failed_item": _text})}
-_DESTINATION: dict[str, Parse] = {"name": _text, "http": _http, **_policy_keys("DeliveryPolicy")}
-_TENANT: dict[str, Parse] = {"name": _text, "http": _struct(Endpoint, _ENDPOINT), "disabled": _flag, "filter": _text,
-                             **_policy_keys("TenantPolicy")}
+_HTTP = _keys("HttpTarget")
+_DESTINATION: dict[str, Parse] = {"name": _text, "http": _http, **_keys("DeliveryPolicy")}
+_TENANT: dict[str, Parse] = {"name": _text, "http": _part("Endpoint"), "disabled": _flag, "filter": _text, **_keys("TenantPolicy")}
 _TARGET = _struct(RouteTarget, {"destination": _text, "filter": _text, "skip_over_budget": _flag}, ("destination",))
 
 

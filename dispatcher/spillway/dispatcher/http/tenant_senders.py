@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 from spillway.client.admin.convert import endpoint_from_pb
 from spillway.client.endpoints import Endpoint
 from spillway.client.model import HttpTarget
-from spillway.contract.http.withholding import CREDENTIALS, PRIVATE_ADDRESSES
+from spillway.contract.http.fields import CREDENTIALS, PRIVATE_ADDRESSES
 from spillway.dispatcher.http.network import Network, Sends
 from spillway.dispatcher.http.oauth import LoginFailed, Tokens
 from spillway.dispatcher.http.result import Failure, Result

@@ -23,6 +23,7 @@ from spillway.client import (
     RouteTarget,
     TenantPolicy,
 )
+from spillway.client.endpoints import Batch, Certificates, OAuth2
 from spillway.client.files.policy_defaults import DEFAULT_HTTP, DEFAULT_POLICY, filled
 from spillway.client.files.policy_file import (
     in_file,
@@ -32,6 +33,7 @@ from spillway.client.files.policy_file import (
     parse_duration,
     parse_size,
 )
+from spillway.contract.http.fields import FIELDS as HTTP_FIELDS
 from spillway.contract.policy import FIELDS
 
 PAGE = (Path(__file__).resolve().parents[4] / "docs" / "reference/policies.md").read_text()
@@ -123,14 +125,15 @@ def test_the_example_has_every_key_of_a_policy() -> None:
     """The example has all keys that every version knows, except `tenants`: the manual teaches tenant settings instead."""
     billing = tomllib.loads(EXAMPLE)["destination"][0]
     assert {field.name for field in FIELDS["DeliveryPolicy"] if field.level == 1} | {"name", "http"} == {*billing, "tenants"}
-    elsewhere = {"method", "oauth2", "tls", "secrets", "batch", "url_per_tenant", "withhold_from_tenants"}  # on pages of their own
-    assert set(billing["http"]) | elsewhere == {f.name for f in dataclasses.fields(HttpTarget)}
+    assert {field.name for field in HTTP_FIELDS["HttpTarget"] if field.level == 1} <= set(billing["http"])
 
 
 def test_the_page_tells_every_key() -> None:
     """Each field of what a file holds has its row, and each row is a field."""
     rows = set(re.findall(r"^\| `([\w.]+)` \|", PAGE, re.MULTILINE))
     fields = {f.name for kind in KINDS.values() for f in dataclasses.fields(kind)} - {"name", "etag", "policy", "http", "warnings"}
+    fields |= {f"{name}.{f.name}" for name, kind in (("batch", Batch), ("oauth2", OAuth2), ("tls", Certificates))
+               for f in dataclasses.fields(kind)}
     assert {row.removeprefix("targets.") for row in rows} == fields
 
 

@@ -1,17 +1,19 @@
 // Shows the settings of a destination or tenant, without secrets. They are read only on request, as the audit log notes that.
 import { useCall } from "./api.js";
 import { Folded, facts, loaded } from "./parts.js";
+import { SECRETS } from "./secret_fields.js";
 import { html } from "./ui.js";
 import { visible } from "./words.js";
 
-const SECRET = /^http\.(headers|signing_secrets|tls|oauth2\.(client_secret|parameters))/;
+const secretAt = (path) => Object.entries(SECRETS).find(([known]) => `${path}.`.startsWith(`${known}.`))?.[1];
 
 function flat(value, path) {
   if (value?.concurrency_auto) return flat({ ...value, concurrency_max: "auto", concurrency_auto: false }, path);
   if (typeof value === "object") return Object.entries(value).flatMap(([key, one]) => flat(one, path ? `${path}.${key}` : key));
   if (!value || value === "0" || path === "name" || path === "etag") return [];
-  if (SECRET.test(path)) return [[path, "(hidden)"]];
-  return [[visible(path), path.endsWith("url") ? value.replace(/\/\/[^/]*@/, "//").replace(/\?.*/, "?…") : visible(String(value))]];
+  const secret = secretAt(path);
+  if (secret === "url") return [[path, value.replace(/\/\/[^/?#]*@/, "//…@").replace(/\?.+/, "?…")]];
+  return [[visible(path), secret ? "(hidden)" : visible(String(value))]];
 }
 
 function Values({ scope }) {

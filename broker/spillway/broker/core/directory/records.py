@@ -35,7 +35,7 @@ class HttpTarget(HttpTargetV2, array_like=True, frozen=True, forbid_unknown_fiel
     statuses: dict[str, Count] = {}  # "404" or "4xx" -> a StatusOutcome of the public protocol
     content_type: str = ""  # of messages that name none; "": it depends on their payload
     url_per_tenant: bool = False
-    delivery: bytes = b""  # a serialized spillway.v1.HttpTarget with the fields that only dispatchers use: method, logins and batches
+    delivery: bytes = b""  # a serialized spillway.v1.HttpTarget with all other fields, which only dispatchers use
 
     @property
     def concurrency_auto(self) -> bool:

@@ -16,7 +16,9 @@ from spillway.broker.core.tenant_settings import UNIFORM, URLS, Tenancy
 from spillway.broker.errors import AlreadyExists, EtagMismatch, NotFound, RequestError, Unavailable
 from spillway.cluster.machine import Role
 from spillway.cluster.state_store import GroupRows
+from spillway.contract.http.fields import levels
 from spillway.contract.limits import CONCURRENCY
+from spillway.v1.admin_service_pb2 import HttpTarget
 
 PENDING_MAX = 1024  # changes waiting for the log
 COMMANDS_PER_ENTRY_MAX = 64
@@ -216,12 +218,14 @@ class MetaRuntime:
         if record.http is not None and record.http.concurrency_auto:
             self.require(features.AUTO_CONCURRENCY)
         if record.http is not None and not record.http.is_v2:
+            for name, level in levels(HttpTarget.FromString(record.http.delivery)).items():
+                self.require(level, f"http.{name}: ")
             self.require(features.TARGETS)
 
-    def require(self, level: int) -> None:
+    def require(self, level: int, prefix: str = "") -> None:
         """Raises Unavailable if the cluster has not reached a level. Call it right before something of that level is written."""
         if not self.feature(level):
-            raise Unavailable(f"the cluster is at feature level {self.directory.level}, and this needs {level}: upgrade every node")
+            raise Unavailable(f"{prefix}the cluster is at feature level {self.directory.level}, and this needs {level}: upgrade every node")
 
     async def _change(self, make: Callable[[int], Command], timeout: float = 5.0) -> Change:
         """Proposes a change on the meta group's leader, which this node must be."""

@@ -9,7 +9,6 @@ from itertools import islice
 from typing import Any
 
 from spillway.broker.core import directory as d
-from spillway.broker.core import features
 from spillway.broker.core.access import ADMIN
 from spillway.broker.core.policy import Policy
 from spillway.broker.errors import BrokerError, RequestError, Unavailable
@@ -24,6 +23,7 @@ from spillway.broker.services.rpc.pages import PAGE_BYTES_MAX, page_size, take_p
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
 from spillway.broker.services.rpc.status import status_of
+from spillway.contract.http.fields import has_secrets
 from spillway.contract.limits import OTHER_DESTINATIONS_MAX
 from spillway.v1 import admin_service_pb2 as pb
 
@@ -72,8 +72,6 @@ class Catalogue:
         """Returns the destination that a request asks for. Raises RequestError, or Unavailable during an upgrade."""
         wanted = parse_destination(said, self._payload_bytes_max)
         self._meta.check_level(wanted)
-        if said.http.withhold_from_tenants:
-            self._meta.require(features.WITHHOLDING)
         return wanted
 
     def _replacement(self, request: pb.UpdateDestinationRequest) -> tuple[d.Destination, int]:
@@ -218,12 +216,8 @@ def _plain() -> pb.Destination:
 
 def _note_secrets(shown: Iterable[pb.Destination]) -> None:
     """Notes in the audit log whose headers and secrets the caller got."""
-    if noting() and (names := [one.name for one in shown if _has_secrets(one.http)]):
+    if noting() and (names := [one.name for one in shown if has_secrets(one.http)]):
         note(secrets_of=names)
-
-
-def _has_secrets(http: pb.HttpTarget) -> bool:
-    return bool(http.headers or http.signing_secrets or http.oauth2.client_secret or http.tls.key)
 
 
 def _for_some_tenants(destination: d.Destination) -> pb.Destination:

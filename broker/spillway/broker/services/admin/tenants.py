@@ -23,7 +23,7 @@ from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import PAGE_BYTES_MAX, page_size, shard_position, shard_token
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
 from spillway.contract.hashing import shard_of_tenant
-from spillway.contract.http.withholding import PRIVATE_ADDRESSES
+from spillway.contract.http.fields import PRIVATE_ADDRESSES, levels
 from spillway.contract.limits import TENANTS_PER_REQUEST_MAX
 from spillway.peer.v1.settings_service_pb2 import AddTraitsRequest
 from spillway.v1 import admin_service_pb2 as pb
@@ -45,7 +45,7 @@ class Tenants:
         tenants = list(request.tenants)
         subjects = _subjects(request.destination, [one.name for one in tenants], ".name")
         destination = await self._leader.known("destination", request.destination)
-        self._leader.meta.require(features.NOTES)
+        self._leader.meta.require(max([features.NOTES, *(level for one in tenants for level in levels(one.http).values())]))
         rows, traits = await _parsed(tenants, destination)
         if not request.validate_only:
             await self._add_traits(destination, traits)

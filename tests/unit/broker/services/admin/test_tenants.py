@@ -213,8 +213,11 @@ async def test_a_tenants_url_that_gets_what_is_the_destinations_is_warned_of_in_
 
 async def test_withholding_waits_for_older_nodes(leader, monkeypatch):
     monkeypatch.setattr(leader.node.meta, "feature", lambda level: level <= 4)
-    with pytest.raises(Refused, match="this needs 5"):
+    with pytest.raises(Refused, match=r"http\.withhold_from_tenants: .* this needs 5"):
         await updated(leader, **OWN, withhold_from_tenants=["credentials"])
+    with pytest.raises(Refused, match="this needs 5"):
+        await leader.admin("ValidateDefinitions", pb.ValidateDefinitionsRequest(destinations=[
+            {"name": "d", "http": {**OWN, "withhold_from_tenants": ["credentials"]}}]))
 
 
 async def test_an_update_that_removes_signing_secrets_says_so(leader):

@@ -7,10 +7,9 @@ from urllib.parse import urlsplit
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
+from spillway.contract.http.fields import URL, secret_at
 
 TEXT_CHARACTERS_MAX = 100
-_SECRET = ("http.headers.", "http.signing_secrets", "http.oauth2.client_secret", "http.oauth2.parameters.", "http.tls.",
-           "http.batch.wrapper")
 _LEFT_OUT = ("etag", "name", "source")
 
 
@@ -54,7 +53,7 @@ def _of_value(path: str, was: Any, is_: Any) -> Iterator[tuple[str, Any, Any]]:
 
 
 def _told(path: str, was: Any, is_: Any) -> str:
-    if path.startswith(_SECRET):
+    if secret_at(path) not in ("", URL):
         return f"{path}: {'removed' if is_ is None else 'changed' if was is not None else 'set'}"
     return f"{path}: {_text(path, was)} -> {_text(path, is_)}"
 
@@ -64,7 +63,7 @@ def _text(path: str, value: Any) -> str:
         return "default"
     if isinstance(value, Duration):
         return f"{value.ToMilliseconds() / 1000:g} s"
-    if path in ("http.url", "http.oauth2.token_url"):  # credentials, path and query may each be the secret
+    if secret_at(path) == URL:  # credentials, path and query may each be the secret
         found = urlsplit(str(value))
         value = f"{found.scheme}://{found.netloc.rpartition('@')[2]}{'/…' if found.path.strip('/') or found.query else ''}"
     text = str(value)

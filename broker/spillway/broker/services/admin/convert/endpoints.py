@@ -1,4 +1,5 @@
-"""Checks the fields that a destination's HTTP target and a tenant's endpoint have in common: URL, headers, secrets and logins."""
+"""Checks the fields that a destination's HTTP target and a tenant's endpoint have in common, where the table of HTTP fields does not say
+all: URL, headers, secrets and authentication."""
 from __future__ import annotations
 
 import re
@@ -9,15 +10,12 @@ from spillway.broker.errors import RequestError
 from spillway.broker.services.rpc.fields import entry
 from spillway.contract.files import pem
 from spillway.contract.http.addresses import special_host
+from spillway.contract.http.fields import KEY, PEM, secrets_in
 from spillway.contract.http.secrets import NAME, REFERENCE, REFERENCE_FORMS, SIGNING_FORMS, signing_key, used_in
 from spillway.contract.limits import HTTP_HEADERS_BYTES_MAX
 from spillway.v1.admin_service_pb2 import HttpTarget
 from spillway.v1.http_pb2 import Endpoint
 
-URL_BYTES_MAX = 2048
-HEADERS_MAX = 64
-SECRETS_MAX = 4
-REFERENCES_MAX = 16
 OAUTH2_BYTES_MAX, TLS_BYTES_MAX = 8 << 10, 24 << 10
 # Names (lower case) that the dispatcher sets, or that concern the connection and would make requests ambiguous.
 RESERVED_HEADERS = frozenset((
@@ -42,12 +40,11 @@ def check_endpoint(field: str, http: Endpoint | HttpTarget, needs_url: bool) -> 
 
 def hide_secrets(http: Endpoint | HttpTarget) -> None:
     """Removes what lists leave out."""
-    del http.signing_secrets[:]
-    if http.HasField("oauth2"):
-        http.oauth2.client_secret = ""
-    if http.HasField("tls"):
-        http.tls.key = ""
-        http.tls.certificate, http.tls.ca = pem.without_keys(http.tls.certificate), pem.without_keys(http.tls.ca)
+    for owner, field, value in secrets_in(http):
+        if field.secret == KEY:
+            owner.ClearField(field.name)
+        elif field.secret == PEM:
+            setattr(owner, field.name, pem.without_keys(value))
 
 
 def unreachable(field: str, url: str, allow_private_addresses: bool, withheld: bool = False) -> list[str]:
@@ -73,8 +70,6 @@ def no_longer_signed(field: str, now: str) -> str:
 
 def _check_url(field: str, url: str) -> bool:
     """Returns whether a URL has a user or password. Raises RequestError unless it can be called."""
-    if len(url.encode()) > URL_BYTES_MAX:
-        raise RequestError(field, f"has more than {URL_BYTES_MAX} bytes")
     if fault := _fault_of(url):
         raise RequestError(field, f"is not an http:// or https:// URL: {fault}")
     return "@" in urlsplit(url).netloc
@@ -97,8 +92,6 @@ def _fault_of(url: str) -> str:
 
 def _check_headers(field: str, headers: Mapping[str, str], has_credentials: bool) -> None:
     """Raises RequestError. Values may be secrets, so no error repeats one."""
-    if len(headers) > HEADERS_MAX:
-        raise RequestError(field, f"has {len(headers)} headers; at most {HEADERS_MAX}")
     size = sum(len(name.encode()) + len(value.encode()) for name, value in headers.items())
     if size > HTTP_HEADERS_BYTES_MAX:
         raise RequestError(field, f"has {size} bytes of names and values; at most {HTTP_HEADERS_BYTES_MAX}")
@@ -125,8 +118,6 @@ def _check_headers(field: str, headers: Mapping[str, str], has_credentials: bool
 def _check_references(field: str, http: Endpoint | HttpTarget) -> None:
     if isinstance(http, HttpTarget) and not (http.secrets or http.HasField("oauth2") or http.HasField("tls")):
         return  # its URL and headers may mean `${name}` as plain text; `unresolved` warns of that
-    if len(http.secrets) > REFERENCES_MAX:
-        raise RequestError(f"{field}.secrets", f"has {len(http.secrets)} entries; at most {REFERENCES_MAX}")
     for name, reference in sorted(http.secrets.items()):
         if not NAME.fullmatch(name):
             raise RequestError(entry(f"{field}.secrets", name), "is not a name of up to 64 letters, digits, '_' and '-'")
@@ -147,8 +138,6 @@ def _refers(text: str, http: Endpoint | HttpTarget) -> bool:
 
 def _check_signing(field: str, http: Endpoint | HttpTarget) -> None:
     secrets = http.signing_secrets
-    if len(secrets) > SECRETS_MAX:
-        raise RequestError(field, f"has {len(secrets)} secrets; at most {SECRETS_MAX}")
     for number, secret in enumerate(secrets):
         if signing_key(secret) is None and not (_refers(secret, http) and len(secret) < 100):
             raise RequestError(f"{field}[{number}]", f"is not {SIGNING_FORMS}")

@@ -4,34 +4,82 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from typing import Any, TypeVar
 
+import msgspec
+from google.protobuf.message import Message
 from spillway.broker.core import directory as d
+from spillway.broker.core.filters import FilterError, check_over_json
 from spillway.broker.core.tenant_settings import URLS
 from spillway.broker.errors import RequestError
 from spillway.broker.services.admin.convert.endpoints import check_endpoint, hide_secrets, no_longer_signed, unreachable, unresolved
-from spillway.broker.services.admin.convert.http_batch import parse_batch
 from spillway.broker.services.admin.convert.inherited_credentials import destination_warnings
 from spillway.broker.services.rpc.fields import count, duration, entry
-from spillway.contract.http.withholding import WITHHELD
-from spillway.contract.limits import CONCURRENCY, CONCURRENCY_MAX
+from spillway.contract.http.fields import FIELDS
+from spillway.contract.http.secrets import expanded, used_in
+from spillway.contract.limits import CONCURRENCY
+from spillway.contract.policy import BYTES, CHOICE, CHOICES, COUNT, COUNT_OR_AUTO, SECONDS, TABLE, TEXT, TEXTS, Field
 from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1.http_pb2 import Batch
 
-CONTENT_TYPE_BYTES_MAX = 255
+M = TypeVar("M", bound=Message)
+# Fields that the stored target has by name. All others, and every new one, are in its `delivery`.
+_STORED_BY_NAME = ("url", "timeout", "concurrency_max", "concurrency_auto", "headers", "signing_secrets", "allow_private_addresses",
+                   "redirects_max", "statuses", "content_type", "url_per_tenant")
 _STATUS = re.compile(r"[3-9]\d\d|[3-9]xx", re.ASCII)  # 2xx is always a success, and 1xx is never the final status
 _CONTENT_TYPE = re.compile(r"[\w!#$&^.+-]+/[\w!#$&^.+-]+ *(;[\x20-\x7e]*[\x21-\x7e])?", re.ASCII)  # RFC 6838 4.2, RFC 9110 8.3.1
 
 
 def parse_http(field: str, http: pb.HttpTarget) -> d.HttpTarget:
     """Returns a target as it is stored, with defaults for what the caller left out. Raises RequestError naming the field."""
-    default = d.HttpTarget("")
+    http = checked(field, http)
     if http.url_per_tenant and http.url:
         raise RequestError(f"{field}.url", "must be empty with url_per_tenant")
     check_endpoint(field, http, needs_url=not http.url_per_tenant)
-    timeout = duration(field, http, "timeout", 100, 600_000, default.timeout_ms)
-    return d.HttpTarget(http.url, timeout, _parse_concurrency(f"{field}.concurrency_max", http), dict(sorted(http.headers.items())),
-                        tuple(http.signing_secrets), http.allow_private_addresses, count(f"{field}.redirects_max", http.redirects_max, 5),
-                        _parse_statuses(f"{field}.statuses", http.statuses),
-                        _parse_content_type(f"{field}.content_type", http.content_type), http.url_per_tenant, _parse_delivery(field, http))
+    _check_batch(f"{field}.batch", http.batch)
+    if http.concurrency_auto and http.concurrency_max != CONCURRENCY:  # a caller may send back what it has read
+        raise RequestError(f"{field}.concurrency_max", f"is {http.concurrency_max}, and cannot be combined with concurrency_auto; "
+                                                       "leave out one of them")
+    if http.content_type and not _CONTENT_TYPE.fullmatch(http.content_type):
+        raise RequestError(f"{field}.content_type", f'{http.content_type[:100]!r} is not a media type such as "application/json"')
+
+    delivery = pb.HttpTarget(**{one.name: value for one, value in http.ListFields() if one.name not in _STORED_BY_NAME})
+    return d.HttpTarget(http.url, http.timeout.ToMilliseconds(), 0 if http.concurrency_auto else http.concurrency_max,
+                        dict(sorted(http.headers.items())), tuple(http.signing_secrets), http.allow_private_addresses, http.redirects_max,
+                        _parse_statuses(f"{field}.statuses", http.statuses), http.content_type, http.url_per_tenant,
+                        delivery.SerializeToString(deterministic=True))
+
+
+def checked(path: str, message: M) -> M:
+    """Returns a target, an endpoint or a part of one with the defaults of the table of HTTP fields. Raises RequestError for a value outside
+    the table's range."""
+    found = {field.name: value for field, value in message.ListFields()}
+    for field in FIELDS[message.DESCRIPTOR.name]:
+        if field.kind == SECONDS:
+            ms = duration(path, message, field.name, *(round(float(one) * 1000) for one in (field.least, field.most, field.default)))
+            found[field.name] = {"seconds": ms // 1000, "nanos": ms % 1000 * 1_000_000}
+        elif value := found.get(field.name, field.default):
+            found[field.name] = _checked_value(f"{path}.{field.name}", field, value)
+    return type(message)(**found)
+
+
+def _checked_value(path: str, field: Field, value: Any) -> Any:
+    if field.kind in FIELDS:
+        return checked(path, value)
+    if field.kind in (COUNT, COUNT_OR_AUTO, BYTES):
+        return count(path, value, int(field.most), int(field.least))
+    if field.kind == TEXT and len(value.encode()) > field.most:
+        raise RequestError(path, f"has more than {field.most} bytes")
+    if field.kind in (TEXTS, TABLE) and len(value) > field.most:
+        raise RequestError(path, f"has {len(value)} entries; at most {field.most}")
+    if field.kind not in (CHOICE, CHOICES):
+        return value
+    for one in [value] if field.kind == CHOICE else value:
+        if one not in field.choices:
+            raise RequestError(path, f"{one[:40]!r} is not {' or '.join(map(repr, field.choices))}")
+    if field.kind == CHOICES:
+        return sorted(set(value))
+    return "" if value == field.default else value  # unset, so that it needs no feature level
 
 
 def http_proto(http: d.HttpTarget, secrets: bool) -> pb.HttpTarget:
@@ -64,29 +112,6 @@ def warnings(field: str, http: d.HttpTarget | None, traits: int = 0, before: d.H
     return found
 
 
-def _parse_concurrency(field: str, http: pb.HttpTarget) -> int:
-    """Returns concurrency_max as it is stored: 0 for "auto". Raises RequestError."""
-    if not http.concurrency_auto:
-        return count(field, http.concurrency_max, CONCURRENCY_MAX) or CONCURRENCY
-    if http.concurrency_max not in (0, CONCURRENCY):  # a caller may send back what it has read
-        raise RequestError(field, f"is {http.concurrency_max}, and cannot be combined with concurrency_auto; leave out one of them")
-    return 0
-
-
-def _parse_delivery(field: str, http: pb.HttpTarget) -> bytes:
-    """Returns the fields that only dispatchers use, serialized. Raises RequestError."""
-    if http.method not in ("", "POST", "PUT", "PATCH"):
-        raise RequestError(f"{field}.method", f"{http.method[:20]!r} is not POST, PUT or PATCH")
-    for one in http.withhold_from_tenants:
-        if one not in WITHHELD:
-            raise RequestError(f"{field}.withhold_from_tenants", f"{one[:40]!r} is not {' or '.join(map(repr, WITHHELD))}")
-    return pb.HttpTarget(
-        withhold_from_tenants=sorted(set(http.withhold_from_tenants)),
-        method="" if http.method == "POST" else http.method, secrets=http.secrets,
-        oauth2=http.oauth2 if http.HasField("oauth2") else None, tls=http.tls if http.HasField("tls") else None,
-        batch=parse_batch(f"{field}.batch", http.batch) if http.HasField("batch") else None).SerializeToString(deterministic=True)
-
-
 def _parse_statuses(field: str, statuses: Mapping[str, pb.StatusOutcome.ValueType]) -> dict[str, int]:
     """Returns the outcomes by "404" or "4xx". They are sorted, so the same target is always stored as the same bytes. Raises
     RequestError."""
@@ -103,7 +128,26 @@ def _parse_statuses(field: str, statuses: Mapping[str, pb.StatusOutcome.ValueTyp
     return found
 
 
-def _parse_content_type(field: str, content_type: str) -> str:
-    if content_type and not (len(content_type) <= CONTENT_TYPE_BYTES_MAX and _CONTENT_TYPE.fullmatch(content_type)):
-        raise RequestError(field, f'{content_type[:100]!r} is not a media type such as "application/json"')
-    return content_type
+def _check_batch(field: str, batch: Batch) -> None:
+    if batch.wrapper:
+        _check_wrapper(f"{field}.wrapper", batch)
+    if batch.failed_item and not batch.failed:
+        raise RequestError(f"{field}.failed_item", "needs `failed`, which gives the list")
+    for name, variables in (("failed", ("body", "status")), ("failed_item", ("item",))):
+        if expression := getattr(batch, name):
+            try:
+                check_over_json(expression, variables)
+            except FilterError as error:
+                raise RequestError(f"{field}.{name}", str(error)) from None
+
+
+def _check_wrapper(field: str, batch: Batch) -> None:
+    if batch.lines:
+        raise RequestError(field, "goes around an array; leave it out, or leave out `lines`")
+    try:
+        msgspec.json.decode(expanded(batch.wrapper, {"events": '["event"]', "tenant": '"tenant"'}))
+        if used_in(batch.wrapper).count("events") == 1:
+            return
+    except (msgspec.DecodeError, RecursionError):
+        pass
+    raise RequestError(field, 'is not JSON with ${events} once in the place of a value, such as {"batch": ${events}}')

@@ -2,7 +2,7 @@
 credentials, or reach the dispatcher's network (SSRF)."""
 from __future__ import annotations
 
-from spillway.contract.http.withholding import CREDENTIALS, PRIVATE_ADDRESSES
+from spillway.contract.http.fields import CREDENTIALS, PRIVATE_ADDRESSES
 from spillway.v1.admin_service_pb2 import HttpTarget
 from spillway.v1.http_pb2 import Endpoint
 

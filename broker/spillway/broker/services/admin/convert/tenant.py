@@ -8,6 +8,7 @@ from spillway.broker.core.tenant_settings import UNSET, TenantSettings
 from spillway.broker.errors import RequestError
 from spillway.broker.services.admin.convert.destination import parse_tenant_policy, tenant_policy_proto
 from spillway.broker.services.admin.convert.endpoints import check_endpoint
+from spillway.broker.services.admin.convert.http_target import checked
 from spillway.broker.services.rpc.fields import check_name
 from spillway.v1 import admin_service_pb2 as pb
 
@@ -21,7 +22,7 @@ def parse_tenant(field: str, tenant: pb.Tenant) -> TenantSettings:
     check_name(f"{field}.name", tenant.name, empty=True)
     if tenant.ByteSize() > TENANT_BYTES_MAX:
         raise RequestError(field, f"has {tenant.ByteSize()} bytes; at most {TENANT_BYTES_MAX}")
-    check_endpoint(f"{field}.http", tenant.http, needs_url=False)
+    check_endpoint(f"{field}.http", checked(f"{field}.http", tenant.http), needs_url=False)
     if tenant.filter:
         _check_filter(f"{field}.filter", tenant.filter)
     policy = parse_tenant_policy(f"{field}.policy", tenant.policy) if tenant.HasField("policy") else _NO_POLICY

@@ -1,0 +1,152 @@
+"""The table of HTTP fields: everything that clients, nodes and dispatchers know of each field of an HTTP target, once.
+
+Policy files, options of commands, defaults, range checks, what is stored, and every place that hides secrets follow this table as they run.
+`make policies` writes the rest: the classes in `client/endpoints.py`, the tables of `docs/reference/policies.md`, and the console's list of
+secrets.
+
+To add a field, write it in `HttpTarget` of `admin_service.proto` and at the end of "HttpTarget" here, with the newest feature level. Then
+run `make protos policies cli-page`. The dispatcher finds it in its `Target`.
+"""
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from spillway.contract.limits import (
+    BATCH_BYTES,
+    BATCH_BYTES_MAX,
+    BATCH_MESSAGES,
+    BATCH_MESSAGES_MAX,
+    BATCH_WAIT_MS_MAX,
+    CONCURRENCY,
+    CONCURRENCY_MAX,
+)
+from spillway.contract.policy import (
+    BYTES,
+    CHOICE,
+    CHOICES,
+    COUNT,
+    COUNT_OR_AUTO,
+    SECONDS,
+    STATUSES,
+    SWITCH,
+    TABLE,
+    TEXT,
+    TEXTS,
+    Field,
+    named,
+)
+
+# Values of the column `secret`. Commands, the console, errors, the audit log and `repr` hide them all, unless asked for secrets.
+KEY = "key"  # lists leave it out, too
+PEM = "pem"  # may have a private key in it, which lists leave out
+VALUE = "value"  # lists have it. Of a table, the names are not secret
+URL = "url"  # its user, password and query are secret; the audit log also hides its path
+HIDDEN = "…"  # stands in for a secret
+
+CREDENTIALS, PRIVATE_ADDRESSES = "credentials", "private_addresses"  # what a destination can withhold from its tenants' own URLs
+
+# Name of a Python class, and of a message in the protocol -> its fields. Python takes them without names in this order: add new ones last.
+FIELDS = named({
+    "Batch": (
+        Field("messages_max", COUNT, 1, BATCH_MESSAGES_MAX, BATCH_MESSAGES, help="Put at most this many events in a request"),
+        Field("bytes_max", BYTES, 1024, BATCH_BYTES_MAX, BATCH_BYTES, help="Keep the body within this size; a larger event goes alone"),
+        Field("wait", SECONDS, 0, BATCH_WAIT_MS_MAX / 1000, 0.0, help="Wait this long for a batch to fill"),
+        Field("lines", SWITCH, default=False, help="Send JSON lines instead of an array"),
+        Field("wrapper", TEXT, most=4096, secret=VALUE,  # some APIs take their key in the body
+              help="Send this JSON, with the array in place of `${events}` and the tenant's name in place of `${tenant}`"),
+        Field("envelope", SWITCH, default=False, help="Wrap each payload in an object with its id, key, sequence and headers"),
+        Field("partial", SWITCH, default=False, help="Let the receiver refuse single events; a request then has at most one of each key"),
+        Field("failed", TEXT, most=4096, help="List the failed events with this CEL expression over the response; implies `partial`"),
+        Field("failed_item", TEXT, most=4096, help="Translate each `item` of that list with this CEL expression"),
+    ),
+    "OAuth2": (
+        Field("token_url", TEXT, most=2048, secret=URL, required=True, help="Fetch tokens from this URL"),
+        Field("client_id", TEXT, required=True, help="Authenticate as this client"),
+        Field("client_secret", TEXT, secret=KEY, help="Authenticate with this secret"),
+        Field("parameters", TABLE, secret=VALUE, help="Add these to the token request, such as `scope`"),
+        Field("credentials_in_body", SWITCH, default=False, help="Send id and secret in the body instead of an Authorization header"),
+    ),
+    "Certificates": (
+        Field("certificate", TEXT, secret=PEM, help="Present this client certificate, followed by its intermediates"),
+        Field("key", TEXT, secret=KEY, help="Use this private key, which must have no password"),
+        Field("ca", TEXT, secret=PEM, help="Trust these CAs instead of the system's"),
+    ),
+    "HttpTarget": (
+        Field("url", TEXT, most=2048, option="--url", secret=URL, tenant=True, help="Send requests to this http:// or https:// URL"),
+        Field("timeout", SECONDS, 0.1, 600, 10.0, option="--timeout", help="Give up on a request after this time"),
+        Field("concurrency_max", COUNT_OR_AUTO, 1, CONCURRENCY_MAX, CONCURRENCY, option="--concurrency-max",
+              help="Send at most this many requests at a time from each dispatcher; `auto` adapts it to the receiver"),
+        Field("headers", TABLE, most=64, secret=VALUE, tenant=True, help="Add these headers to every request; at most 8 KiB in all"),
+        Field("signing_secrets", TEXTS, most=4, secret=KEY, tenant=True,
+              help="Sign requests with each of these: `whsec_` and base64 of 24 to 64 bytes, or `whsk_` and an Ed25519 key"),
+        Field("allow_private_addresses", SWITCH, default=False, option="--allow-private/--no-allow-private",
+              help="Also call loopback, private and link-local addresses, which SSRF protection refuses"),
+        Field("redirects_max", COUNT, 0, 5, help="Follow this many 307 and 308 redirects"),
+        Field("statuses", STATUSES, option="--status", level=4, choices=("delivered", "retry", "throttle", "park", "dead_letter"),
+              help="Give an HTTP status (`404`) or a class (`5xx`) another outcome; a status wins over its class"),
+        Field("content_type", TEXT, most=255, option="--content-type", level=4,
+              help="Send this `Content-Type` for messages that have none; if empty, the payload decides"),
+        Field("method", CHOICE, default="POST", option="--method", level=4, choices=("POST", "PUT", "PATCH"),
+              help="Send requests with this method"),
+        Field("oauth2", "OAuth2", level=4, tenant=True, help="Authenticate with OAuth 2 client credentials"),
+        Field("tls", "Certificates", level=4, tenant=True, help="Use a client certificate (mTLS) or a private CA, as PEM text"),
+        Field("secrets", TABLE, most=16, level=4, tenant=True,
+              help="Name secrets that only dispatchers have (`file:PATH`, `env:SPILLWAY_SECRET_NAME`), to use them as `${name}`"),
+        Field("batch", "Batch", level=4, help="Send many events in one request"),
+        Field("url_per_tenant", SWITCH, default=False, option="--url-per-tenant", level=4,
+              help="Send each tenant's messages to its own URL instead of `url`; `concurrency_max` then applies to each tenant"),
+        Field("withhold_from_tenants", CHOICES, level=5, choices=(CREDENTIALS, PRIVATE_ADDRESSES),
+              help="Keep these from tenants' own URLs"),
+    ),
+})
+FIELDS["Endpoint"] = [field for field in FIELDS["HttpTarget"] if field.tenant]
+_BY_NAME = {field.name: field for field in FIELDS["HttpTarget"]}
+
+
+def _paths(kind: str, prefix: str) -> Iterator[tuple[str, Field]]:
+    for field in FIELDS[kind]:
+        yield from _paths(field.kind, f"{prefix}{field.name}.") if field.kind in FIELDS else [(prefix + field.name, field)]
+
+
+PATHS = dict(_paths("HttpTarget", "http."))  # such as "http.oauth2.client_secret" -> its field
+SECRETS = {path: field for path, field in PATHS.items() if field.secret}
+
+
+def levels(message: Any) -> dict[str, int]:
+    """Returns the feature level that each field needs which is set in an HttpTarget or Endpoint of the protocol."""
+    return {field.name: _BY_NAME[field.name].level for field, _ in message.ListFields() if field.name in _BY_NAME}
+
+
+def secret_at(path: str) -> str:
+    """Returns the column `secret` for a path such as "http.headers.X-Key" or "http.signing_secrets[0]"; "" if it is no secret."""
+    return next((field.secret for known, field in SECRETS.items() if f"{path}.".startswith((f"{known}.", f"{known}["))), "")
+
+
+def secrets_in(http: Any) -> Iterator[tuple[Any, Field, Any]]:
+    """Yields (what has the field, field, value) for each secret field that is set in a target or endpoint, of Python or of the protocol."""
+    for path, field in SECRETS.items():
+        owner = http
+        for name in path.split(".")[1:-1]:
+            owner = getattr(owner, name, None)
+        if value := getattr(owner, field.name, None):
+            yield owner, field, value
+
+
+def has_secrets(http: Any) -> bool:
+    """Returns whether a target or endpoint has anything to hide."""
+    return any(hidden(field.secret, value) != value for _, field, value in secrets_in(http))
+
+
+def hidden(secret: str, value: Any) -> Any:
+    """Returns a value as people are shown it. `secret` is that column of its field."""
+    if not (secret and value):
+        return value
+    if isinstance(value, Mapping):
+        return dict.fromkeys(value, HIDDEN)
+    if not isinstance(value, str):  # signing secrets keep the prefix that says of which kind they are
+        return [re.sub(r"(?s)^(whsec_|whsk_)?.*", rf"\1{HIDDEN}", one, count=1) for one in value]
+    if secret == URL:
+        return re.sub(r"(?s)\?.+", f"?{HIDDEN}", re.sub(r"(?<=//)[^/?#]*@", f"{HIDDEN}@", value, count=1))
+    return HIDDEN

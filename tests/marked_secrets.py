@@ -1,0 +1,14 @@
+"""An HTTP target, as files and JSON have it, with a marker in every secret field. No output for people may show the marker."""
+from __future__ import annotations
+
+from typing import Any
+
+MARKER = "HushHush"
+_CERTIFICATE = "-----BEGIN CERTIFICATE-----\nQUFB\n-----END CERTIFICATE-----\n"
+_KEY = f"-----BEGIN PRIVATE KEY-----\n{MARKER}\n-----END PRIVATE KEY-----\n"
+MARKED: dict[str, Any] = {
+    "url": f"https://receiver.example/events?key={MARKER}", "headers": {"X-Key": MARKER}, "signing_secrets": ["whsec_" + MARKER * 4],
+    "oauth2": {"token_url": f"https://token.example/token?key={MARKER}", "client_id": "me", "client_secret": MARKER,
+               "parameters": {"password": MARKER}},
+    "tls": {"certificate": _CERTIFICATE + _KEY, "key": _KEY, "ca": _CERTIFICATE + _KEY},
+    "batch": {"wrapper": f'{{"api_key": "{MARKER}", "events": ${{events}}}}'}}

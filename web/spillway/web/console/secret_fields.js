@@ -1,0 +1,13 @@
+// Written by `make policies` from the table of HTTP fields.
+export const SECRETS = {
+  "http.url": "url",
+  "http.headers": "value",
+  "http.signing_secrets": "key",
+  "http.oauth2.token_url": "url",
+  "http.oauth2.client_secret": "key",
+  "http.oauth2.parameters": "value",
+  "http.tls.certificate": "pem",
+  "http.tls.key": "key",
+  "http.tls.ca": "pem",
+  "http.batch.wrapper": "value"
+};
