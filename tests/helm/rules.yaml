@@ -1,5 +1,5 @@
 # For `promtool test rules`: with everything in order nothing fires, with everything wrong for two hours each alert does.
-rule_files: [../../../helm/spillway/rules/spillway.yaml]
+rule_files: [../../helm/spillway/rules/spillway.yaml]
 evaluation_interval: 1m
 tests:
   - name: all is well
