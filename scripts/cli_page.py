@@ -18,7 +18,7 @@ from unittest import mock
 import typer
 from spillway.broker import config
 from spillway.broker import main as node
-from spillway.cli.command_names import HEADINGS
+from spillway.cli.command_table import HEADINGS
 from spillway.cli.commands import program
 from spillway.cli.options.arguments import CONNECTION
 from spillway.cli.plugins import PLUGINS

@@ -11,7 +11,7 @@ from types import ModuleType
 from typing import Any
 
 import pytest
-from spillway.cli.command_names import HEADINGS
+from spillway.cli.command_table import HEADINGS
 
 from tests.scripts import load
 

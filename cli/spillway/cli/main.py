@@ -13,7 +13,7 @@ import io
 import os
 import sys
 
-from spillway.cli.command_names import overview
+from spillway.cli.command_table import overview
 from spillway.cli.plugins import PLUGINS, asks_for_help, missing, run_plugin
 from spillway.client.programs.exit_codes import EXIT_FAILED, EXIT_INTERRUPTED
 from spillway.contract.version import VERSION

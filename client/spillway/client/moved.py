@@ -23,10 +23,10 @@ _MOVES = (
     ("client", "client.sync", "loop_thread sync_admin>admin"),
     ("client.commands", "cli.commands", "applied>destinations_apply backup cluster cluster_status completion contexts dead_letters "
                                         "destinations export find history messages operations plugin_help queues routes status stuck "
-                                        "tenant_settings tenants tokens"),
+                                        "sorting>top tenant_settings tenants tokens"),
     ("client.commands", "cli.commands.bench", "bench>command histogram loads"),
     ("client.commands", "cli.commands.check", "check>command health monitors>formats"),
-    ("client.commands", "cli.commands.top", "sorting top>command top_print>plain top_screen>screen traffic>rates traffic_tables>rows"),
+    ("client.commands", "cli.commands.top", "top>command top_print>plain top_screen>screen traffic>rates traffic_tables>rows"),
     ("client.commands", "cli.frame", "headings reach>preflight running"),
     ("client.commands", "cli.input", "reading>files records sending>resume spreadsheet>csv_rows tenant_file"),
     ("client.commands", "cli.options", "arguments options>shared policy_options>policy_fields"),
@@ -40,7 +40,7 @@ _MOVES = (
     ("client.dispatcher", "dispatcher.http1", "addresses>dial connecting>dial connection connections>pool endpoint>url proxy resolver "
                                               "response ticks>timeouts"),
     ("client.dispatcher", "dispatcher.monitor", "metrics probes reports>status_log status>probes"),
-    ("client.web", "web", "application files nodes program refusals>errors"),
+    ("client.web", "web", "application files>static_files nodes program refusals>errors"),
     ("client.web", "web.api", "administration>admin joining>coalescing json_form messages receiving>receive_sharing recent>response_cache "
                               "records shapes>shape_errors"),
     ("client.web", "web.guards", "bodies requests"),

@@ -392,15 +392,17 @@ def test_produce_takes_json_payloads(run: Run, cluster: FakeCluster, line: str, 
 
 def test_commands_are_found_without_loading_all() -> None:
     """The table of modules names every command, and the module that defines it. Help lists them in the order of their headings."""
-    from spillway.cli.commands import COMMANDS, GROUPS, program
-    from spillway.cli.frame.headings import HEADINGS
+    from spillway.cli.command_table import ALIASES, COMMANDS, Group
+    from spillway.cli.commands import program
 
-    known = [name for names in (*COMMANDS.values(), *GROUPS.values()) for name in names]
-    listed = list(typer.main.get_command(program()).commands)
-    under_headings = [name for names in HEADINGS.values() for name in names]
-    assert sorted(known) == sorted(listed) and listed[:len(under_headings)] == under_headings
-    for module, names in {**COMMANDS, **GROUPS}.items():
-        assert sorted(typer.main.get_command(program(names[0])).commands) == sorted(names), module
+    assert list(typer.main.get_command(program()).commands) == [*COMMANDS, *ALIASES]
+    for name in (*COMMANDS, *ALIASES):
+        home = COMMANDS[ALIASES.get(name, name)]
+        names = [one for one in (*COMMANDS, *ALIASES) if COMMANDS[ALIASES.get(one, one)] == home]
+        assert list(typer.main.get_command(program(name)).commands) == names, name
+        if not isinstance(home, Group):  # the help would leave out a command that the table lacks
+            defined = program(name).registered_groups[0].typer_instance.registered_commands
+            assert sorted(one.name or one.callback.__name__ for one in defined) == sorted(names)
 
 
 def test_a_backup_is_written_and_verified(run: Run, cluster: FakeCluster, tmp_path: Path) -> None:

@@ -7,10 +7,10 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from rich.console import Console
+from spillway.cli.commands.top import Sort
 from spillway.cli.commands.top.rates import Row, Sums, destination_row, ranked
 from spillway.cli.commands.top.rows import DESTINATION_HEAD
 from spillway.cli.commands.top.screen import View, drawn
-from spillway.cli.commands.top.sorting import Sort
 from spillway.cli.output.terminal import named
 from spillway.client.model import DestinationStats
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from aiohttp import web
-from spillway.web import files
+from spillway.web import static_files
 from spillway.web.api.admin import Administration
 from spillway.web.api.coalescing import Joining
 from spillway.web.api.messages import Messages
@@ -91,5 +91,5 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
           for path in ("/hooks/{name}", "/hooks/{name}/")),
         *(post(prefix + CALL_PATH, segment.take, for_pages=True) for prefix in PREFIXES),
         *(cors.opened(web.get(prefix + SETTINGS_PATH, segment.settings)) for prefix in PREFIXES),
-        web.get("/livez", probe), web.get("/readyz", probe), *files.routes(), web.route("*", "/{rest:(?s:.*)}", unknown)])
+        web.get("/livez", probe), web.get("/readyz", probe), *static_files.routes(), web.route("*", "/{rest:(?s:.*)}", unknown)])
     return made

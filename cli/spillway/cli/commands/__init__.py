@@ -10,29 +10,16 @@ from importlib import import_module
 from typing import Any
 
 import typer
-from spillway.cli.command_names import SUMMARY
-from spillway.cli.frame.headings import ALIASES, Program
+from spillway.cli.command_table import ALIASES, COMMANDS, SUMMARY, Group
+from spillway.cli.frame.headings import Program
 from spillway.cli.options.shared import COMPLETE, PROGRAM
-from spillway.cli.plugins import PLUGINS, run_plugin
+from spillway.cli.plugins import run_plugin
 from spillway.client.programs.exit_codes import EXIT_FAILED
-
-# Module -> its commands. `command_names` says in which order the help lists them.
-COMMANDS = {
-    "plugin_help": (*PLUGINS,), "messages": ("produce", "consume"), "status": ("status",),
-    "check.command": ("check",), "top.command": ("top",),
-    "operations": ("gates", "pause", "resume", "park", "unpark", "explain", "purge"), "queues": ("queues", "peek"), "find": ("find",),
-    "stuck": ("stuck", "retry"), "history": ("attempts", "replay"), "export": ("export",), "backup": ("backup",)}
-# Module -> names of the group of commands that it is. The help lists the first name.
-GROUPS = {
-    "destinations": ("destination",), "tenants": ("tenant",), "routes": ("route",),
-    "dead_letters": ("dead-letter", *ALIASES["dead-letter"]),
-    "cluster": ("cluster",), "tokens": ("token",), "bench.command": ("bench",), "contexts": ("context",),
-    "completion": ("completion",)}
 
 
 def run(argv: list[str]) -> int:
     """Runs one command and returns the exit code. Commands that are not defined here are looked for among the plugins."""
-    known = argv[:1] != [] and any(argv[0] in names for names in (*COMMANDS.values(), *GROUPS.values()))
+    known = argv[:1] != [] and (argv[0] in COMMANDS or argv[0] in ALIASES)
     if argv and not argv[0].startswith("-") and not known:
         code = run_plugin(argv[0], argv[1:])
         if code is not None:
@@ -53,10 +40,10 @@ def program(name: str = "") -> typer.Typer:
                        help=SUMMARY,
                        epilog="`spillway COMMAND --help` shows options and examples. "
                               "docs/reference/cli.md also explains exit codes and contexts.")
-    for module, names in {**COMMANDS, **GROUPS}.items():
-        if not name or name in names:
-            part = import_module(f"{__name__}.{module}").app
-            made.add_typer(part, name=None if module in COMMANDS else names[0])
+    homes = {home: command for command, home in COMMANDS.items() if not name or command == ALIASES.get(name, name)}
+    for home, command in homes.items():
+        module, group = (home.module, command) if isinstance(home, Group) else (home, None)
+        made.add_typer(import_module(f"{__name__}.{module}").app, name=group)
     return made
 
 

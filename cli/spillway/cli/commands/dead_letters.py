@@ -18,7 +18,7 @@ from spillway.cli.options.shared import (
     command,
     seconds,
 )
-from spillway.cli.output.formatting import plural, preview, scope, when
+from spillway.cli.output.formatting import plural, preview, subject, when
 from spillway.cli.output.json_values import plain, with_payload
 from spillway.cli.output.long_lists import listed
 from spillway.cli.output.printing import print_done, print_json, remark, say
@@ -50,7 +50,7 @@ def list_some(
         if output is Output.JSON:
             print_json([_plain(one) for one in found])
         elif not found:
-            say(f"{scope(destination, tenant)} has no dead letters")
+            say(f"{subject(destination, tenant)} has no dead letters")
         else:
             print_table(("shard", "sequence", "tenant", "key", "attempts", "dead since", "reason", "payload"), [
                 (str(one.shard), str(one.sequence), one.tenant, one.key, str(one.attempts), when(one.dead_time), one.reason,
@@ -89,10 +89,10 @@ def add(
         if not dry_run and found.dead_letters:
             if key is None:
                 queues = plural(found.dead_letters, "stuck queue")
-                confirmed(f"dead-letter the first message of {queues} of {scope(destination, tenant)}?", yes)
+                confirmed(f"dead-letter the first message of {queues} of {subject(destination, tenant)}?", yes)
             found = await skip(dry_run=False)
         print_done(f"{'would be dead-lettered' if dry_run else 'dead-lettered'}: {plural(found.dead_letters, 'message')} of "
-                   f"{scope(destination, tenant, key)}", output, dead_letters=found.dead_letters, leased=found.leased, dry_run=dry_run)
+                   f"{subject(destination, tenant, key)}", output, dead_letters=found.dead_letters, leased=found.leased, dry_run=dry_run)
         if found.leased:
             remark(f"{plural(found.leased, 'message')} stayed because consumers have leased them; try again later")
         return 0
@@ -110,10 +110,10 @@ def purge(destination: DestinationName, tenant: TenantName = None, yes: Yes = Fa
     async def work(admin: Admin) -> int:
         count = await admin.purge_dead_letters(destination, tenant, dry_run=True)
         if not dry_run and count:
-            confirmed(f"remove {plural(count, 'dead letter')} of {scope(destination, tenant)} for good?", yes)
+            confirmed(f"remove {plural(count, 'dead letter')} of {subject(destination, tenant)} for good?", yes)
             count = await admin.purge_dead_letters(destination, tenant)
         print_done(f"{'would be removed' if dry_run else 'removed'}: {plural(count, 'dead letter')} of "
-                   f"{scope(destination, tenant)}", output, dead_letters=count, dry_run=dry_run)
+                   f"{subject(destination, tenant)}", output, dead_letters=count, dry_run=dry_run)
         return 0
 
     run_admin(connection, work)
@@ -148,7 +148,7 @@ def redrive(
                 if count < total:
                     remark(f"{count} of {plural(total, 'dead letter')} put back")
         print_done(f"{'would be put back' if dry_run else 'put back'}: {plural(count, 'dead letter')} of "
-                   f"{scope(destination, tenant, key)}", output, redriven=count, dry_run=dry_run)
+                   f"{subject(destination, tenant, key)}", output, redriven=count, dry_run=dry_run)
         return 0
 
     run_admin(connection, work)

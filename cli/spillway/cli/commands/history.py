@@ -20,7 +20,7 @@ from spillway.cli.options.shared import (
     command,
     moment_or_ago,
 )
-from spillway.cli.output.formatting import plural, scope, when
+from spillway.cli.output.formatting import plural, subject, when
 from spillway.cli.output.json_values import plain
 from spillway.cli.output.printing import print_done, print_json, remark, say
 from spillway.cli.output.tables import print_table
@@ -46,7 +46,7 @@ def attempts(
         if output is Output.JSON:
             print_json(plain(found))
         elif not found:
-            say(f"{scope(destination, tenant)} has no such attempts")
+            say(f"{subject(destination, tenant)} has no such attempts")
         else:
             print_table(("time", "status", "ms", "outcome", "message", "answer"), [
                 (when(one.start_time), str(one.status or ""), f"{one.seconds * 1000:.0f}", _outcome(one), one.message_id, one.answer)
@@ -83,7 +83,7 @@ def replay(
 
     async def work(admin: Admin) -> int:
         call = partial(admin.replay, destination, tenant, key, since=since, until=until, message_id=message_id or "", request_id=request_id)
-        what = scope(destination, tenant, key)
+        what = subject(destination, tenant, key)
         count = await call(dry_run=dry_run or not yes)
         if count.evicted_time is not None:
             remark(f"warning: some messages delivered up to {when(count.evicted_time)} are no longer kept; to keep more from now on, raise "

@@ -18,7 +18,7 @@ from spillway.cli.options.shared import (
     command,
     seconds,
 )
-from spillway.cli.output.formatting import plural, scope, told_failure, when
+from spillway.cli.output.formatting import plural, subject, told_failure, when
 from spillway.cli.output.json_values import plain
 from spillway.cli.output.printing import print_done, print_json, say
 from spillway.cli.output.tables import print_table
@@ -43,7 +43,7 @@ def gates(destination: DestinationName, output: Format = Output.TABLE, connectio
         if output is Output.JSON:
             print_json(plain(found))
         elif not found:
-            say(f"nothing of {scope(destination)} is paused or parked")
+            say(f"nothing of {subject(destination)} is paused or parked")
         else:
             print_table(("tenant", "cause", "until", "failures", "reason"), [
                 ("(all)" if one.tenant is None else one.tenant or "''", one.cause.name.lower(), when(one.until_time, "resumed"),
@@ -60,7 +60,7 @@ def pause(destination: DestinationName, tenant: TenantName = None, reason: Reaso
 
     async def work(admin: Admin) -> int:
         await admin.pause(destination, tenant, reason=reason)
-        print_done(f"paused {scope(destination, tenant)}", output, destination=destination, tenant=tenant, state="paused")
+        print_done(f"paused {subject(destination, tenant)}", output, destination=destination, tenant=tenant, state="paused")
         return 0
 
     run_admin(connection, work)
@@ -73,7 +73,7 @@ def resume(destination: DestinationName, tenant: TenantName = None, output: Form
 
     async def work(admin: Admin) -> int:
         await admin.resume(destination, tenant)
-        print_done(f"resumed {scope(destination, tenant)}", output, destination=destination, tenant=tenant, state="resumed")
+        print_done(f"resumed {subject(destination, tenant)}", output, destination=destination, tenant=tenant, state="resumed")
         return 0
 
     run_admin(connection, work)
@@ -92,7 +92,7 @@ def park(
 
     async def work(admin: Admin) -> int:
         await admin.park(destination, tenant, seconds=duration, reason=reason)
-        print_done(f"parked {scope(destination, tenant)} for {duration:g} s", output, destination=destination, tenant=tenant,
+        print_done(f"parked {subject(destination, tenant)} for {duration:g} s", output, destination=destination, tenant=tenant,
                    state="parked", seconds=duration)
         return 0
 
@@ -106,7 +106,7 @@ def unpark(destination: DestinationName, tenant: TenantName = None, output: Form
 
     async def work(admin: Admin) -> int:
         await admin.unpark(destination, tenant)
-        print_done(f"unparked {scope(destination, tenant)}", output, destination=destination, tenant=tenant, state="unparked")
+        print_done(f"unparked {subject(destination, tenant)}", output, destination=destination, tenant=tenant, state="unparked")
         return 0
 
     run_admin(connection, work)
@@ -140,7 +140,7 @@ def purge(destination: DestinationName, tenant: TenantName = None, key: KeyName 
     """Removes all messages of a destination, tenant or queue. This cannot be undone. Dead letters stay."""
 
     def told(found: Purged) -> str:
-        return f"{plural(found.messages, 'message')} of {plural(found.queues, 'queue')} of {scope(destination, tenant, key)}"
+        return f"{plural(found.messages, 'message')} of {plural(found.queues, 'queue')} of {subject(destination, tenant, key)}"
 
     async def work(admin: Admin) -> int:
         found = await admin.purge(destination, tenant, key, dry_run=True)

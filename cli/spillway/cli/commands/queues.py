@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from spillway.cli.frame.running import run_admin
 from spillway.cli.options.shared import HERE, Connection, DestinationName, Format, KeyName, Output, TenantName, command
-from spillway.cli.output.formatting import plural, preview, scope, size, told_failure, when
+from spillway.cli.output.formatting import plural, preview, size, subject, told_failure, when
 from spillway.cli.output.json_values import plain, with_payload
 from spillway.cli.output.long_lists import listed
 from spillway.cli.output.printing import print_json, remark, say
@@ -35,7 +35,7 @@ def queues(
         if output is Output.JSON:
             print_json(plain(found))
         elif not found:
-            say(f"no queue of {scope(destination, tenant)} has messages")
+            say(f"no queue of {subject(destination, tenant)} has messages")
         else:
             print_table(("tenant", "key", "messages", "size", "waiting since"), [
                 (one.tenant or "''", one.key or "''", str(one.messages), size(one.message_bytes), when(one.enqueue_time)) for one in found])
@@ -90,7 +90,7 @@ async def _show_heads(admin: Admin, destination: str, tenant: str | None, limit:
         print_json({"queues": [{"tenant": queue.tenant, "key": queue.key, "messages": total, "first": _message(first)}
                                for queue, first, total in heads]})
     elif not heads:
-        say(f"nothing waits in {scope(destination, tenant)}")
+        say(f"nothing waits in {subject(destination, tenant)}")
     else:
         print_table(("tenant", "key", "messages", "enqueued", "failed", "leased", "id", "first payload"), [
             (queue.tenant or "''", queue.key or "''", str(total), when(first.enqueue_time), str(first.attempts or ""),

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from spillway.cli.frame.running import run_admin
 from spillway.cli.options.shared import HERE, Connection, DestinationName, Format, KeyName, Output, TenantName, command
-from spillway.cli.output.formatting import plural, scope, told_failure, when
+from spillway.cli.output.formatting import plural, subject, told_failure, when
 from spillway.cli.output.json_values import plain
 from spillway.cli.output.long_lists import listed
 from spillway.cli.output.printing import print_done, print_json, say
@@ -35,7 +35,7 @@ def stuck(
         if output is Output.JSON:
             print_json(plain(found))
         elif not found:
-            say(f"no queue of {scope(destination, tenant)} is stuck")
+            say(f"no queue of {subject(destination, tenant)} is stuck")
         else:
             print_table(("tenant", "key", "messages", "failed", "since", "next attempt", "last failure"), [
                 (one.tenant or "''", one.key or "''", str(one.messages), plural(one.attempts, "time"), when(one.since_time),
@@ -54,7 +54,7 @@ def retry(destination: DestinationName, tenant: TenantName = None, key: KeyName 
     async def work(admin: Admin) -> int:
         done = await admin.retry_stuck_queues(destination, tenant, key)
         gates = f"; opened {plural(done.gates, 'gate')}" if done.gates else ""
-        print_done(f"retrying now: {plural(done.queues, 'queue')} of {scope(destination, tenant, key)}{gates}", output,
+        print_done(f"retrying now: {plural(done.queues, 'queue')} of {subject(destination, tenant, key)}{gates}", output,
                    queues=done.queues, gates=done.gates)
         return 0
 

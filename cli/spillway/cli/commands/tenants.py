@@ -12,7 +12,7 @@ from spillway.cli.commands.dry_run import Trial
 from spillway.cli.frame.running import run_admin
 from spillway.cli.options.policy_fields import NOTHING, Given, policy_options
 from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRun, Format, Output, command
-from spillway.cli.output.formatting import scope, silent_shards, size, when
+from spillway.cli.output.formatting import silent_shards, size, subject, when
 from spillway.cli.output.json_values import flat, masked, plain
 from spillway.cli.output.long_lists import LeftOut, listed
 from spillway.cli.output.printing import print_json, print_one, remark, say
@@ -55,7 +55,7 @@ def list_some(
         if output is Output.JSON:
             print_json({"tenants": rows, "shards_missing": list(found.shards_missing)})
         elif not rows:
-            say(f"no tenant of {scope(destination)} has messages, a gate, a policy or settings")
+            say(f"no tenant of {subject(destination)} has messages, a gate, a policy or settings")
         else:
             print_table(("tenant", "messages", "bytes", "gate", "weight", "messages/s", "leases", "budget"), [
                 (row["tenant"] or "''", str(row["messages"]), size(row["message_bytes"]),
@@ -207,7 +207,7 @@ def _print_limits(destination: str, tenant: str, policy: TenantPolicy | None, ou
     if output is Output.JSON:
         print_json({"destination": destination, "tenant": tenant, "policy": plain(policy)})
     elif policy is None:
-        say(f"{scope(destination, tenant)}: like every other tenant")
+        say(f"{subject(destination, tenant)}: like every other tenant")
     else:
         shown = plain(policy)
         for part in ("limit", "retention"):

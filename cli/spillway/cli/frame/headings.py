@@ -4,19 +4,17 @@ from __future__ import annotations
 from copy import copy
 from typing import Any
 
-from spillway.cli.command_names import HEADINGS
+from spillway.cli.command_table import ALIASES, COMMANDS, HEADINGS
 from typer.core import TyperGroup
-
-ALIASES = {"dead-letter": ("deadletter", "dlq")}  # further names of commands, which the help does not list
 
 
 class Program(TyperGroup):
     """The group of all commands, in the order of HEADINGS."""
 
     def __init__(self, *, commands: Any = None, **settings: Any) -> None:
-        listed = {name: commands[name] for names in HEADINGS.values() for name in names if name in commands}
-        for name, aliases in ALIASES.items():
-            for alias in aliases if name in listed else ():
+        listed = {name: commands[name] for name in COMMANDS if name in commands}
+        for alias, name in ALIASES.items():
+            if name in listed:
                 listed[alias] = copy(listed[name])
                 listed[alias].hidden = True
         super().__init__(commands=listed, **settings)

@@ -16,7 +16,7 @@ def plural(count: int, what: str) -> str:
     return f"{count} {what}{'' if count == 1 else 's'}"
 
 
-def scope(destination: str, tenant: str | None = None, key: str | None = None) -> str:
+def subject(destination: str, tenant: str | None = None, key: str | None = None) -> str:
     """Names a destination, a tenant or a queue: "'billing', tenant 'acme', key 'user-1'"."""
     return repr(destination) + ("" if tenant is None else f", tenant {tenant!r}") + ("" if key is None else f", key {key!r}")
 

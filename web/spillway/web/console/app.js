@@ -7,13 +7,13 @@ import { DeadLetters } from "./dead_letters.js";
 import { Destinations } from "./destinations.js";
 import { Ask, Heading, loaded } from "./parts.js";
 import { Routes } from "./routes.js";
-import { Scope } from "./scope.js";
+import { Subject } from "./subject.js";
 import { Troubles } from "./trouble.js";
 import { html, render } from "./ui.js";
 import { sentence, visible } from "./words.js";
 
 const TABS = new Map([["", "Destinations"], ["routes", "Routes"], ["cluster", "Cluster"]]);
-const PAGES = new Map([["routes", Routes], ["cluster", Cluster], ["show", Scope], ["dead-letters", DeadLetters]]);
+const PAGES = new Map([["routes", Routes], ["cluster", Cluster], ["show", Subject], ["dead-letters", DeadLetters]]);
 
 let visit = 0; // changes with the token, so that nothing that the last one saw stays on the page
 
@@ -32,8 +32,8 @@ const SignIn = ({ why }) => html`
 function page(name, query, access) {
   if (!access.anything) return html`<${SignIn} why="This token has no admin scope, so there is nothing to show." />`;
   const destination = query.get("destination") ?? "";
-  const scope = { destination, tenant: query.get("tenant") ?? access.onlyTenant(destination), key: query.get("key") ?? undefined };
-  return html`<${PAGES.get(name) ?? Destinations} key=${`${name}?${query}`} scope=${scope} access=${access} />`;
+  const subject = { destination, tenant: query.get("tenant") ?? access.onlyTenant(destination), key: query.get("key") ?? undefined };
+  return html`<${PAGES.get(name) ?? Destinations} key=${`${name}?${query}`} subject=${subject} access=${access} />`;
 }
 
 function App({ name, query }) {

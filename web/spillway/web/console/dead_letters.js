@@ -33,11 +33,11 @@ async function fullPage(method, request, options) {
   return page;
 }
 
-export function DeadLetters({ scope }) {
-  const above = scope.tenant === undefined ? [scope] : [{ destination: scope.destination }, scope];
+export function DeadLetters({ subject }) {
+  const above = subject.tenant === undefined ? [subject] : [{ destination: subject.destination }, subject];
   const show = ({ dead_letters }) => (dead_letters.length ? dead_letters.map(card) : html`<p class="muted">There are no dead letters.</p>`);
   return html`
     <${Heading} title="Dead letters" above=${above} />
-    <div class="row">${[putBack, remove].map((change) => changeButton(change(scope)))}</div>
-    <section><${Paged} method="ListDeadLetters" request=${scope} live=${false} fetcher=${fullPage} show=${show} /></section>`;
+    <div class="row">${[putBack, remove].map((change) => changeButton(change(subject)))}</div>
+    <section><${Paged} method="ListDeadLetters" request=${subject} live=${false} fetcher=${fullPage} show=${show} /></section>`;
 }

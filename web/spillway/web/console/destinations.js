@@ -79,20 +79,20 @@ function Whole() {
       show=${(answer) => html`<${Overview} answer=${answer} filtered=${text} byName=${order === "name"} />`} />`;
 }
 
-const Summary = ({ scope }) =>
-  loaded(useCall("Explain", scope), (told) => html`
+const Summary = ({ subject }) =>
+  loaded(useCall("Explain", subject), (told) => html`
     ${told.messages > 0 && html`<strong>${plural(told.messages, "message")} waiting. </strong>`}${whyOf(told)}`);
 
 /** Lists the destinations in which the viewer has only some tenants. */
 function Own({ access }) {
   function show({ destinations }) {
-    const scopes = destinations.filter((one) => !access.whole(one.name)).map((one) => ({
+    const subjects = destinations.filter((one) => !access.whole(one.name)).map((one) => ({
       destination: one.name,
       tenant: access.onlyTenant(one.name),
     }));
-    return table(scopes, (scope) => scope.destination, "There is no such destination on this page.", {
-      Destination: (scope) => html`<a href=${href("show", scope)}>${name(scope.destination)}</a>`,
-      State: (scope) => (scope.tenant === undefined ? "You have several tenants here." : html`<${Summary} scope=${scope} />`),
+    return table(subjects, (subject) => subject.destination, "There is no such destination on this page.", {
+      Destination: (subject) => html`<a href=${href("show", subject)}>${name(subject.destination)}</a>`,
+      State: (subject) => (subject.tenant === undefined ? "You have several tenants here." : html`<${Summary} subject=${subject} />`),
     });
   }
   return html`<${Section} title="Your deliveries"><${Paged} method="ListDestinations" live=${false} show=${show} /><//>`;

@@ -8,62 +8,62 @@ import { age, bytes, lastWord, name, number, time, visible } from "./words.js";
 
 const TENANTS = 20;
 
-const open = (scope) => (location.hash = href("show", scope));
+const open = (subject) => (location.hash = href("show", subject));
 const reason = (one) => visible(one.reason || one.last_failure?.reason || "");
 
-export function Tenants({ scope, access }) {
+export function Tenants({ subject, access }) {
   // The node ranks all tenants before it leaves out those of others.
-  const answer = useCall("ListTopTenants", { ...scope, limit: access.whole(scope.destination) ? TENANTS : 1000 });
+  const answer = useCall("ListTopTenants", { ...subject, limit: access.whole(subject.destination) ? TENANTS : 1000 });
   return html`
     <${Section} title="Tenants with the most messages">
       ${loaded(answer, ({ tenants }) => table(tenants.slice(0, TENANTS), (one) => one.tenant, "No tenant has messages.", {
-        Tenant: ({ tenant }) => link({ ...scope, tenant }),
+        Tenant: ({ tenant }) => link({ ...subject, tenant }),
         "Waiting#": (one) => number(one.messages),
         "Size#": (one) => bytes(one.message_bytes),
       }))}
-      <${Ask} label="Any tenant" button="Open" then=${(tenant) => open({ ...scope, tenant })} />
+      <${Ask} label="Any tenant" button="Open" then=${(tenant) => open({ ...subject, tenant })} />
     <//>`;
 }
 
-export function Gates({ scope }) {
+export function Gates({ subject }) {
   const paused = (gate) => gate.cause === "GATE_CAUSE_PAUSED";
   const show = ({ gates }) => table(gates, (gate) => JSON.stringify([gate.tenant, gate.cause]), "Nothing is paused or parked.", {
-    Tenant: ({ tenant }) => (tenant === undefined ? html`<em>all tenants</em>` : link({ ...scope, tenant })),
+    Tenant: ({ tenant }) => (tenant === undefined ? html`<em>all tenants</em>` : link({ ...subject, tenant })),
     State: (gate) => badge(gate.cause === "GATE_CAUSE_FAILURES" ? "bad" : "warn", paused(gate) ? "paused" : "parked"),
     Reason: reason,
     Until: (gate) => gate.until_time && html`<time>${time(gate.until_time)}</time>`,
-    Action: (gate) => changeButton((paused(gate) ? changes.resume : changes.unpark)({ ...scope, tenant: gate.tenant })),
+    Action: (gate) => changeButton((paused(gate) ? changes.resume : changes.unpark)({ ...subject, tenant: gate.tenant })),
   });
-  return html`<${Section} title="Paused and parked"><${Paged} method="ListGates" request=${scope} show=${show} /><//>`;
+  return html`<${Section} title="Paused and parked"><${Paged} method="ListGates" request=${subject} show=${show} /><//>`;
 }
 
-export function Failing({ scope }) {
+export function Failing({ subject }) {
   const show = ({ queues, at }) => table(queues, (one) => `${one.tenant}\n${one.key}\n${one.sequence}`, "No queue is failing.", {
-    Queue: ({ tenant, key }) => link({ ...scope, tenant, key }),
-    ...(scope.tenant === undefined && { Tenant: ({ tenant }) => link({ ...scope, tenant }) }),
+    Queue: ({ tenant, key }) => link({ ...subject, tenant, key }),
+    ...(subject.tenant === undefined && { Tenant: ({ tenant }) => link({ ...subject, tenant }) }),
     Reason: reason,
     "Attempts#": (one) => number(one.attempts),
     "Failing for#": (one) => age(one.since_time, at),
     "Waiting#": (one) => number(one.messages),
   });
-  return html`<${Section} title="Failing queues"><${Paged} method="ListStuckQueues" request=${scope} show=${show} /><//>`;
+  return html`<${Section} title="Failing queues"><${Paged} method="ListStuckQueues" request=${subject} show=${show} /><//>`;
 }
 
-export function Queues({ scope }) {
+export function Queues({ subject }) {
   const show = ({ queues, at }) => table(queues, (one) => one.key, "No message is waiting.", {
-    Queue: ({ key }) => link({ ...scope, key }),
+    Queue: ({ key }) => link({ ...subject, key }),
     "Waiting#": (one) => number(one.messages),
     "Size#": (one) => bytes(one.message_bytes),
     "Oldest#": (one) => age(one.enqueue_time, at),
   });
   return html`
     <${Section} title="Queues">
-      <${Paged} method="ListQueues" request=${scope} show=${show} />
-      <${Ask} label="Any key" button="Open" then=${(key) => open({ ...scope, key })} />
+      <${Paged} method="ListQueues" request=${subject} show=${show} />
+      <${Ask} label="Any key" button="Open" then=${(key) => open({ ...subject, key })} />
     <//>`;
 }
 
-export function Attempts({ scope }) {
+export function Attempts({ subject }) {
   const outcome = (one) => (one.failed ? lastWord(one.outcome) : "delivered");
   const id = (one) => one.message_id || `${one.shard}-${one.sequence}`;
   const show = ({ attempts }) => table(attempts, (one) => `${one.start_unix_ms} ${id(one)}`, "There was no HTTP request lately.", {
@@ -72,13 +72,13 @@ export function Attempts({ scope }) {
     Message: (one) => (one.messages > 1 ? `a batch of ${one.messages}` : name(id(one))),
     Answer: (one) => visible(one.answer),
     "Took#": (one) => `${number(one.duration_ms)} ms`,
-    Action: (one) => !one.failed && one.messages === 1 && changeButton(changes.replay({ ...scope, key: one.key }, id(one))),
+    Action: (one) => !one.failed && one.messages === 1 && changeButton(changes.replay({ ...subject, key: one.key }, id(one))),
   });
-  return html`<${Section} title="Last requests">${loaded(useCall("ListAttempts", scope), show)}<//>`;
+  return html`<${Section} title="Last requests">${loaded(useCall("ListAttempts", subject), show)}<//>`;
 }
 
 /** Is not live, because the audit log has a line for each look at payloads. */
-export function Head({ scope }) {
+export function Head({ subject }) {
   const card = (one) => html`
     <article key=${one.sequence}>
       ${facts({
@@ -94,7 +94,7 @@ export function Head({ scope }) {
   const show = ({ messages }) => (messages.length ? messages.map(card) : html`<p class="muted">This queue is empty.</p>`);
   return html`
     <${Section} title="First messages">
-      ${loaded(useCall("PeekMessages", scope, { live: false }), show)}
+      ${loaded(useCall("PeekMessages", subject, { live: false }), show)}
       <button onClick=${() => news.dispatchEvent(new Event("change"))}>Refresh</button>
     <//>`;
 }

@@ -1,4 +1,4 @@
-// Holds the pieces that several pages are made of. A scope is `{destination, tenant, key}`, of which the last two may be undefined.
+// Holds the pieces that several pages are made of. A subject is `{destination, tenant, key}`, of which the last two may be undefined.
 import { useCall } from "./api.js";
 import { Trouble } from "./trouble.js";
 import { html, useLayoutEffect, useRef, useState } from "./ui.js";
@@ -8,8 +8,8 @@ const OLD_SECONDS = 8; // from this age on, figures say how old they are
 const PAYLOAD_CHARACTERS = 2000; // that are shown before the viewer asks for all
 const PAYLOAD_LINES = 20;
 
-export const href = (page, scope) => `#/${page}?${new URLSearchParams(Object.entries(scope).filter(([, one]) => one !== undefined))}`;
-export const link = (scope) => html`<a href=${href("show", scope)}>${name(scope.key ?? scope.tenant ?? scope.destination)}</a>`;
+export const href = (page, subject) => `#/${page}?${new URLSearchParams(Object.entries(subject).filter(([, one]) => one !== undefined))}`;
+export const link = (subject) => html`<a href=${href("show", subject)}>${name(subject.key ?? subject.tenant ?? subject.destination)}</a>`;
 export const badge = (tone, text) => html`<span class="badge ${tone}">${text}</span>`;
 
 /** Begins a page. It takes the focus, so that keyboards and screen readers go on from here. */

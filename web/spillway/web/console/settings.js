@@ -16,12 +16,12 @@ function flat(value, path) {
   return [[visible(path), secret ? "(hidden)" : visible(String(value))]];
 }
 
-function Values({ scope }) {
-  const [method, request] = scope.tenant === undefined ? ["GetDestination", { name: scope.destination }] : ["GetTenant", scope];
+function Values({ subject }) {
+  const [method, request] = subject.tenant === undefined ? ["GetDestination", { name: subject.destination }] : ["GetTenant", subject];
   return loaded(useCall(method, request, { live: false }), (answer) => {
     const values = flat(answer.destination ?? answer.tenant ?? {}, "");
     return values.length ? facts(values, "facts wide") : html`<p class="muted">It follows the settings of its destination.</p>`;
   });
 }
 
-export const Settings = ({ scope }) => html`<${Folded} title="Settings"><${Values} scope=${scope} /><//>`;
+export const Settings = ({ subject }) => html`<${Folded} title="Settings"><${Values} subject=${subject} /><//>`;

@@ -39,7 +39,7 @@ export function whyOf(told) {
 export const name = (text) => (text === "" ? "(no name)" : visible(text));
 
 /** Names a destination, a tenant or a queue within a sentence. */
-export function scopeName({ destination, tenant, key }) {
+export function subjectName({ destination, tenant, key }) {
   const part = (kind, text, after) => (text === undefined ? "" : `${kind} “${name(text)}”${after}`);
   return part("queue", key, " of ") + part("tenant", tenant, " in ") + part("destination", destination, "");
 }

@@ -22,7 +22,7 @@ from spillway.web.guards.parse_time import STRANGERS, ParseTime, Work
 from spillway.web.guards.requests import token_of
 from spillway.web.incoming.hook_file import Hook
 from spillway.web.incoming.hook_headers import is_kept
-from spillway.web.incoming.names import as_name, text_in
+from spillway.web.incoming.keys_and_ids import as_name, text_in
 from spillway.web.incoming.signatures import fault, sender_of
 from spillway.web.monitor.traces import carry_trace
 

@@ -14,7 +14,7 @@ from spillway.v1.simple_service_pb2 import SendRequest
 from spillway.web.api.json_form import FIELDS_MAX, check_marks, decoded
 from spillway.web.errors import Refusal, invalid
 from spillway.web.incoming.json_repair import mended
-from spillway.web.incoming.names import as_name, name_in, text_in
+from spillway.web.incoming.keys_and_ids import as_name, name_in, text_in
 
 EVENT_BYTES_MAX = FRAME_BYTES_MAX // 2  # no node takes a larger payload
 HEADER_BYTES_MAX = 2048  # of an event's name; even percent-encoded, it then fits into the 8 KiB of headers that receivers take

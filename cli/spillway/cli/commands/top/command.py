@@ -4,7 +4,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.commands.top.sorting import Sort
+from spillway.cli.commands.top import Sort
 from spillway.cli.frame.running import run_admin
 from spillway.cli.options.shared import HERE, Connection, Stream, StreamFormat, command, seconds
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from spillway.cli.commands.top import Sort
 from spillway.cli.commands.top.rates import Row, Watch
 from spillway.cli.commands.top.rows import DESTINATION_HEAD, NUMBERS, SPARE, TENANT_HEAD, destination_rows, summary, tenant_rows
-from spillway.cli.commands.top.sorting import Sort
 from spillway.cli.options.shared import Stream
 from spillway.cli.output.formatting import silent_shards
 from spillway.cli.output.json_values import now, plain

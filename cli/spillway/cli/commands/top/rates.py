@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from spillway.cli.commands.top.sorting import Sort
+from spillway.cli.commands.top import Sort
 from spillway.cli.output.formatting import plural, span, told_failure
 
 if TYPE_CHECKING:

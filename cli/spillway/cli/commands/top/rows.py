@@ -1,4 +1,4 @@
-"""Formats what `traffic` measured as rows of tables."""
+"""Formats what `rates` measured as rows of tables."""
 from __future__ import annotations
 
 from collections.abc import Sequence

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from shutil import get_terminal_size
 from typing import TYPE_CHECKING
 
+from spillway.cli.commands.top import Sort
 from spillway.cli.commands.top.rates import Row, Sums, TenantRow, Watch
 from spillway.cli.commands.top.rows import DESTINATION_HEAD, NUMBERS, SPARE, TENANT_HEAD, destination_rows, summary, tenant_rows
-from spillway.cli.commands.top.sorting import Sort
 from spillway.cli.output.formatting import silent_shards
 from spillway.cli.output.tables import fitted
 from spillway.cli.output.terminal import Keys, screen

@@ -14,17 +14,17 @@ const TONES = { none: "good", parked: "bad", backoff: "bad", quorum: "bad", paus
 const GATES = 1000; // among which a tenant's pause is looked for
 
 /** Asks the gates, because Explain names no pause while nothing waits, and its "paused" may be the destination's, or a disabled tenant. */
-function Pausing({ scope, cause }) {
-  const size = scope.tenant === undefined ? 3 : GATES; // the destination's own come first
-  const request = { destination: scope.destination, page_size: size };
+function Pausing({ subject, cause }) {
+  const size = subject.tenant === undefined ? 3 : GATES; // the destination's own come first
+  const request = { destination: subject.destination, page_size: size };
   const { data, error } = useCall("ListGates", request, { live: false, after: cause === "STALL_CAUSE_PAUSED" });
   if (!data && !error) return html`<span class="muted loading">Loading …</span>`;
-  const paused = data?.gates.some((gate) => gate.cause === "GATE_CAUSE_PAUSED" && gate.tenant === scope.tenant);
-  const unknown = !data || (scope.tenant !== undefined && data.next_page_token !== "");
+  const paused = data?.gates.some((gate) => gate.cause === "GATE_CAUSE_PAUSED" && gate.tenant === subject.tenant);
+  const unknown = !data || (subject.tenant !== undefined && data.next_page_token !== "");
   return html`
     ${paused && badge("warn", "Its deliveries are paused")}
-    ${changeButton((paused ? changes.resume : changes.pause)(scope))}
-    ${!paused && unknown && changeButton(changes.resume(scope))}`;
+    ${changeButton((paused ? changes.resume : changes.pause)(subject))}
+    ${!paused && unknown && changeButton(changes.resume(subject))}`;
 }
 
 function lastFailure({ last_failure: last, why, at }) {
@@ -32,7 +32,7 @@ function lastFailure({ last_failure: last, why, at }) {
   return why.includes(last.reason) ? when : `${visible(last.reason)} (${when})`;
 }
 
-function State({ scope, access }) {
+function State({ subject, access }) {
   const show = (told) => html`
     <div class="notice ${TONES[lastWord(told.cause)] ?? ""}">
       <strong>${whyOf(told)}</strong>
@@ -45,11 +45,11 @@ function State({ scope, access }) {
       })}
     </div>
     <div class="row">
-      ${scope.key === undefined && html`<${Pausing} scope=${scope} cause=${told.cause} />`}
-      ${[changes.retry, changes.giveUp, changes.purge].map((change) => changeButton(change(scope)))}
-      <a href=${href("dead-letters", { ...scope, key: undefined })}>Dead letters</a>
+      ${subject.key === undefined && html`<${Pausing} subject=${subject} cause=${told.cause} />`}
+      ${[changes.retry, changes.giveUp, changes.purge].map((change) => changeButton(change(subject)))}
+      <a href=${href("dead-letters", { ...subject, key: undefined })}>Dead letters</a>
     </div>`;
-  return loaded(useCall("Explain", scope), show);
+  return loaded(useCall("Explain", subject), show);
 }
 
 function Figures({ answer }) {
@@ -67,16 +67,16 @@ function Figures({ answer }) {
     ${plots(samples)}`;
 }
 
-const Counts = ({ scope }) =>
-  loaded(useCall("GetDestinationStats", { name: scope.destination }), (answer) => html`<${Figures} answer=${answer} />`);
+const Counts = ({ subject }) =>
+  loaded(useCall("GetDestinationStats", { name: subject.destination }), (answer) => html`<${Figures} answer=${answer} />`);
 
-export function Scope({ scope, access }) {
-  const { destination, tenant, key } = scope;
+export function Subject({ subject, access }) {
+  const { destination, tenant, key } = subject;
   const [kind, above, parts] =
     key !== undefined ? ["Queue", [{ destination }, { destination, tenant }], [State, Head]]
     : tenant !== undefined ? ["Tenant", [{ destination }], [State, Failing, Queues, Attempts, Settings]]
     : ["Destination", [], access.whole(destination) ? [State, Counts, Gates, Failing, Tenants, Settings] : [Failing, Tenants]];
   return html`
     <${Heading} kind=${kind} title=${name(key ?? tenant ?? destination)} above=${above} />
-    ${parts.map((Part) => html`<${Part} scope=${scope} access=${access} />`)}`;
+    ${parts.map((Part) => html`<${Part} subject=${subject} access=${access} />`)}`;
 }

@@ -5,7 +5,7 @@ import msgspec
 import pytest
 from spillway.broker.errors import RequestError
 from spillway.broker.services.rpc.fields import check_name
-from spillway.web.incoming.names import as_name, name_in
+from spillway.web.incoming.keys_and_ids import as_name, name_in
 
 
 def test_a_name_stays_as_it_is_exactly_if_nodes_take_it():

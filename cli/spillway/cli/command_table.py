@@ -1,0 +1,40 @@
+"""The table of the commands of `spillway`: their headings, their order in the help, and the modules that define them.
+
+It needs no extra, so `--help` works in every installation. And a command starts without importing the modules of the others.
+"""
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class Group(NamedTuple):
+    """Marks a module whose commands follow the group's name, as in `spillway route list`."""
+
+    module: str
+    aliases: tuple[str, ...] = ()  # further names, which the help does not list
+
+
+HEADINGS: dict[str, dict[str, str | Group]] = {  # heading -> command -> its module in `commands`
+    "Run Spillway": dict.fromkeys(("dev", "serve", "dispatch", "web", "config", "restore"), "plugin_help"),
+    "Send and receive": {"produce": "messages", "consume": "messages"},
+    "Watch and diagnose": {
+        "status": "status", "top": "top.command", "check": "check.command", "explain": "operations", "find": "find", "gates": "operations",
+        "stuck": "stuck", "queues": "queues", "peek": "queues", "attempts": "history"},
+    "Control deliveries": {
+        "pause": "operations", "resume": "operations", "park": "operations", "unpark": "operations", "retry": "stuck", "replay": "history",
+        "purge": "operations", "dead-letter": Group("dead_letters", ("deadletter", "dlq"))},
+    "Configure": {
+        "destination": Group("destinations"), "tenant": Group("tenants"), "route": Group("routes"), "token": Group("tokens"),
+        "export": "export"},
+    "Manage the cluster": {"cluster": Group("cluster"), "backup": "backup", "bench": Group("bench.command")},
+    "Set up this program": {"context": Group("contexts"), "completion": Group("completion")},
+}
+COMMANDS = {name: home for commands in HEADINGS.values() for name, home in commands.items()}
+ALIASES = {alias: name for name, home in COMMANDS.items() if isinstance(home, Group) for alias in home.aliases}  # alias -> command
+SUMMARY = "Spillway: a replicated, fair, strictly ordered multi-tenant message queue."
+
+
+def overview(program: str) -> str:
+    """Returns the help of an installation that lacks the command line's libraries."""
+    commands = (f"{heading}:\n  {', '.join(names)}" for heading, names in HEADINGS.items())
+    return "\n\n".join((f"Usage: {program} COMMAND [ARGS]...", f"  {SUMMARY}", *commands))
