@@ -1,7 +1,7 @@
-"""Decides who may call on the clients' port, and what they may do there.
+"""Decides who may call on the clients' port, and what they may do there, by the table in `rules`.
 
-Only the destinations and tenants of records and leases are checked elsewhere, with the same grants: `produce` and `queue` do so where they
-parse requests.
+Only the destinations and tenants of records and leases are checked elsewhere, with the same grants: `produce` and `streams` do so where
+they parse requests.
 
 There are two interceptors. `Authenticate` comes first and does not look at the request. `Authorize` sees the parsed request. Calls between
 nodes need neither: the first node has checked the caller, and the peers' port takes nodes only.
@@ -9,15 +9,16 @@ nodes need neither: the first node has checked the caller, and the peers' port t
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
 import grpc
-from spillway.broker.core.access import ADMIN, ANY, LEASE, PRODUCE, Grants
+from spillway.broker.core.access import ADMIN, ANY, PRODUCE, Grants
 from spillway.broker.errors import PermissionDenied, TooMuch, Unauthenticated
 from spillway.broker.services.auth.audit import Audit, asked, gather, target_of
 from spillway.broker.services.auth.quotas import Quotas, enter_quota
+from spillway.broker.services.auth.rules import SERVICES, rule_of
 from spillway.broker.services.auth.scan_limit import Lookups
 from spillway.broker.services.rpc.intercept import around
 from spillway.broker.services.rpc.principal import Authenticator, Principal, current, enter
@@ -26,60 +27,11 @@ from spillway.broker.services.rpc.status import abort
 from spillway.broker.services.rpc.visible_tenants import for_own_tenants, names_tenant
 
 HEALTH = "/grpc.health.v1.Health/"  # needs no token
-_ADMIN, _CLUSTER, _QUEUE, _SIMPLE = (f"/spillway.v1.{name}Service/" for name in ("Admin", "Cluster", "Queue", "Simple"))
-_TOKEN_ONLY = {_CLUSTER + "GetTopology", _CLUSTER + "WatchTopology", _ADMIN + "GetCaller"}  # any token will do
-_SOME_ADMIN = {  # any admin scope will do; lists show only what the caller may see (`visible`)
-    _ADMIN + "ListDestinations", _ADMIN + "ListDestinationStats", _ADMIN + "ListRoutes", _CLUSTER + "GetNodeStatus",
-    _CLUSTER + "GetClusterStatus"}
-_STREAMS = {_QUEUE + "Produce": PRODUCE, _QUEUE + "Lease": LEASE, _QUEUE + "Ack": LEASE,
-            _SIMPLE + "Send": PRODUCE, _SIMPLE + "Receive": LEASE, _SIMPLE + "Settle": LEASE}  # these count as streams while they last
-_READS = {*_TOKEN_ONLY, *_SOME_ADMIN, *(_ADMIN + name for name in (
-    "GetDestination", "GetDestinationStats", "ListGates", "Explain", "ListTopTenants", "ListQueues", "ListStuckQueues", "GetRoute",
-    "ListTokens", "FindMessage", "GetTenant", "ListTenants", "ListAttempts", "RecordAttempts", "ValidateDefinitions"))}
-"""Calls that the audit log leaves out, unless they show secrets. It has those that show payloads: PeekMessages, ListDeadLetters, Backup."""
-_SECRETS = {_ADMIN + "GetDestination", _ADMIN + "ListDestinations", _ADMIN + "GetTenant", _ADMIN + "ListTenants"}
-_BY_TENANT = {_ADMIN + name for name in ("ListGates", "ListTopTenants", "ListQueues", "ListStuckQueues", "ListDeadLetters")}
-"""Calls for which a token that may administer only some tenants of a destination gets their part of the answer; see `own_tenants`."""
-_LOOKUPS = {*_BY_TENANT, *(_ADMIN + name for name in (
-    "Explain", "FindMessage", "PeekMessages", "ListAttempts", "GetDestinationStats", "ListDestinationStats", "ValidateDefinitions"))}
-"""Calls of which a token that may not administer everything runs only some at a time, as it does of dry runs; see `lookups`."""
-Pair = tuple[str, str]  # destination, tenant; ANY: all of them
-
-
-def _tenant(request: Any) -> str:
-    return str(request.tenant) if names_tenant(request) else ANY
-
-
-def _route(route: Any) -> list[Pair]:
-    return [(route.source, ANY), *((target.destination, ANY) for target in route.targets)]
-
-
-def _definitions(request: Any) -> list[Pair]:
-    return [*((one.name, ANY) for one in request.destinations), *(pair for one in request.routes for pair in _route(one))] or [(ANY, ANY)]
-
-
-_PAIRS: dict[str, Callable[[Any], Iterable[Pair]]] = {
-    **{_ADMIN + name: lambda request: [(request.destination, _tenant(request))] for name in (
-        "ListDeadLetters", "PurgeDeadLetters", "RedriveDeadLetters", "PeekMessages", "PurgeMessages", "PauseDelivery", "ResumeDelivery",
-        "ParkDelivery", "UnparkDelivery", "ListGates", "Explain", "ListTopTenants", "ListQueues", "ListStuckQueues",
-        "RetryStuckQueues", "DeadLetterStuckQueues", "FindMessage", "GetTenant", "ListAttempts", "ReplayMessages")},
-    # A tenant that could choose its own URL would get the destination's credentials.
-    **{_ADMIN + name: lambda request: [(request.destination, ANY)] for name in ("UpdateTenants", "DeleteTenants", "ListTenants")},
-    _ADMIN + "RecordAttempts": lambda request: [(one.destination, ANY) for one in request.tenants] or [(ANY, ANY)],
-    **{_ADMIN + name: lambda request: [(request.destination.name, ANY)] for name in ("CreateDestination", "UpdateDestination")},
-    _ADMIN + "UpdateDestinations": lambda request: [(one.destination.name, ANY) for one in request.requests] or [(ANY, ANY)],
-    **{_ADMIN + name: lambda request: [(request.name, ANY)] for name in ("GetDestinationStats", "DeleteDestination")},
-    _ADMIN + "GetDestination": lambda request: [(name, ANY) for name in (request.name, *request.other_names)],
-    **{_ADMIN + name: lambda request: [(request.source, ANY)] for name in ("GetRoute", "DeleteRoute")},
-    **{_ADMIN + name: lambda request: _route(request.route) for name in ("CreateRoute", "UpdateRoute")},
-    _ADMIN + "ValidateDefinitions": _definitions,
-}
-"""What each call needs an admin scope for. A call that is missing here needs one for everything."""
 
 
 def only_reads(method: str) -> bool:
     """Returns whether a call shows no payloads, and changes no messages and no settings."""
-    return method in _READS
+    return rule_of(method).reads
 
 
 def visible(destination: str) -> bool:
@@ -159,7 +111,7 @@ class Authenticate(grpc.aio.ServerInterceptor):
         method = handler_call_details.method
         if handler is None or method.startswith(HEALTH):
             return handler
-        streams = handler.request_streaming or handler.response_streaming or method in _STREAMS or method == _ADMIN + "ReplayMessages"
+        streams = handler.request_streaming or handler.response_streaming or rule_of(method).lasts
 
         @asynccontextmanager
         async def guard(request: Any, context: Any) -> AsyncIterator[Any]:
@@ -207,16 +159,17 @@ class Authorize(grpc.aio.ServerInterceptor):
         """See grpc.aio.ServerInterceptor."""
         handler = await continuation(handler_call_details)
         method = handler_call_details.method
-        if handler is None or not method.startswith((_ADMIN, _CLUSTER, _QUEUE, _SIMPLE)):
+        if handler is None or not method.startswith(SERVICES):
             return handler
-        audited = method not in _READS and method not in _STREAMS
-        if method in _BY_TENANT:
+        rule = rule_of(method)
+        audited = not rule.reads and not rule.traffic
+        if rule.by_tenant:
             handler = for_own_tenants(handler)
 
         @asynccontextmanager
         async def guard(request: Any, context: Any) -> AsyncIterator[Any]:
-            target = target_of(request) if audited or method in _SECRETS else ""
-            facts = {} if method in _STREAMS else gather()
+            target = target_of(request) if audited or rule.secrets else ""
+            facts = {} if rule.traffic else gather()
             result = "OK"
             try:
                 try:
@@ -224,7 +177,7 @@ class Authorize(grpc.aio.ServerInterceptor):
                 except PermissionDenied as error:
                     await abort(context, error)
                 async with AsyncExitStack() as turn:
-                    if (method in _LOOKUPS or (audited and getattr(request, "validate_only", False))) and restricted(ADMIN) is not None:
+                    if (rule.scans or (audited and getattr(request, "validate_only", False))) and restricted(ADMIN) is not None:
                         try:
                             await turn.enter_async_context(self._lookups.turn(current()))
                         except TooMuch as error:
@@ -248,22 +201,22 @@ class Authorize(grpc.aio.ServerInterceptor):
 
 def check(method: str, request: Any, principal: Principal) -> None:
     """Raises PermissionDenied if a principal may not make a call. Of a stream, checks only whether it may be opened at all."""
-    grants = principal.grants
-    if grants is None or method in _TOKEN_ONLY:
+    grants, rule = principal.grants, rule_of(method)
+    if grants is None or (action := rule.action) is None:
         return
-    if (action := _STREAMS.get(method)) is not None:
+    if rule.traffic:
         if not grants.some(action):
             raise PermissionDenied(f"{principal.name} has no {'produce' if action == PRODUCE else 'lease'} scope")
         return
-    if method in _SOME_ADMIN:
+    if rule.about is None:
         if not grants.some(ADMIN):
             raise PermissionDenied(f"{principal.name} has no admin scope")
-        if method == _ADMIN + "ListDestinationStats" and not grants.whole(ADMIN):  # an empty answer would look as if all were well
+        if method.endswith("/ListDestinationStats") and not grants.whole(ADMIN):  # an empty answer would look as if all were well
             raise PermissionDenied(f"{principal.name} has admin scopes for single tenants only, but counts are for whole destinations")
         return
-    if method in _BY_TENANT and grants.touches(request.destination, ADMIN) and not names_tenant(request):
+    if rule.by_tenant and grants.touches(request.destination, ADMIN) and not names_tenant(request):
         return
-    for destination, tenant in _PAIRS[method](request) if method in _PAIRS else ((ANY, ANY),):
+    for destination, tenant in rule.about(request):
         if not grants.allows(ADMIN, destination, tenant):
             raise denied(principal, "admin", destination, tenant)
 

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 from spillway.broker.core.access import ADMIN, LEASE, PRODUCE, Grants, Scope
 from spillway.broker.errors import PermissionDenied
-from spillway.broker.services.auth import access
 from spillway.broker.services.auth.access import check
 from spillway.broker.services.auth.audit import target_of
+from spillway.broker.services.auth.rules import RULES
 from spillway.broker.services.rpc.principal import TRUSTED, Principal
 from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1 import cluster_service_pb2 as cluster
@@ -33,13 +33,11 @@ def empty(method: str) -> Any:
     return METHODS[method].input_type._concrete_class()
 
 
-def test_every_call_is_in_one_list_or_needs_everything() -> None:
-    """Every call is in exactly one of the lists that say what it needs. So a new call needs a scope for everything until somebody
-    decides."""
-    lists = [access._TOKEN_ONLY, access._SOME_ADMIN, set(access._STREAMS), set(access._PAIRS), EVERYTHING]
-    assert set().union(*lists) == METHODS.keys()
-    assert sum(map(len, lists)) == len(METHODS)
-    assert METHODS.keys() > access._READS
+def test_every_call_has_a_rule() -> None:
+    """The table has a row for every call, and no others. A call without one needs a scope for everything until somebody decides."""
+    assert RULES.keys() == METHODS.keys()
+    with pytest.raises(PermissionDenied, match="no admin scope for everything"):
+        check("/spillway.v1.AdminService/New", admin.PauseDeliveryRequest(destination="a"), who(Scope(ADMIN, "a*")))
 
 
 @pytest.mark.parametrize("method", METHODS)
@@ -49,10 +47,9 @@ def test_nobody_may_do_what_it_has_no_scope_for(method: str) -> None:
     request = empty(method)
     check(method, request, TRUSTED)
     check(method, request, Principal("anonymous"))
-    if method in access._TOKEN_ONLY:
+    if (needed := RULES[method].action) is None:
         check(method, request, who())
         return
-    needed = access._STREAMS.get(method, ADMIN)
     check(method, request, who(Scope(needed)))
     for action in (PRODUCE, LEASE, ADMIN):
         if action != needed:

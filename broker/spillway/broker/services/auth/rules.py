@@ -1,0 +1,137 @@
+"""The table of who may make which call on the clients' port, and how the call is audited and limited. `access` enforces it.
+
+A new call gets a row here, and one in docs/operate/security.md. Until then it needs an admin scope for everything.
+"""
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
+
+from spillway.broker.core.access import ADMIN, ANY, LEASE, PRODUCE
+from spillway.broker.services.rpc.visible_tenants import names_tenant
+
+Pair = tuple[str, str]  # destination, tenant; ANY: all of them
+
+
+class Rule(NamedTuple):
+    """Says what a call needs."""
+
+    # What the caller's admin scopes must cover. None: any scope for `action` will do; lists then show only what the caller may see.
+    about: Callable[[Any], Iterable[Pair]] | None
+    action: int | None = ADMIN  # None: any token will do
+    reads: bool = False  # shows no payloads, and changes no messages and no settings; the audit log leaves it out
+    secrets: bool = False  # the audit log has it even so, if it shows secrets
+    scans: bool = False  # a token that may not administer everything runs only a few at a time, as with dry runs; see `scan_limit`
+    by_tenant: bool = False  # a token for some tenants of the destination gets their part of the response; see `visible_tenants`
+    lasts: bool = False  # counts as a stream while it runs, even if it is none
+
+    @property
+    def traffic(self) -> bool:
+        """Whether the call produces, leases or settles. Its records and leases are checked where they are parsed."""
+        return self.action in (PRODUCE, LEASE)
+
+
+def _everything(request: Any) -> list[Pair]:
+    return [(ANY, ANY)]
+
+
+def _tenant(request: Any) -> list[Pair]:
+    return [(request.destination, str(request.tenant) if names_tenant(request) else ANY)]
+
+
+def _whole(names: Callable[[Any], Iterable[str]]) -> Callable[[Any], list[Pair]]:
+    """Returns `about` for a call that needs all tenants of some destinations. A request that names none needs everything."""
+    return lambda request: [(name, ANY) for name in names(request)] or [(ANY, ANY)]
+
+
+def _ends(route: Any) -> list[str]:
+    return [route.source, *(target.destination for target in route.targets)]
+
+
+def _definitions(request: Any) -> list[str]:
+    return [*(one.name for one in request.destinations), *(name for one in request.routes for name in _ends(one))]
+
+
+EVERYTHING = Rule(_everything)
+_ANY_TOKEN = Rule(None, None, reads=True)
+_ANY_ADMIN = Rule(None, reads=True)
+_PRODUCES, _LEASES = Rule(None, PRODUCE, lasts=True), Rule(None, LEASE, lasts=True)
+_TENANT_LIST = Rule(_tenant, reads=True, scans=True, by_tenant=True)
+_destination = _whole(lambda request: [request.destination])
+_name = _whole(lambda request: [request.name])
+_source = _whole(lambda request: [request.source])
+_definition = _whole(lambda request: [request.destination.name])
+_route = _whole(lambda request: _ends(request.route))
+
+_SERVICES = {
+    "Queue": {"Produce": _PRODUCES, "Lease": _LEASES, "Ack": _LEASES},
+    "Simple": {"Send": _PRODUCES, "Receive": _LEASES, "Settle": _LEASES},
+    "Cluster": {
+        "GetTopology": _ANY_TOKEN,
+        "WatchTopology": _ANY_TOKEN,
+        "GetNodeStatus": _ANY_ADMIN,
+        "GetClusterStatus": _ANY_ADMIN,
+        "DrainNode": EVERYTHING,
+        "UndrainNode": EVERYTHING,
+        "RemoveNode": EVERYTHING,
+        "Backup": EVERYTHING,
+    },
+    "Admin": {
+        # Destinations
+        "CreateDestination": Rule(_definition),
+        "UpdateDestination": Rule(_definition),
+        "UpdateDestinations": Rule(_whole(lambda request: [one.destination.name for one in request.requests])),
+        "DeleteDestination": Rule(_name),
+        "GetDestination": Rule(_whole(lambda request: [request.name, *request.other_names]), reads=True, secrets=True),
+        "ListDestinations": Rule(None, reads=True, secrets=True),
+        "GetDestinationStats": Rule(_name, reads=True, scans=True),
+        "ListDestinationStats": Rule(None, reads=True, scans=True),
+        "ValidateDefinitions": Rule(_whole(_definitions), reads=True, scans=True),
+        # Queues and messages
+        "ListQueues": _TENANT_LIST,
+        "ListStuckQueues": _TENANT_LIST,
+        "ListTopTenants": _TENANT_LIST,
+        "Explain": Rule(_tenant, reads=True, scans=True),
+        "FindMessage": Rule(_tenant, reads=True, scans=True),
+        "PeekMessages": Rule(_tenant, scans=True),
+        "PurgeMessages": Rule(_tenant),
+        "RetryStuckQueues": Rule(_tenant),
+        "DeadLetterStuckQueues": Rule(_tenant),
+        "ReplayMessages": Rule(_tenant, lasts=True),
+        # Dead letters
+        "ListDeadLetters": Rule(_tenant, scans=True, by_tenant=True),
+        "PurgeDeadLetters": Rule(_tenant),
+        "RedriveDeadLetters": Rule(_tenant),
+        # Gates
+        "ListGates": _TENANT_LIST,
+        "PauseDelivery": Rule(_tenant),
+        "ResumeDelivery": Rule(_tenant),
+        "ParkDelivery": Rule(_tenant),
+        "UnparkDelivery": Rule(_tenant),
+        # Tenants. One that could choose its own URL would get the destination's credentials, so changes need the whole destination.
+        "UpdateTenants": Rule(_destination),
+        "DeleteTenants": Rule(_destination),
+        "ListTenants": Rule(_destination, reads=True, secrets=True),
+        "GetTenant": Rule(_tenant, reads=True, secrets=True),
+        "ListAttempts": Rule(_tenant, reads=True, scans=True),
+        "RecordAttempts": Rule(_whole(lambda request: [one.destination for one in request.tenants]), reads=True),
+        # Routes
+        "CreateRoute": Rule(_route),
+        "UpdateRoute": Rule(_route),
+        "DeleteRoute": Rule(_source),
+        "GetRoute": Rule(_source, reads=True),
+        "ListRoutes": _ANY_ADMIN,
+        # Tokens
+        "CreateToken": EVERYTHING,
+        "RevokeToken": EVERYTHING,
+        "ListTokens": Rule(_everything, reads=True),
+        "GetCaller": _ANY_TOKEN,
+    },
+}
+SERVICES = tuple(f"/spillway.v1.{service}Service/" for service in _SERVICES)  # how the paths of their calls begin
+RULES = {path + name: rule for path, calls in zip(SERVICES, _SERVICES.values(), strict=True) for name, rule in calls.items()}
+
+
+def rule_of(method: str) -> Rule:
+    """Returns the rule for a call, by its path."""
+    return RULES.get(method, EVERYTHING)
