@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from spillway.client.admin.cluster import Cluster
     from spillway.client.client import Client
     from spillway.client.consumer.consumer import Consumer, ConsumerState
-    from spillway.client.endpoints import Batch, Certificates, Endpoint, OAuth2
+    from spillway.client.endpoints import Batch, Certificates, Endpoint, HttpTarget, OAuth2
     from spillway.client.errors import (
         AlreadyExists,
         BackupError,
@@ -84,7 +84,6 @@ if TYPE_CHECKING:
         GateCause,
         GivenUp,
         GroupReport,
-        HttpTarget,
         MessageFate,
         NodeReport,
         NodeState,
@@ -158,7 +157,7 @@ _HOME_OF = {
     "GivenUp": "spillway.client.model",
     "GroupFile": "spillway.contract.backup",
     "GroupReport": "spillway.client.model",
-    "HttpTarget": "spillway.client.model",
+    "HttpTarget": "spillway.client.endpoints",
     "InternalError": "spillway.client.errors",
     "InvalidArgument": "spillway.client.errors",
     "LeasedMessage": "spillway.client.leases",

@@ -28,9 +28,9 @@ pytestmark = pytest.mark.xdist_group("cli-examples")  # one process runs all tes
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs" / "reference/policies.md").read_text()
 SECONDS_MAX = 90.0
-# These commands have examples that need messages.
-FILLED = {"consume", "dead-letter", "explain", "find", "gates", "park", "pause", "peek", "purge", "queues", "resume", "retry", "stuck",
-          "tenant", "top", "unpark", "attempts", "replay"}
+# The examples of these commands run without new messages. Those of all others, and so of a new command, get some first.
+UNFILLED = {"dev", "serve", "dispatch", "web", "config", "restore", "produce", "status", "check", "destination", "route", "token", "export",
+            "cluster", "backup", "bench", "context", "completion"}
 GOES_ON = re.compile(r"spillway (serve|dev|dispatch|web)\b|--watch")  # these run until they are ended
 SAYS = {"web": "the console",
         "serve": "serves ", "dev": "serves ", "dispatch": "destinations=", "cluster": "cluster 'spillway'"}  # printed once it works
@@ -164,6 +164,6 @@ def test_examples_of_help_work(world: World, group: str) -> None:
     for leaf in LEAVES:
         if leaf.path[0] == group:
             for example in leaf.examples:
-                if group in FILLED:
+                if group not in UNFILLED:
                     world.fill(dead_letter=group == "dead-letter")
                 world.type(example)
