@@ -146,7 +146,7 @@ def test_the_wheel_has_one_tree_and_no_tests(wheel: zipfile.ZipFile) -> None:
     assert {n for n in names if n.endswith((".py", ".pyi", "py.typed"))} == sources
     assert {f"{part}/py.typed" for part in TYPED} <= sources
     assert {n.split("/")[0] for n in names} == {"spillway"}
-    assert not [n for n in names if re.search(r"(^|/)(tests?|demo|bench)(/|$)|(^|/)(test_|conftest)|\.log$|\.pyc$", n)]
+    assert not [n for n in names if re.search(r"(^|/)(tests?|demo|(?<!commands/)bench)(/|$)|(^|/)(test_|conftest)|\.log$|\.pyc$", n)]
 
 
 def test_the_wheel_is_compiled_if_the_checkout_is(wheel: zipfile.ZipFile, tmp_path: Path) -> None:
