@@ -8,6 +8,7 @@ import pytest
 from spillway.client import HttpTarget, InvalidArgument, sync
 from spillway.client.files.policy_file import load_destinations
 from spillway.contract.http.fields import FIELDS, KEY, PEM, SECRETS, has_secrets, secrets_in
+from spillway.dispatcher.ports import Target
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.marked_secrets import MARKED, MARKER
@@ -62,7 +63,7 @@ def test_each_secret_field_counts_by_itself(written, path):
     assert MARKER in str(at(path)), "give it a marker in tests/marked_secrets.py"
     destination, = load_destinations(written("d", only(path, at(path)))).values()
     assert has_secrets(destination.http) and not has_secrets(HttpTarget("https://receiver.example/events"))
-    assert MARKER not in repr(destination)
+    assert MARKER not in repr((destination, Target("d", destination.http)))
     with pytest.raises(InvalidArgument, match=path) as error:
         load_destinations(written("d", only(path, 987654321)))
     assert "987654321" not in str(error.value)

@@ -43,6 +43,7 @@ _CREDENTIALS = frozenset(("authorization", "cookie"))  # headers that other orig
 _FOR_ANYBODY = frozenset(("content-type", "user-agent"))  # headers of targets that are no secret
 _SECRET_NAME = re.compile(r"(?!spillway-).*(?:auth|cookie|credential|key|passw|secret|session|signature|token)")  # headers of messages
 _URL_PARTS = re.compile(r"[^/?&=]+")
+_JSON_VALUES = re.compile(r'"\s*:\s*"([^"]+)"')
 _DIGIT = re.compile(r"[0-9]")
 
 Lines = Mapping[str, str]
@@ -118,7 +119,8 @@ class Sender:
         self._tls = None if http.tls is None else tls_context_with(http.tls)
         self._response_bytes_max = BODY_BYTES_MAX if http.batch is None else BATCH_RESPONSE_BYTES_MAX
         self._wall = wall
-        self._secrets = (*(user or ()), *target.referred, http.oauth2.client_secret if http.oauth2 else "")
+        self._secrets = (*(user or ()), *target.referred, http.oauth2.client_secret if http.oauth2 else "",
+                         *_JSON_VALUES.findall(http.batch.wrapper if http.batch else ""))
         self._path_is_secret = target.url_has_secret
         self._hidden: frozenset[str] | None = None  # what excerpts of responses may not show; made for the first excerpt
 

@@ -5,6 +5,7 @@ import asyncio
 from base64 import b64encode
 
 import pytest
+from spillway.client import Batch
 from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http1.response import HEAD_BYTES_MAX, Headers, Response
 
@@ -12,7 +13,7 @@ from tests.unit.dispatcher.sending import MESSAGE, local, sending
 
 
 async def answered(answer: bytes, path: str = "/", headers: dict[str, str] | None = None,
-                   own: tuple[tuple[str, str], ...] = ()) -> Result:
+                   own: tuple[tuple[str, str], ...] = (), **fields: object) -> Result:
     """Returns what a sender makes of an answer, after which the receiver closes the connection."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -23,7 +24,7 @@ async def answered(answer: bytes, path: str = "/", headers: dict[str, str] | Non
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
     url = f"http://user:pass-word@127.0.0.1:{server.sockets[0].getsockname()[1]}{path}"
     try:
-        with sending(local(url, headers=dict(own))) as sender:
+        with sending(local(url, headers=dict(own), **fields)) as sender:
             return await sender.post(b"", headers or MESSAGE)
     finally:
         server.close()
@@ -132,12 +133,12 @@ async def test_packed_text() -> None:
 
 @pytest.mark.parametrize("echo", [
     "token-of-tenant", "Bearer own-token-12345", "own-token-1", "user:pass-word", "pass-word", "sig/na=ture", "sig%2Fna%3Dture",
-    "session=abcdef", "T0123B4567", b64encode(b"user:pass-word").decode()])
+    "session=abcdef", "T0123B4567", "key-in-body", b64encode(b"user:pass-word").decode()])
 async def test_credentials_are_not_shown(echo: str) -> None:
     """If a receiver repeats credentials of the request, whole or cut, they are blotted out, and the rest is shown."""
     got = await answered(f"HTTP/1.1 401 No\r\n\r\nBearer auth is missing: {echo}, sorry".encode(),
                          "/hooks/T0123B4567?sig=sig%2Fna%3Dture", headers={
                              **MESSAGE, "X-Api-Key": "token-of-tenant", "Cookie": "session=abcdef", "Spillway-Key": "auth"},
-                         own=(("X-Auth", "Bearer own-token-12345"),))
+                         own=(("X-Auth", "Bearer own-token-12345"),), batch=Batch(wrapper='{"api_key": "key-in-body", "all": ${events}}'))
     assert echo.removeprefix("Bearer ") not in got.text
     assert got.text.startswith("Bearer auth is missing: ") and got.text.endswith(", sorry") and "***" in got.text
