@@ -1,7 +1,7 @@
 """Writes what follows from the tables of policy fields and HTTP fields in `spillway/contract`: the fields of the client's classes, the
-tables of `docs/reference/policies.md`, and the console's list of secrets. `--check` only names the files that are not up to date.
+tables of fields in the docs, and the console's list of secrets. `--check` only names the files that are not up to date.
 
-Each table of the page is between the lines `<!-- begin NAME -->` and `<!-- end NAME -->`, where NAME is a topic or a class. The text around
+Each table of a page is between the lines `<!-- begin NAME -->` and `<!-- end NAME -->`, where NAME is a topic or a class. The text around
 them, and the docstrings of the classes, are written by hand.
 """
 from __future__ import annotations
@@ -17,6 +17,8 @@ from spillway.contract.policy import Field, duration_text
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGE = ROOT / "docs/reference/policies.md"
+ELSEWHERE = {"Batch": ROOT / "docs/deliver/batches.md", "OAuth2": ROOT / "docs/deliver/dispatcher.md",
+             "Certificates": ROOT / "docs/deliver/dispatcher.md"}  # tables that stand on the page about their subject
 CLASSES = {ROOT / "client/spillway/client/policy.py": kinds.FIELDS, ROOT / "client/spillway/client/endpoints.py": http.FIELDS}
 CONSOLE = ROOT / "web/spillway/web/console/secret_fields.js"
 LINE_CHARACTERS = 140
@@ -29,7 +31,7 @@ def default(field: Field) -> str:
     """Formats the default of a field for people."""
     value = field.default
     if value is None or value == {}:
-        return "none" if value is None else ""
+        return ""
     if isinstance(value, bool):
         return f"`{value}`".lower()
     if isinstance(value, str):
@@ -37,26 +39,25 @@ def default(field: Field) -> str:
     return duration_text(value) if field.kind == kinds.SECONDS else f"{value:,g}"
 
 
-def row(key: str, field: Field) -> str:
+def row(field: Field) -> str:
     """Returns the row of a field in its table."""
-    marks = " and ".join(mark for mark, has in (("secret", field.secret), ("per tenant", field.tenant)) if has)
-    return f"| `{key}` | {'required' if field.required else default(field)} | {field.range} | {field.help}{marks and f' ({marks})'} |\n"
+    marks = ", ".join(mark for mark, has in (("secret", field.secret), ("per tenant", field.tenant)) if has)
+    cells = (f"`{field.name}`", "required" if field.required else default(field), field.range, f"{field.help}{marks and f' ({marks})'}")
+    return f"| {' | '.join(cells)} |\n"
 
 
-def page(text: str) -> str:
-    """Returns the page with its tables up to date."""
+def page(path: Path) -> str:
+    """Returns a page with its tables up to date."""
+    text = path.read_text()
     tables: dict[str, list[str]] = {}
-    for name, fields in kinds.FIELDS.items():
-        for one in fields:
-            tables.setdefault(one.topic or name, []).append(row(one.name, one))
-    for one in http.FIELDS["HttpTarget"]:
-        tables.setdefault("HttpTarget", []).append(row(one.name, one))
-        for inner in http.FIELDS.get(one.kind, ()):
-            tables["HttpTarget"].append(row(f"{one.name}.{inner.name}", inner))
+    for name, fields in (kinds.FIELDS | http.FIELDS).items():
+        if name != "Endpoint" and ELSEWHERE.get(name, PAGE) == path:  # an endpoint's fields are marked in the table of HttpTarget
+            for one in fields:
+                tables.setdefault(one.topic or name, []).append(row(one))
     for name, rows in tables.items():
         head, found, rest = text.partition(f"<!-- begin {name} -->\n")
         _, ended, tail = rest.partition(f"<!-- end {name} -->")
-        assert found and ended, f"{PAGE} has no table {name!r}"
+        assert found and ended, f"{path} has no table {name!r}"
         text = "".join((head, found, "| key | default | range | effect |\n| --- | --- | --- | --- |\n", *rows, ended, tail))
     return text
 
@@ -96,7 +97,7 @@ def classes(path: Path) -> str:
 def wanted() -> dict[Path, str]:
     """Returns path -> what the file should say."""
     secrets = json.dumps({path: field.secret for path, field in http.SECRETS.items()}, indent=2)
-    return {PAGE: page(PAGE.read_text()), **{path: classes(path) for path in CLASSES},
+    return {**{path: page(path) for path in (PAGE, *ELSEWHERE.values())}, **{path: classes(path) for path in CLASSES},
             CONSOLE: f"// Written by `make policies` from the table of HTTP fields.\nexport const SECRETS = {secrets};\n"}
 
 

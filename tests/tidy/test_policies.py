@@ -115,6 +115,6 @@ def test_a_new_field_takes_three_lines(tmp_path: Path) -> None:
     run("scripts/policies.py")
     without = encode_command([PutDestination("n", 1, destination("d", Policy()), True, True, 0)])
     run(str(ROOT / "tests" / "tidy" / "new_fields.py"), without.hex())
-    assert "| `grace` | none | 1 s to 1 h | Wait for this long |" in (tmp_path / "docs" / "reference/policies.md").read_text()
+    assert "| `grace` |  | 1 s to 1 h | Wait for this long |" in (tmp_path / "docs" / "reference/policies.md").read_text()
     told = run("-m", "spillway.cli.main", "destination", "apply", "--help")
     assert "--grace DURATION" in told and "--loud / --quiet" in told and "--share" not in told

@@ -17,19 +17,19 @@ class Batch:
     messages_max: int | None = None
     # Keep the body within this size; a larger event goes alone (1,024 to 4,194,304, default 500,000)
     bytes_max: int | None = None
-    # Wait this long for a batch to fill (0 s to 10 min)
+    # Wait this long for a batch to fill, but at most half of an event's TTL (0 s to 10 min)
     wait: float | None = None
     # Send JSON lines instead of an array
     lines: bool = False
-    # Send this JSON, with the array in place of ${events} and the tenant's name in place of ${tenant} (up to 4,096 bytes)
+    # Send this JSON, with the array in place of ${events}; ${tenant} is a JSON string (up to 4,096 bytes)
     wrapper: str = field(default="", repr=False)
-    # Wrap each payload in an object with its id, key, sequence and headers
+    # Send each payload as the data of an object with id, key, lane, sequence, attempt, headers and any gap
     envelope: bool = False
-    # Let the receiver refuse single events; a request then has at most one of each key
+    # Expect a 207 with a status for each event
     partial: bool = False
-    # List the failed events with this CEL expression over the response; implies partial (up to 4,096 bytes)
+    # List the failed events with this CEL expression over the response's body and status; implies partial (up to 4,096 bytes)
     failed: str = ""
-    # Translate each item of that list with this CEL expression (up to 4,096 bytes)
+    # Translate each item of that list with this expression. Neither may have loops, such as map (up to 4,096 bytes)
     failed_item: str = ""
 
 
@@ -53,11 +53,11 @@ class OAuth2:
 class Certificates:
     """Holds certificates for https, each as PEM text."""
 
-    # Present this client certificate, followed by its intermediates
+    # Present this client certificate, followed by its intermediates, also to the token URL
     certificate: str = field(default="", repr=False)
-    # Use this private key, which must have no password
+    # Use this private key, without a password, unless certificate includes it
     key: str = field(default="", repr=False)
-    # Trust these CAs instead of the system's
+    # Trust this instead of the system's CAs: a root, an intermediate, or the receiver's own certificate. It can be set alone
     ca: str = field(default="", repr=False)
 
 
@@ -74,9 +74,9 @@ class HttpTarget:
     concurrency_max: int | Literal["auto"] | None = None
     # Add these headers to every request; at most 8 KiB in all (up to 64)
     headers: Mapping[str, str] = field(default_factory=dict, hash=False, repr=False)
-    # Sign requests with each of these: whsec_ and base64 of 24 to 64 bytes, or whsk_ and an Ed25519 key (up to 4)
+    # Sign requests with each of these secrets (up to 4)
     signing_secrets: tuple[str, ...] = field(default=(), repr=False)
-    # Also call loopback, private and link-local addresses, which SSRF protection refuses
+    # Also call loopback, private and link-local addresses (turns off SSRF protection)
     allow_private_addresses: bool = False
     # Follow this many 307 and 308 redirects (0 to 5)
     redirects_max: int | None = None
@@ -89,13 +89,13 @@ class HttpTarget:
     method: str = "POST"
     # Authenticate with OAuth 2 client credentials
     oauth2: OAuth2 | None = None
-    # Use a client certificate (mTLS) or a private CA, as PEM text
+    # Use a client certificate (mTLS) or a private CA
     tls: Certificates | None = None
-    # Name secrets that only dispatchers have (file:PATH, env:SPILLWAY_SECRET_NAME), to use them as ${name} (up to 16)
+    # Refer to secrets that only dispatchers have, and use them as ${name} (up to 16)
     secrets: Mapping[str, str] = field(default_factory=dict, hash=False)
     # Send many events in one request
     batch: Batch | None = None
-    # Send each tenant's messages to its own URL instead of url; concurrency_max then applies to each tenant
+    # Send each tenant's messages to its own URL; the concurrency limit then applies per tenant
     url_per_tenant: bool = False
     # Keep these from tenants' own URLs (credentials, private_addresses)
     withhold_from_tenants: tuple[str, ...] = ()
@@ -110,13 +110,13 @@ class Endpoint:
     url: str = field(default="", repr=False)
     # Add these headers to every request; at most 8 KiB in all (up to 64)
     headers: Mapping[str, str] = field(default_factory=dict, hash=False, repr=False)
-    # Sign requests with each of these: whsec_ and base64 of 24 to 64 bytes, or whsk_ and an Ed25519 key (up to 4)
+    # Sign requests with each of these secrets (up to 4)
     signing_secrets: tuple[str, ...] = field(default=(), repr=False)
     # Authenticate with OAuth 2 client credentials
     oauth2: OAuth2 | None = None
-    # Use a client certificate (mTLS) or a private CA, as PEM text
+    # Use a client certificate (mTLS) or a private CA
     tls: Certificates | None = None
-    # Name secrets that only dispatchers have (file:PATH, env:SPILLWAY_SECRET_NAME), to use them as ${name} (up to 16)
+    # Refer to secrets that only dispatchers have, and use them as ${name} (up to 16)
     secrets: Mapping[str, str] = field(default_factory=dict, hash=False)
 
 

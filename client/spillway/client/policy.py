@@ -1,4 +1,4 @@
-"""What a destination's policy says, as Python has it. `make policies` writes the fields from `spillway/contract/policy.py`."""
+"""Defines a destination's policy in Python. `make policies` writes the fields from `spillway/contract/policy.py`."""
 from __future__ import annotations
 
 import enum
@@ -18,11 +18,11 @@ class NackPolicy(enum.Enum):
 class Limit:
     """Limits how fast messages are delivered, and how many leases are out at a time. None: unlimited."""
 
-    # Deliver at most this many messages per second, on average (0.01 to 1,000,000)
+    # Rate limit: deliver at most this many messages per second, on average (0.01 to 1,000,000)
     messages_per_second: float | None = None
-    # Deliver at most this many at once after a quiet time. Needs a rate; by default what a second allows, at least 1
+    # With a rate: deliver at most this many at once after an idle time; by default one second's worth
     burst: int | None = None
-    # Lease at most this many runs at a time; in an ordered destination, this is the concurrency
+    # Concurrency limit: allow at most this many leases at a time
     leases_max: int | None = None
 
 
@@ -30,9 +30,9 @@ class Limit:
 class Retention:
     """Limits what may wait. Beyond it, producers are refused with ResourceExhausted. None: unlimited."""
 
-    # Refuse new messages while this much waits or is leased
+    # Refuse new messages while the backlog, leased messages included, has this size
     bytes_max: int | None = None
-    # Refuse new messages while the oldest one that waits or is leased is older than this (1 s to 366 days)
+    # Refuse new messages while the oldest one in the backlog is older than this (1 s to 366 days)
     age_max: float | None = None
 
 
@@ -42,9 +42,9 @@ class TenantPolicy:
 
     # Share of the destination, relative to other tenants (0.01 to 100, default 1)
     weight: float | None = None
-    # Replace tenant_limit; an empty table is no limit
+    # Replace tenant_limit; an empty table means no limit
     limit: Limit | None = None
-    # Replace tenant_retention; an empty table is no limit
+    # Replace tenant_retention; an empty table means no limit
     retention: Retention | None = None
 
 
@@ -52,11 +52,11 @@ class TenantPolicy:
 class AdaptiveLimit:
     """Allows fewer leases at a time while the destination throttles or fails. None takes the broker's default."""
 
-    # Never adapt; pinned still holds
+    # Do not adapt; pinned still applies
     disabled: bool = False
-    # Never allow fewer leases than this; at most pinned and limit.leases_max (1 to 1,024, default 1)
+    # Allow at least this many leases; at most pinned and limit.leases_max (1 to 1,024, default 1)
     floor: int | None = None
-    # Always allow this many leases, instead of adapting; at most limit.leases_max
+    # Always allow this many leases; at most limit.leases_max
     pinned: int | None = None
 
 
@@ -66,53 +66,52 @@ class DeliveryPolicy:
 
     # Lease at most this many messages of a queue together (1 to 1,024, default 64)
     run_messages_max: int | None = None
-    # End a lease after this time unless it is extended (1 s to 12 h, default 30 s)
+    # Expire a lease after this time unless it is extended (visibility timeout) (1 s to 12 h, default 30 s)
     lease_seconds: float | None = None
     # Wait this long before the first retry (1 ms to 1 h, default 200 ms)
     backoff_base: float | None = None
     # Wait at most this long before any retry (backoff_base to 1 day, default 1 min)
     backoff_cap: float | None = None
-    # Retry a failing message for ever (block), up to attempts_max or age_max (block_until), or not at all (skip); then it becomes a dead
-    # letter (default "block")
+    # Retry a failing message forever (block), up to attempts_max or age_max (block_until), or never (skip); then dead-letter it (default
+    # "block")
     nack_policy: NackPolicy | None = None
-    # With block_until: make a message a dead letter after this many failed attempts (1 to 1,000)
+    # With block_until: dead-letter a message after this many failed attempts (1 to 1,000)
     attempts_max: int | None = None
-    # With block_until: make a failing message a dead letter at this age (1 ms to 366 days)
+    # With block_until: dead-letter a failing message at this age (1 ms to 366 days)
     age_max: float | None = None
-    # Keep the order of each queue: lease one run of it at a time, and retry what failed before what is behind it. Otherwise lease each
-    # message on its own, so that a failing one holds up no other (default true)
+    # Deliver each queue in order (FIFO). Otherwise lease messages singly, which avoids head-of-line blocking (default true)
     ordered: bool | None = None
-    # End a lease after this time at the latest, extensions included (lease_seconds to 12 h, default 12 h)
+    # Expire a lease after this time, even if it is extended (lease_seconds to 12 h, default 12 h)
     lease_seconds_max: float | None = None
-    # Keep messages that can't be delivered as dead letters. Otherwise remove them, and count them in discarded_total (default true)
+    # Keep dead letters. Otherwise discard them, and count them in discarded_total (default true)
     dead_letters_kept: bool | None = None
-    # Make a message a dead letter at this age, or remove it if those are not kept. A message may have a shorter one (1 s to 366 days)
+    # Dead-letter a message at this age (time to live). A message may have a shorter TTL (1 s to 366 days)
     ttl: float | None = None
-    # Refuse messages whose id, headers and payload take more than this; by default, and at most, what the node takes
+    # Refuse larger messages (id, headers and payload); by default, and at most, the node's limit
     message_bytes_max: int | None = None
-    # Limit all tenants together, over all nodes
+    # Limit all tenants together, across the cluster
     limit: Limit | None = None
     # Limit each tenant
     tenant_limit: Limit | None = None
-    # Refuse new messages while all tenants together keep too much waiting
+    # Limit the backlog of all tenants together (backpressure)
     retention: Retention | None = None
-    # Refuse new messages of a tenant that keeps too much waiting
+    # Limit the backlog of each tenant
     tenant_retention: Retention | None = None
-    # Share of consumers that lease from several destinations, relative to the others (0.01 to 100, default 1)
+    # Share of consumers that serve several destinations, relative to the other destinations (0.01 to 100, default 1)
     weight: float | None = None
     # Limits of single tenants, by name; prefer tenant settings (1 to 1,000)
     tenants: Mapping[str, TenantPolicy] = field(default_factory=dict, hash=False)
-    # Allow the tenants that keep failing fewer leases at a time, together, and more again as they succeed
+    # Lower the joint concurrency of tenants that keep failing, and raise it as they recover
     adaptive_limit: AdaptiveLimit | None = None
-    # Recognise a record's dedup_id in its queue for this long (1 s to 7 days, default 10 min)
+    # Deduplicate records by dedup_id within a queue for this long (1 s to 7 days, default 10 min)
     dedup_window: float | None = None
-    # Multiply the wait by this from one retry to the next (1 to 10, default 2)
+    # Multiply the wait by this for each retry (exponential backoff) (1 to 10, default 2)
     backoff_factor: float | None = None
-    # Draw this part of the wait at random (0 to 1, default 1)
+    # Randomize this fraction of the wait (0 to 1, default 1)
     backoff_jitter: float | None = None
-    # Keep delivered messages for this long, so that spillway replay can send them again (1 s to 366 days)
+    # Keep delivered messages this long, for spillway replay (1 s to 366 days)
     keep_delivered: float | None = None
-    # With keep_delivered: keep at most this much, by default 1 GiB. Each shard gets an equal part. The tenant with the most makes room
+    # Keep at most this much of them, by default 1 GiB, split equally between shards. The largest tenant is evicted first
     keep_delivered_bytes_max: int | None = None
 
 

@@ -1,8 +1,7 @@
 """The table of HTTP fields: everything that clients, nodes and dispatchers know of each field of an HTTP target, once.
 
 Policy files, options of commands, defaults, range checks, what is stored, and every place that hides secrets follow this table as they run.
-`make policies` writes the rest: the classes in `client/endpoints.py`, the tables of `docs/reference/policies.md`, and the console's list of
-secrets.
+`make policies` writes the rest: the classes in `client/endpoints.py`, the tables in the docs, and the console's list of secrets.
 
 To add a field, write it in `HttpTarget` of `admin_service.proto` and at the end of "HttpTarget" here, with the newest feature level. Then
 run `make protos policies cli-page`. The dispatcher finds it in its `Target`.
@@ -52,14 +51,18 @@ FIELDS = named({
     "Batch": (
         Field("messages_max", COUNT, 1, BATCH_MESSAGES_MAX, BATCH_MESSAGES, help="Put at most this many events in a request"),
         Field("bytes_max", BYTES, 1024, BATCH_BYTES_MAX, BATCH_BYTES, help="Keep the body within this size; a larger event goes alone"),
-        Field("wait", SECONDS, 0, BATCH_WAIT_MS_MAX / 1000, 0.0, help="Wait this long for a batch to fill"),
+        Field("wait", SECONDS, 0, BATCH_WAIT_MS_MAX / 1000, 0.0,
+              help="Wait this long for a batch to fill, but at most half of an event's TTL"),
         Field("lines", SWITCH, default=False, help="Send JSON lines instead of an array"),
         Field("wrapper", TEXT, most=4096, secret=VALUE,  # some APIs take their key in the body
-              help="Send this JSON, with the array in place of `${events}` and the tenant's name in place of `${tenant}`"),
-        Field("envelope", SWITCH, default=False, help="Wrap each payload in an object with its id, key, sequence and headers"),
-        Field("partial", SWITCH, default=False, help="Let the receiver refuse single events; a request then has at most one of each key"),
-        Field("failed", TEXT, most=4096, help="List the failed events with this CEL expression over the response; implies `partial`"),
-        Field("failed_item", TEXT, most=4096, help="Translate each `item` of that list with this CEL expression"),
+              help="Send this JSON, with the array in place of `${events}`; `${tenant}` is a JSON string"),
+        Field("envelope", SWITCH, default=False,
+              help="Send each payload as the `data` of an object with `id`, `key`, `lane`, `sequence`, `attempt`, `headers` and any `gap`"),
+        Field("partial", SWITCH, default=False, help="Expect a 207 with a status for each event"),
+        Field("failed", TEXT, most=4096,
+              help="List the failed events with this CEL expression over the response's `body` and `status`; implies `partial`"),
+        Field("failed_item", TEXT, most=4096,
+              help="Translate each `item` of that list with this expression. Neither may have loops, such as `map`"),
     ),
     "OAuth2": (
         Field("token_url", TEXT, most=2048, secret=URL, required=True, help="Fetch tokens from this URL"),
@@ -69,9 +72,12 @@ FIELDS = named({
         Field("credentials_in_body", SWITCH, default=False, help="Send id and secret in the body instead of an Authorization header"),
     ),
     "Certificates": (
-        Field("certificate", TEXT, secret=PEM, help="Present this client certificate, followed by its intermediates"),
-        Field("key", TEXT, secret=KEY, help="Use this private key, which must have no password"),
-        Field("ca", TEXT, secret=PEM, help="Trust these CAs instead of the system's"),
+        Field("certificate", TEXT, secret=PEM,
+              help="Present this client certificate, followed by its intermediates, also to the token URL"),
+        Field("key", TEXT, secret=KEY, help="Use this private key, without a password, unless `certificate` includes it"),
+        Field("ca", TEXT, secret=PEM,
+              help="Trust this instead of the system's CAs: a root, an intermediate, or the receiver's own certificate. It can be set "
+                   "alone"),
     ),
     "HttpTarget": (
         Field("url", TEXT, most=2048, option="--url", secret=URL, tenant=True, help="Send requests to this http:// or https:// URL"),
@@ -80,9 +86,9 @@ FIELDS = named({
               help="Send at most this many requests at a time from each dispatcher; `auto` adapts it to the receiver"),
         Field("headers", TABLE, most=64, secret=VALUE, tenant=True, help="Add these headers to every request; at most 8 KiB in all"),
         Field("signing_secrets", TEXTS, most=4, secret=KEY, tenant=True,
-              help="Sign requests with each of these: `whsec_` and base64 of 24 to 64 bytes, or `whsk_` and an Ed25519 key"),
+              help="Sign requests with each of these secrets"),
         Field("allow_private_addresses", SWITCH, default=False, option="--allow-private/--no-allow-private",
-              help="Also call loopback, private and link-local addresses, which SSRF protection refuses"),
+              help="Also call loopback, private and link-local addresses (turns off SSRF protection)"),
         Field("redirects_max", COUNT, 0, 5, help="Follow this many 307 and 308 redirects"),
         Field("statuses", STATUSES, option="--status", level=4, choices=("delivered", "retry", "throttle", "park", "dead_letter"),
               help="Give an HTTP status (`404`) or a class (`5xx`) another outcome; a status wins over its class"),
@@ -91,12 +97,12 @@ FIELDS = named({
         Field("method", CHOICE, default="POST", option="--method", level=4, choices=("POST", "PUT", "PATCH"),
               help="Send requests with this method"),
         Field("oauth2", "OAuth2", level=4, tenant=True, help="Authenticate with OAuth 2 client credentials"),
-        Field("tls", "Certificates", level=4, tenant=True, help="Use a client certificate (mTLS) or a private CA, as PEM text"),
+        Field("tls", "Certificates", level=4, tenant=True, help="Use a client certificate (mTLS) or a private CA"),
         Field("secrets", TABLE, most=16, level=4, tenant=True,
-              help="Name secrets that only dispatchers have (`file:PATH`, `env:SPILLWAY_SECRET_NAME`), to use them as `${name}`"),
+              help="Refer to secrets that only dispatchers have, and use them as `${name}`"),
         Field("batch", "Batch", level=4, help="Send many events in one request"),
         Field("url_per_tenant", SWITCH, default=False, option="--url-per-tenant", level=4,
-              help="Send each tenant's messages to its own URL instead of `url`; `concurrency_max` then applies to each tenant"),
+              help="Send each tenant's messages to its own URL; the concurrency limit then applies per tenant"),
         Field("withhold_from_tenants", CHOICES, level=5, choices=(CREDENTIALS, PRIVATE_ADDRESSES),
               help="Keep these from tenants' own URLs"),
     ),

@@ -23,7 +23,6 @@ from spillway.client import (
     RouteTarget,
     TenantPolicy,
 )
-from spillway.client.endpoints import Batch, Certificates, OAuth2
 from spillway.client.files.policy_defaults import DEFAULT_HTTP, DEFAULT_POLICY, filled
 from spillway.client.files.policy_file import (
     in_file,
@@ -132,8 +131,6 @@ def test_the_page_tells_every_key() -> None:
     """Each field of what a file holds has its row, and each row is a field."""
     rows = set(re.findall(r"^\| `([\w.]+)` \|", PAGE, re.MULTILINE))
     fields = {f.name for kind in KINDS.values() for f in dataclasses.fields(kind)} - {"name", "etag", "policy", "http", "warnings"}
-    fields |= {f"{name}.{f.name}" for name, kind in (("batch", Batch), ("oauth2", OAuth2), ("tls", Certificates))
-               for f in dataclasses.fields(kind)}
     assert {row.removeprefix("targets.") for row in rows} == fields
 
 

@@ -101,7 +101,7 @@ def _check_headers(field: str, headers: Mapping[str, str], has_credentials: bool
         path = entry(field, name)
         lower = name.lower()
         if not _TOKEN.fullmatch(name):
-            raise RequestError(path, "is not the name of an HTTP header: letters, digits and !#$%&'*+-.^_`|~")
+            raise RequestError(path, "is not the name of an HTTP header: use letters, digits and !#$%&'*+-.^_`|~")
         if lower == "content-type":
             raise RequestError(path, "is set by the dispatcher; to choose it, set http.content_type")
         if lower in RESERVED_HEADERS or lower.startswith(RESERVED_PREFIXES):
@@ -162,7 +162,7 @@ def _check_tls(field: str, http: Endpoint | HttpTarget) -> None:
         raise RequestError(field, f"has {tls.ByteSize()} bytes; at most {TLS_BYTES_MAX}: refer to files with `secrets`")
     may_have_key = f"{pem.KEY}-----" in tls.certificate or _refers(tls.certificate, http)
     if bool(tls.certificate) != bool(tls.key or may_have_key):
-        raise RequestError(field, "needs both certificate and key, or neither; the key may be in the text of the certificate")
+        raise RequestError(field, "needs both certificate and key, or neither; the certificate's PEM text may include the key")
     for name, label in (("certificate", pem.CERTIFICATE), ("key", pem.KEY), ("ca", pem.CERTIFICATE)):
         text = getattr(tls, name)
         if text and f"{label}-----" not in text and not _refers(text, http):

@@ -143,11 +143,11 @@ def _check_batch(field: str, batch: Batch) -> None:
 
 def _check_wrapper(field: str, batch: Batch) -> None:
     if batch.lines:
-        raise RequestError(field, "goes around an array; leave it out, or leave out `lines`")
+        raise RequestError(field, "cannot be combined with `lines`")
     try:
         msgspec.json.decode(expanded(batch.wrapper, {"events": '["event"]', "tenant": '"tenant"'}))
         if used_in(batch.wrapper).count("events") == 1:
             return
     except (msgspec.DecodeError, RecursionError):
         pass
-    raise RequestError(field, 'is not JSON with ${events} once in the place of a value, such as {"batch": ${events}}')
+    raise RequestError(field, 'must be JSON with ${events} exactly once as a value, such as {"batch": ${events}}')
