@@ -49,7 +49,8 @@ from spillway.client import (
 from spillway.client.admin import admin as admin_module
 from spillway.client.admin import chunked, convert
 from spillway.client.admin.convert import python_field
-from spillway.contract.policy import FIELDS
+from spillway.contract.http.fields import FIELDS as HTTP_FIELDS
+from spillway.contract.policy import CHOICE, CHOICES, COUNT, FIELDS, SECONDS, SWITCH, TEXT, Field
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import message_pb2 as m
 from spillway.v1 import token_pb2
@@ -110,11 +111,22 @@ def test_what_an_older_node_leaves_out_is_warned_of() -> None:
         "destination.http.statuses", "destination.http.content_type"]
 
 
+LATER_HTTP = [field for field in HTTP_FIELDS["HttpTarget"] if field.level > 4]
+
+
+@pytest.mark.parametrize("field", LATER_HTTP, ids=lambda field: field.name)
+def test_a_later_http_field_makes_the_round_trip(field: Field) -> None:
+    """A new field of the table needs no line here, unless it is of a new kind."""
+    value = {CHOICE: (field.choices or [""])[-1], CHOICES: field.choices, COUNT: 3, SECONDS: 1.5, SWITCH: True, TEXT: "x"}[field.kind]
+    sent = Destination("d", http=HttpTarget(**{field.name: value}))
+    assert convert.destination_from_pb(convert.destination_to_pb(sent)) == sent
+
+
 def test_no_field_of_the_protocol_is_forgotten() -> None:
-    """The round trip above sets each field of a destination and of all that it holds, up to those of later feature levels."""
+    """The round trip of FULL sets each field of a destination and of all that it holds, up to those of later feature levels."""
     from spillway.client.admin.convert import destination_to_pb
 
-    later = {field.proto for fields in FIELDS.values() for field in fields if field.level > 1}
+    later = {field.proto for fields in FIELDS.values() for field in fields if field.level > 1} | {field.name for field in LATER_HTTP}
     out = destination_to_pb(FULL)
     policy = out.policy
     for message in (out, out.http, out.http.oauth2, out.http.tls, out.http.batch, policy, policy.backoff, policy.limit, policy.retention,
