@@ -99,6 +99,8 @@ class HttpTarget:
     url_per_tenant: bool = False
     # Keep these from tenants' own URLs (credentials, private_addresses)
     withhold_from_tenants: tuple[str, ...] = ()
+    # Compress request bodies that have no Content-Encoding yet. Signatures cover the uncompressed body (gzip)
+    compression: str = ""
 
 
 @dataclass(frozen=True, slots=True)

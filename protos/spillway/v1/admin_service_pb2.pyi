@@ -855,6 +855,7 @@ class HttpTarget(_message.Message):
     URL_PER_TENANT_FIELD_NUMBER: _builtins.int
     CONCURRENCY_AUTO_FIELD_NUMBER: _builtins.int
     WITHHOLD_FROM_TENANTS_FIELD_NUMBER: _builtins.int
+    COMPRESSION_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """The URL that messages are sent to: http:// or https://, up to 2048 bytes. Empty with
     `url_per_tenant`.
@@ -883,6 +884,11 @@ class HttpTarget(_message.Message):
     """The number of requests at a time adapts to the receiver's latency and failures, up to 8192.
     `concurrency_max` must then be 0 or 16, and is returned as 16: dispatchers before 0.5.0 use it.
     UNAVAILABLE while a node of the cluster is older than 0.5.0.
+    """
+    compression: _builtins.str
+    """"gzip" compresses request bodies, unless the message or `headers` has a Content-Encoding.
+    Signatures and `batch.bytes_max` apply to the uncompressed body. UNAVAILABLE while a node of the
+    cluster is older than 0.5.0. Dispatchers before 0.5.0 ignore it.
     """
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
@@ -956,10 +962,11 @@ class HttpTarget(_message.Message):
         url_per_tenant: _builtins.bool = ...,
         concurrency_auto: _builtins.bool = ...,
         withhold_from_tenants: _abc.Iterable[_builtins.str] | None = ...,
+        compression: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "oauth2", b"oauth2", "timeout", b"timeout", "tls", b"tls"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_private_addresses", b"allow_private_addresses", "batch", b"batch", "concurrency_auto", b"concurrency_auto", "concurrency_max", b"concurrency_max", "content_type", b"content_type", "headers", b"headers", "method", b"method", "oauth2", b"oauth2", "redirects_max", b"redirects_max", "secrets", b"secrets", "signing_secrets", b"signing_secrets", "statuses", b"statuses", "timeout", b"timeout", "tls", b"tls", "url", b"url", "url_per_tenant", b"url_per_tenant", "withhold_from_tenants", b"withhold_from_tenants"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_private_addresses", b"allow_private_addresses", "batch", b"batch", "compression", b"compression", "concurrency_auto", b"concurrency_auto", "concurrency_max", b"concurrency_max", "content_type", b"content_type", "headers", b"headers", "method", b"method", "oauth2", b"oauth2", "redirects_max", b"redirects_max", "secrets", b"secrets", "signing_secrets", b"signing_secrets", "statuses", b"statuses", "timeout", b"timeout", "tls", b"tls", "url", b"url", "url_per_tenant", b"url_per_tenant", "withhold_from_tenants", b"withhold_from_tenants"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

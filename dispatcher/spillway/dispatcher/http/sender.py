@@ -8,9 +8,11 @@ new connection. That may be a second delivery, as after any lost response, but i
 """
 from __future__ import annotations
 
+import asyncio
 import re
 import socket
 import time
+import zlib
 from base64 import b64encode
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -18,6 +20,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from types import TracebackType
 from typing import Self
+from weakref import WeakValueDictionary
 
 from spillway.contract.limits import CONCURRENCY_MAX
 from spillway.dispatcher.http.excerpt import excerpt, pieces
@@ -31,12 +34,18 @@ from spillway.dispatcher.http1.dial import AddressCheck, AddressForbidden, check
 from spillway.dispatcher.http1.pool import Connections, Pool
 from spillway.dispatcher.http1.read_shares import OWN_SECONDS, Receiver
 from spillway.dispatcher.http1.response import BODY_BYTES_MAX, Headers, Response
+from spillway.dispatcher.http1.threads import DaemonThreads
 from spillway.dispatcher.http1.url import HTTP, Endpoint, Origin, credentials, parse, redirected
 from spillway.dispatcher.ports import Target
 
 CONNECT_SECONDS_MAX = 10.0  # connecting may take up to half of the timeout, and not longer than this
 BATCH_RESPONSE_BYTES_MAX = 2 << 20  # it may say something of each message
+GZIP_LEVEL = 1  # several times as fast as the default, for bodies that are a little larger
+GZIP_INLINE_BYTES_MAX = 16 << 10  # so much takes the event loop less time than a response may (OWN_SECONDS)
+GZIP_QUEUED_MAX = 2  # larger bodies of one destination at a time; another destination waits for no more of them
 
+_GZIP_THREAD = DaemonThreads(1, "gzip")  # one, so that compression never takes more than a core
+_GZIP_TURNS: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by destination
 _FOLLOWED = frozenset((307, 308))  # redirects that keep method and body
 _REQUEST_TIMEOUT = 408
 _CREDENTIALS = frozenset(("authorization", "cookie"))  # headers that other origins do not get
@@ -116,6 +125,7 @@ class Sender:
         self.idle_pool = self._pool
         """Holds its connections between requests. Senders of one destination may share one if they have the same certificates."""
         self._method = http.method
+        self._gzip = http.compression == "gzip"
         self._tls = None if http.tls is None else tls_context_with(http.tls)
         self._response_bytes_max = BODY_BYTES_MAX if http.batch is None else BATCH_RESPONSE_BYTES_MAX
         self._wall = wall
@@ -152,7 +162,12 @@ class Sender:
             await self._share.paid()
         await connections.enter(pool)
         try:
-            return await self._post(payload, self._lines(payload, headers))
+            # Signed before compression: receivers' frameworks decompress first, and Standard Webhooks libraries verify text.
+            lines = self._lines(payload, headers)
+            if self._gzip and "content-encoding" not in lines:
+                payload = await _gzipped(payload, self._receiver.destination)
+                lines = {**lines, "content-encoding": "Content-Encoding: gzip\r\n"}
+            return await self._post(payload, lines)
         finally:
             connections.leave(pool)
 
@@ -313,6 +328,15 @@ class Sender:
                 *(part for part in _URL_PARTS.findall(path) if self._path_is_secret or _DIGIT.search(part))])  # words have no digits
         of_message = [_value(line) for name, line in lines.items() if name not in self._own and _SECRET_NAME.match(name)]
         return excerpt(body, self._hidden | pieces(of_message) if of_message else self._hidden)
+
+
+async def _gzipped(payload: bytes, destination: str) -> bytes:
+    """Compresses a body; a large one in a thread, where zlib runs without the GIL."""
+    compress = partial(zlib.compress, payload, GZIP_LEVEL, wbits=16 + zlib.MAX_WBITS)
+    if len(payload) <= GZIP_INLINE_BYTES_MAX:
+        return compress()
+    async with _GZIP_TURNS.setdefault(destination, asyncio.Semaphore(GZIP_QUEUED_MAX)):
+        return await asyncio.get_running_loop().run_in_executor(_GZIP_THREAD, compress)
 
 
 def _value(line: str) -> str:

@@ -105,6 +105,8 @@ FIELDS = named({
               help="Send each tenant's messages to its own URL; the concurrency limit then applies per tenant"),
         Field("withhold_from_tenants", CHOICES, level=5, choices=(CREDENTIALS, PRIVATE_ADDRESSES),
               help="Keep these from tenants' own URLs"),
+        Field("compression", CHOICE, option="--compression", level=5, choices=("gzip",),
+              help="Compress request bodies that have no `Content-Encoding` yet. Signatures cover the uncompressed body"),
     ),
 })
 FIELDS["Endpoint"] = [field for field in FIELDS["HttpTarget"] if field.tenant]
