@@ -26,9 +26,9 @@ LEVELS = {
                       "HTTP targets: the meta group's command 12, and rows of destinations of version 3; destinations are deleted: its "
                       "command 13; ids of producers come with their origin; nodes of several processes, more than 14 nodes, and "
                       "pooled reports; settings and attempts of tenants, kept messages, batches, logins and the bulk lane"),
-    5: Level("0.5.0", "HTTP targets that find their own concurrency, or withhold credentials from tenants; kept messages are shared "
-                      "between tenants; the limit of a tenant is divided by its own demand; nodes forward requests in parcels; dedup "
-                      "windows of routes"),
+    5: Level("0.5.0", "HTTP targets that find their own concurrency, compress bodies, or withhold credentials from tenants; kept messages "
+                      "are shared between tenants; the limit of a tenant is divided by its own demand; nodes forward requests in "
+                      "parcels; dedup windows of routes"),
 }
 LEVEL_MIN, LEVEL_MAX = 1, 5  # at which this version can work
 # The level from which on something may be written:
