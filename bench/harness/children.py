@@ -110,7 +110,7 @@ def web_server(directory: Path, addresses: Sequence[str], port: int, children: C
     command = [sys.executable, "-m", "spillway.cli.main", "web", "--listen", f"127.0.0.1:{port}", "--address", ",".join(addresses)]
     web = Child("web", command, directory)
     children.start(web)
-    poll(lambda: "passes calls on" in web.tail(), 60, "the HTTP server", children)
+    poll(lambda: "forwarding calls to" in web.tail(), 60, "the HTTP server", children)
     return web
 
 

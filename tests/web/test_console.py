@@ -156,7 +156,7 @@ def test_each_change_of_deliveries_says_what_it_will_do_and_does_it(page, server
 
     page.get_by_role("link", name="acme").first.click()
     expect(page.locator("h1")).to_have_text("Tenant acme")
-    change(page, "Retry now", "tried again at once", "1 queue")
+    change(page, "Retry now", "retried now", "1 queue")
     change(page, "Skip failing messages", "moves 1 failing message of tenant “acme”", "Moved 1 message")
     button(page, "Delete messages").click()
     expect(page.get_by_role("dialog")).to_contain_text("cannot be undone")
@@ -211,8 +211,8 @@ def test_trouble_is_told_once_and_goes_when_it_is_over(page):
 
     page.clock.install()
     page.visit("show", destination="billing")
-    for fault, said in ((lambda route: route.abort(), "does not answer"), (lambda route: None, "has not answered"),
-                        (lambda route: route.fulfill(status=502, json={"message": "from a proxy"}), "does not answer")):
+    for fault, said in ((lambda route: route.abort(), "does not respond"), (lambda route: None, "has not responded"),
+                        (lambda route: route.fulfill(status=502, json={"message": "from a proxy"}), "does not respond")):
         page.route("**/v1/admin/*", fault)
         until(lambda said=said: page.clock.run_for(3000) or said in " ".join(page.get_by_role("alert").all_inner_texts()))
         expect(page.get_by_role("alert")).to_have_count(1)
@@ -321,7 +321,7 @@ def test_the_token_leaves_room_for_the_password_of_a_proxy(page, server):
     page.set_extra_http_headers({"Authorization": "Basic YTpi"})
     page.on("response", lambda response: responses.append(response.status))
     page.visit(token="wrong")
-    shows(page, "This cluster asks for a token")
+    shows(page, "This cluster requires a token")
     page.visit()
     shows(page, "warehouse")
     assert 403 in responses and 401 not in responses
@@ -364,7 +364,7 @@ def test_the_cluster_shows_what_moves_and_which_machine_is_away(page, server):
     page.visit("cluster")
     row = page.get_by_role("row").filter(has_text=node.address)
     node.kill()
-    expect(row).to_contain_text("no answer")
+    expect(row).to_contain_text("no response")
     until(lambda: server.call("GetClusterStatus")["groups"][0]["leader"])
     change(page, "Drain", "from n3", "moving", row)
     expect(page.locator('td[data-head="From"]').first).to_have_text("n3")
@@ -376,7 +376,7 @@ def test_the_cluster_shows_what_moves_and_which_machine_is_away(page, server):
     shows(page, "Shards without a leader")
     assert "no messages" not in page.locator("main").inner_text()
     page.visit()
-    shows(page, "These shards did not answer")
+    shows(page, "These shards did not respond")
     expect(page.get_by_role("row").filter(has_text="unused")).to_contain_text("unknown")
     page.visit("cluster")
     change(page, "Undrain", "n3 gets its share", "moving back", row)

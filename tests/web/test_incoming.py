@@ -90,7 +90,7 @@ def test_the_servers_own_token_is_for_signed_webhooks_only(server, hooks):
 
 
 @pytest.mark.parametrize(("more", "said"), [
-    ('secret = "hush"', "secret: is not a field; there are: name,"), ('secrets = "hush"', "secrets: must be an array, not a string"),
+    ('secret = "hush"', "secret: is not a field; valid fields: name,"), ('secrets = "hush"', "secrets: must be an array, not a string"),
     ('secrets = ["env:PATH"]', r"hook\[0\].sender"), ('sender = "x"', r"hook\[0\].sender"), ('key_field = "$.id"', "key_field"),
     ('key_field = ".id"', "key_field"), ('tenant = "a\\nb"', "tenant"), ('[[hook]]\nname = "b"\ndestination = ""', "destination"),
     ('sender = "github"\nsecrets = ["hush"]', "env:VARIABLE"), ('sender = "github"\nsecrets = ["env:NOT_SET"]', "missing or empty"),

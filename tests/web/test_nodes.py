@@ -72,7 +72,7 @@ def hurried(monkeypatch):
 @pytest.mark.parametrize("streams", [False, True])
 async def test_a_call_at_a_node_that_hangs_fails_once_another_node_answers(hurried, streams):
     async with two_nodes("hangs") as (made, _):
-        with pytest.raises(Refusal, match="may have been done") as refused:
+        with pytest.raises(Refusal, match="may have taken effect") as refused:
             await (anext(made.stream("Any/Call", b"", "")) if streams else made.call("Any/Call", b"", "", seconds=3600))
         assert refused.value.code == "UNAVAILABLE"
 
@@ -90,7 +90,7 @@ async def test_the_calls_of_callers_that_hung_up_take_bounded_memory(monkeypatch
     async with two_nodes("slow") as (made, stand_ins):
         calls = coalescing.Joining(made)
         first = calls.send(REQUEST, "")
-        with pytest.raises(Refusal, match="under way"):
+        with pytest.raises(Refusal, match="in flight"):
             for _ in range(20):
                 calls.send(REQUEST, "").cancel()
         for node in stand_ins:

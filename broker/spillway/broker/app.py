@@ -221,8 +221,8 @@ class App:
         # its disk, did not know that, and founded a cluster of its own.
         if (peer.called == own and peer.formed and len(self.node.members) == 1 and theirs not in (identity.former if identity else ())):
             self.host.fatal(StoreRefused(
-                f"this node was one of cluster {cluster!r} with the identity {theirs}, and has founded another one of that name: start it "
-                "with --join and an empty data_dir"))
+                f"this node belonged to cluster {cluster!r} with the identity {theirs}, and has created another cluster with that name: "
+                "start it with --join and an empty data_dir"))
         return (f"node {peer.node_id!r} is in another cluster named {cluster!r}: that one has the identity {theirs}, this one {ours}. If "
                 "the node belongs here, start it with --join and an empty data_dir")
 
@@ -312,10 +312,10 @@ class App:
                 continue
             if isinstance(answer, grpc.aio.AioRpcError):
                 if answer.code() is grpc.StatusCode.INVALID_ARGUMENT:
-                    raise ConfigError(f"the cluster does not take this node in: {answer.details()}")
+                    raise ConfigError(f"the cluster refused to let this node join: {answer.details()}")
                 if answer.code() is grpc.StatusCode.UNIMPLEMENTED:
-                    raise ConfigError(f"join has {address}, which is no peer address of a node that others can join; name a "
-                                      "--peer-listen of a node")
+                    raise ConfigError(f"join has {address}, which is not the peer address of a node that can be joined; use a node's "
+                                      "--peer-listen address")
                 log.info("asked %s to join: %s", address, answer.details())
                 await asyncio.sleep(JOIN_AGAIN_SECONDS)
                 continue

@@ -77,7 +77,7 @@ def plan(config: NodeConfig, wishes: Wishes) -> Plan:
     if find_spec("aiohttp") is None and not (wishes.no_web and wishes.no_dispatch):
         hindrance = f"they need the 'all' extra: {how_to_install('all')}"
     has_token = config.auth == "none" or {"SPILLWAY_TOKEN", "SPILLWAY_TOKEN_FILE"} & environment.keys()  # the admin token cannot lease
-    refused = hindrance or ("" if has_token else "the node asks for tokens, and SPILLWAY_TOKEN_FILE is not set")
+    refused = hindrance or ("" if has_token else "the node requires tokens, and SPILLWAY_TOKEN_FILE is not set")
     if refused and (url or file):
         raise ConfigError(f"--url and --apply cannot be used without a dispatcher: {refused}")
     if refused:
@@ -106,7 +106,7 @@ def _usable(address: str) -> str:
     with suppress(OSError), socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
         probe.bind((host, 0))
         return f"{address.rpartition(':')[0]}:{probe.getsockname()[1]}"
-    _say(f"the console is not started: {host} is no address of this machine")
+    _say(f"the console is not started: {host} is not an address of this machine")
     return ""
 
 

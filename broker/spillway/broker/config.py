@@ -128,7 +128,7 @@ def _convert(source: str, name: str, value: Any) -> Any:
     kinds = {n: k for n, k, _, _ in _fields()}
     if name not in kinds:
         known = ", ".join(sorted(kinds))
-        raise ConfigError(f"{source}: unknown setting {name!r}; known are {known}")
+        raise ConfigError(f"{source}: unknown setting {name!r}; valid names: {known}")
     kind = kinds[name]
     if kind == list[str] and isinstance(value, str):
         value = [part.strip() for part in value.split(",") if part.strip()]
@@ -136,7 +136,7 @@ def _convert(source: str, name: str, value: Any) -> Any:
         kind = int
     if kind is bool and isinstance(value, str):
         if value.lower() not in ("true", "false", "1", "0", "yes", "no"):
-            raise ConfigError(f"{source}: {name} is {value!r}; say true or false")
+            raise ConfigError(f"{source}: {name} is {value!r}; it must be true or false")
         value = value.lower() in ("true", "1", "yes")
     try:
         return msgspec.convert(value, kind, strict=not isinstance(value, str))
@@ -239,31 +239,31 @@ def validate(config: NodeConfig) -> NodeConfig:
     if config.metrics_listen:
         split_address("metrics_listen", config.metrics_listen)
     if config.metrics_auth not in ("none", "tokens"):
-        raise ConfigError(f"metrics_auth is {config.metrics_auth!r}; say none or tokens")
+        raise ConfigError(f"metrics_auth is {config.metrics_auth!r}; it must be 'none' or 'tokens'")
     if config.metrics_auth == "tokens" and config.auth != "tokens":
-        raise ConfigError("metrics_auth is 'tokens', and auth is 'none': there are no tokens; say auth = tokens")
+        raise ConfigError("metrics_auth is 'tokens', but auth is 'none'; set auth = tokens")
     if config.otlp_endpoint and not is_http(config.otlp_endpoint):
         raise ConfigError(f"otlp_endpoint is {config.otlp_endpoint!r}; write http://host:port or https://host:port")
     if not 0 <= config.trace_sample_ratio <= 1:
         raise ConfigError(f"trace_sample_ratio is {config.trace_sample_ratio}; it must be 0 to 1")
 
     if config.log_format not in FORMATS:
-        raise ConfigError(f"log_format is {config.log_format!r}; say text or json")
+        raise ConfigError(f"log_format is {config.log_format!r}; it must be 'text' or 'json'")
     if config.log_level not in ("debug", "info", "warning", "error"):
-        raise ConfigError(f"log_level is {config.log_level!r}; say debug, info, warning or error")
+        raise ConfigError(f"log_level is {config.log_level!r}; it must be 'debug', 'info', 'warning' or 'error'")
 
     for address in config.join:
         split_address("join", address)
     if config.join and config.peers:
-        raise ConfigError("join and peers are both set; a cluster is founded with peers, and later nodes join")
+        raise ConfigError("join and peers are both set; use peers to create a cluster, and join to add a node to it")
     if config.advertise and config.peers:
         raise ConfigError("advertise and peers are both set; peers has this node's addresses already")
     own = own_of(config)
     if config.join or config.advertise:
         for name, address in (("peer_listen", own.peer_address), ("listen", own.client_address)):
             if is_nowhere(address):
-                raise ConfigError(f"{'advertise' if config.advertise else name} has {address}, where no other node reaches this one; say "
-                                  "with advertise where they do: peerhost:port/clienthost:port")
+                raise ConfigError(f"{'advertise' if config.advertise else name} has {address}, which other nodes cannot reach; set "
+                                  "advertise to peerhost:port/clienthost:port")
 
     for name in ("zone", "host"):
         value = getattr(config, name)
@@ -288,21 +288,21 @@ def _validate_security(config: NodeConfig) -> None:
         given = [name for name in names if getattr(config, name)]
         if given and len(given) < len(names):
             missing = next(name for name in names if name not in given)
-            raise ConfigError(f"{missing} is missing; {' and '.join(names)} belong together")
+            raise ConfigError(f"{missing} is missing; {' and '.join(names)} must be set together")
     if config.tls_client_ca and not config.tls_cert:
-        raise ConfigError("tls_client_ca is set without tls_cert; clients' certificates need TLS")
+        raise ConfigError("tls_client_ca is set without tls_cert; client certificates need TLS")
 
     if config.auth not in ("none", "tokens"):
-        raise ConfigError(f"auth is {config.auth!r}; say none or tokens")
+        raise ConfigError(f"auth is {config.auth!r}; it must be 'none' or 'tokens'")
     if config.admin_token_file and config.auth != "tokens":
-        raise ConfigError("admin_token_file is set, and auth is 'none': nobody asks for tokens; say auth = tokens")
+        raise ConfigError("admin_token_file is set, but auth is 'none'; set auth = tokens")
 
     given = [name for name in ("jwt_jwks_file", "jwt_issuer", "jwt_audience") if getattr(config, name)]
     if given and len(given) < 3:
         missing = next(name for name in ("jwt_jwks_file", "jwt_issuer", "jwt_audience") if name not in given)
-        raise ConfigError(f"{missing} is missing; jwt_jwks_file, jwt_issuer and jwt_audience belong together")
+        raise ConfigError(f"{missing} is missing; jwt_jwks_file, jwt_issuer and jwt_audience must be set together")
     if given and config.auth != "tokens":
-        raise ConfigError("jwt_jwks_file is set, and auth is 'none': nobody asks for tokens; say auth = tokens")
+        raise ConfigError("jwt_jwks_file is set, but auth is 'none'; set auth = tokens")
 
     if config.peer_tls_cert and not config.node_id.isascii():
         raise ConfigError(f"node_id is {config.node_id!r}; a certificate can only name it if it is ASCII")
@@ -312,16 +312,16 @@ def _validate_security(config: NodeConfig) -> None:
     host, _ = split_address("listen", config.listen)
     if not is_loopback(host):
         if not config.tls_cert:
-            raise ConfigError(f"listen is {config.listen}, which other machines reach, without TLS: set tls_cert and tls_key, listen on "
-                              "loopback, or say allow_insecure")
+            raise ConfigError(f"listen is {config.listen}, which other machines can reach, without TLS: set tls_cert and tls_key, listen "
+                              "on loopback, or set allow_insecure")
         if config.auth == "none" and not config.tls_client_ca:
-            raise ConfigError(f"listen is {config.listen}, which other machines reach, and anybody may do anything there: set "
-                              "auth = tokens, or tls_client_ca, or say allow_insecure")
+            raise ConfigError(f"listen is {config.listen}, which other machines can reach, without authentication: set "
+                              "auth = tokens, or tls_client_ca, or set allow_insecure")
 
     host, _ = split_address("peer_listen", config.peer_listen)
     if not is_loopback(host) and not config.peer_tls_cert:
-        raise ConfigError(f"peer_listen is {config.peer_listen}, which other machines reach, without TLS: set peer_tls_cert, "
-                          "peer_tls_key and peer_tls_ca, listen on loopback, or say allow_insecure")
+        raise ConfigError(f"peer_listen is {config.peer_listen}, which other machines can reach, without TLS: set peer_tls_cert, "
+                          "peer_tls_key and peer_tls_ca, listen on loopback, or set allow_insecure")
 
 
 def check_ports(config: NodeConfig, processes: int) -> None:

@@ -105,7 +105,7 @@ def check_stores(path: Path, numbers: range) -> None:
     """Raises DataDirError if one of these processes has lost a store. An empty one in its place would forget votes and messages."""
     for store in (folder_of(path, number) / name for number in numbers for name in ("log", "state")):
         if not (store / "CURRENT").exists():
-            raise DataDirError(f"{store} is missing or empty, and the other stores are of no use without it. {REPLACE_HINT}")
+            raise DataDirError(f"{store} is missing or empty, and the other stores cannot be used without it. {REPLACE_HINT}")
 
 
 def _create(config: NodeConfig, path: Path, numbers: range) -> None:

@@ -41,7 +41,7 @@ def claim(config: NodeConfig) -> Path:
         make_private(path)
         if not file.exists():
             if (path / RESTORING).exists():
-                raise DataDirError(f"data_dir {path} is half of a restore that did not finish; run `spillway restore` again, or empty the "
+                raise DataDirError(f"data_dir {path} holds an unfinished restore; run `spillway restore` again, or empty the "
                                    "directory to begin without the backup")
             if any(p != _temporary(file) for p in path.iterdir()):  # a first start that was cut short leaves the temporary file
                 raise DataDirError(f"data_dir {path} is not empty and not a Spillway directory; name an empty one")
@@ -102,7 +102,7 @@ def restoring(config: NodeConfig) -> Iterator[Restoring]:
                 else:
                     (path / name).unlink(missing_ok=True)
         except BlockingIOError:
-            raise DataDirError(f"another restore is at work in data_dir {path}; wait for it, or name another directory") from None
+            raise DataDirError(f"another restore is running in data_dir {path}; wait for it, or name another directory") from None
         except OSError as e:
             raise DataDirError(f"what an earlier restore left in data_dir {path} cannot be removed: {e.strerror}") from None
 

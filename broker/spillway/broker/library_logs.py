@@ -36,9 +36,9 @@ def explained(line: str) -> str:
         return f"a TLS handshake that failed: {unknown.group(1) or 'no reason given'}" if unknown else ""
     reason, detail = found.groups()
     if reason in _WITHOUT_TLS:
-        return "a connection without TLS, or an address that this node calls and that does not speak TLS"
+        return "an incoming connection without TLS, or an outgoing one to an address that does not speak TLS"
     if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
-        return "a connection without a certificate, to a port that demands one"
+        return "a connection without a certificate, to a port that requires one"
     if reason == "CERTIFICATE_VERIFY_FAILED":
         return f"a certificate that is not valid here: {detail or 'no reason given'}"
     if "ALERT" in reason:

@@ -75,7 +75,7 @@ def run_supervised(config: NodeConfig, shards_named: bool, wanted: int, begin: C
             prepare = partial(_prepare, config, shards_named, wanted, probes)
             jobs = [Job("the process that prepares the stores", partial(main, None, prepare), partial(_hangs, probes.of[0]), once=True)]
             if config.probe_listen:
-                jobs.append(Job("the process that answers probes", partial(main, None, partial(_answer, probes, config)), last=True))
+                jobs.append(Job("the process that serves probes", partial(main, None, partial(_answer, probes, config)), last=True))
             supervisor.run(jobs)
 
             if supervisor.code is None:
@@ -195,7 +195,7 @@ async def _run(app: App, probes: Probes, meanwhile: Callable[[], Coroutine[Any, 
         await asyncio.to_thread(companions.stop)
     app.node.shards.stopping = True
     probes.beat(app)
-    overdue = threading.Timer(STOP_SECONDS_MAX, end_process, [TimeoutError(f"stopping has taken {STOP_SECONDS_MAX:g} s")])
+    overdue = threading.Timer(STOP_SECONDS_MAX, end_process, [TimeoutError(f"shutdown has taken {STOP_SECONDS_MAX:g} s")])
     overdue.daemon = True
     if app.ending.is_set():
         overdue.start()

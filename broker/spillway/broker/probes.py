@@ -169,7 +169,8 @@ class ProbeServer:
     def _check(self, request: health_pb2.HealthCheckRequest, context: grpc.ServicerContext) -> health_pb2.HealthCheckResponse:
         serving = self._probes.serving(request.service)
         if serving is None:
-            context.abort(grpc.StatusCode.NOT_FOUND, f"service is {request.service[:80]!r}; say startup, readiness or liveness")
+            context.abort(grpc.StatusCode.NOT_FOUND, f"service is {request.service[:80]!r}; it must be 'startup', 'readiness' or "
+                                                     "'liveness'")
         return health_pb2.HealthCheckResponse(status=health_pb2.HealthCheckResponse.SERVING if serving else
                                               health_pb2.HealthCheckResponse.NOT_SERVING)
 

@@ -32,7 +32,7 @@ def check(config: NodeConfig, manifest: Manifest) -> None:
         raise ConfigError(f"shards is {config.shards}, but {manifest.shards} in the backup, and cannot change: leave it out, or set it to "
                           f"{manifest.shards}")
     if config.join:
-        raise ConfigError("join is set; what is restored is the first node of a new cluster, which others join: leave it out")
+        raise ConfigError("join is set; a restore creates the first node of a new cluster, so leave join out")
 
 
 def restore_into(config: NodeConfig, backup: Path, manifest: Manifest) -> Path:

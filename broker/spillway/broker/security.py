@@ -34,15 +34,15 @@ def protection(config: NodeConfig) -> list[tuple[int, str]]:
     if config.tls_client_ca:
         clients.append("certificates of tls_client_ca")
     clients.append("tokens" if config.auth == "tokens" else "no tokens")
-    peers = "TLS both ways, certificates that name the node" if config.peer_tls_cert else "no TLS"
+    peers = "mutual TLS, certificates that name the node" if config.peer_tls_cert else "no TLS"
     lines = [_line("clients", "listen", config.listen, ", ".join(clients),
                   bool(config.tls_cert) and (config.auth == "tokens" or bool(config.tls_client_ca))),
             _line("nodes", "peer_listen", config.peer_listen, peers, bool(config.peer_tls_cert))]
     if config.metrics_listen:
         local = is_loopback(split_address("metrics_listen", config.metrics_listen)[0])
         lines.append((logging.INFO, f"metrics on {config.metrics_listen}: no TLS, read only; "
-                      + ("tokens" if config.metrics_auth == "tokens" else "only this machine reaches it" if local else
-                         "other machines reach it, and read names of destinations there (metrics_auth)")))
+                      + ("tokens" if config.metrics_auth == "tokens" else "reachable from this machine only" if local else
+                         "other machines can reach it and read destination names (metrics_auth)")))
     return lines
 
 
@@ -50,5 +50,5 @@ def _line(who: str, setting: str, address: str, what: str, protected: bool) -> t
     local = is_loopback(split_address(setting, address)[0])
     if protected:
         return logging.INFO, f"{who} on {address}: {what}"
-    where = "only this machine reaches it" if local else "NOT PROTECTED, and other machines reach it (allow_insecure)"
+    where = "reachable from this machine only" if local else "NOT PROTECTED, and other machines can reach it (allow_insecure)"
     return logging.INFO if local else logging.WARNING, f"{who} on {address}: {what}; {where}"

@@ -105,7 +105,7 @@ class Client:
         except TimeoutError:
             lacking = [i for i, leader in enumerate(watch.current.leaders, 1) if leader not in watch.current.nodes]
             raise Unavailable(f"after {timeout} s shards {lacking} have no leader" if watch.current.shard_count else
-                              f"after {timeout} s none of {', '.join(self._seeds)} has told the topology"
+                              f"after {timeout} s none of {', '.join(self._seeds)} has sent the topology"
                               + (f" ({watch.reason})" if watch.reason else "")) from None
 
     @property

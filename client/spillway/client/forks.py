@@ -65,7 +65,7 @@ def first_use() -> Iterator[None]:
 
 def foreign() -> Forked:
     """Returns the error for an object that belongs to the parent process."""
-    return Forked("it was opened by the process that this one was forked from; open a client of this process's own")
+    return Forked("it was opened before this process was forked; open a new client in this process")
 
 
 class _Finder:
@@ -105,7 +105,7 @@ def _load_anew() -> None:
     except (AttributeError, ImportError, OSError) as error:
         sys.modules.update(former)
         raise Forked("this process was forked from one that had opened a client, and gRPC does not work in it. Open clients after the "
-                     f"fork, or start processes with multiprocessing's 'spawn'. gRPC cannot be loaded anew: {error}") from None
+                     f"fork, or start processes with multiprocessing's 'spawn'. gRPC cannot be reloaded: {error}") from None
 
     sys.modules[_LIBRARY].__file__ = file  # for children of this process
     for name, module in list(sys.modules.items()):

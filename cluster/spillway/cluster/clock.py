@@ -46,7 +46,7 @@ class SystemClock:
         self._last = now
         if abs(wrong) > JUMP_NS and now > self._told:
             self._told = now + TELL_AGAIN_NS
-            log.warning("the machine's clock was set %s by %.0f s; this node follows by 6 minutes an hour, or at once if you restart it",
+            log.warning("the machine's clock was set %s by %.0f s; this node adjusts by 6 minutes an hour, or at once on restart",
                         "forward" if wrong > 0 else "back", abs(wrong) / 1e9)
         return (now + self._ahead) // 1_000_000
 

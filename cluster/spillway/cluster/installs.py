@@ -58,7 +58,7 @@ class Installs:
                     await asyncio.sleep(0)
 
             if not installer.complete:  # the sender ended the stream without an error: somebody else may have its place
-                raise SnapshotBroken(f"the snapshot of group {group}: it broke off")
+                raise SnapshotBroken(f"the snapshot of group {group}: the stream ended early")
             await self._sync()
             return installer.finish()
         except SnapshotBroken:

@@ -82,10 +82,10 @@ class Exporter(Iterator[bytes]):
         """Moves to where a receiver is whose transfer broke. Raises SnapshotInvalid if this is the state of another moment, is closed, or
         has no such position."""
         if self._rows is None or position.index != self.index:
-            raise SnapshotInvalid(f"cannot go on at entry {position.index}: this snapshot is as of entry {self.index}"
+            raise SnapshotInvalid(f"cannot resume at entry {position.index}: this snapshot is as of entry {self.index}"
                                   f"{' and closed' if self._rows is None else ''}")
         if not (position.number < CHUNKS_MAX and position.rows < ROWS_MAX and position.checksum < 1 << 32):
-            raise SnapshotInvalid(f"cannot go on at chunk {position.number}: there is none")
+            raise SnapshotInvalid(f"cannot resume at chunk {position.number}: there is none")
 
         self._number, self._checksum, self._count = position.number, position.checksum, position.rows
         self._ready.clear()
@@ -258,7 +258,7 @@ class Installer:
         has overtaken it."""
         self._check_present()
         if not self.complete:
-            raise self._invalid("it broke off")
+            raise self._invalid("the stream ended early")
         index = self.position.index
         self._check_newer(index)
         self._rows.flip(self._generation, index, self._term)

@@ -28,7 +28,7 @@ META_GROUP = 0
 NUMBER_MAX = 1 << 62  # for indexes and terms; nodes accept no larger ones from each other either
 REPLICAS_MAX = 7
 LENGTH = struct.Struct("<I")
-_DAMAGED = "use another backup; it is complete if its checksums fit"
+_DAMAGED = "use another backup; it is complete if its checksums match"
 
 
 class BackupInvalid(Exception):
@@ -210,7 +210,7 @@ def read_chunks(directory: Path, group: GroupFile) -> Iterator[bytes]:
                 yield chunk
 
         if not chain.complete:
-            raise ChunkInvalid("it breaks off")
+            raise ChunkInvalid("it is truncated")
         if (chain.index, chain.term, chain.rows, digest.hexdigest()) != (group.index, group.term, group.rows, group.sha256):
             raise ChunkInvalid(f"its content is not what {FILE} describes")
     except ChunkInvalid as error:

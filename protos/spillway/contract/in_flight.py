@@ -79,7 +79,7 @@ class InFlight(Generic[Request]):
         return now - max(self._sent[0].at, self._heard_at) if self._sent else 0.0
 
     def given_up(self, now: float, moved: Callable[[Request], str], *, alive: bool = True) -> str:
-        """Returns why to expect no more answers, to follow the node's name ("does not answer"), or "" to go on waiting.
+        """Returns why to expect no more answers, to follow the node's name ("does not respond"), or "" to go on waiting.
 
         `moved` tells which other node is known to lead a request's shard ("node n3 leads shard 2 now"), or returns "".
         `alive` is False if nothing is heard from the node over other connections either.
@@ -92,10 +92,10 @@ class InFlight(Generic[Request]):
             # A node that is alive may just be busy, and requests that are sent again add to its load. So only the oldest one is judged.
             for one in islice(self._sent, 1 if alive else None):
                 if leader := moved(one.request):
-                    return f"does not answer, and {leader}"
+                    return f"does not respond, and {leader}"
 
         if (not alive and silence > DEAD_SECONDS_MAX) or now - self._sent[0].at > self._answer_seconds_max:
-            return "does not answer"
+            return "does not respond"
         return ""
 
 

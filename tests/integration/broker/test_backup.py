@@ -299,4 +299,4 @@ async def test_wrong_use_is_refused(cluster: Make, tmp_path: Path) -> None:
     code, _, err = await spillway("backup", "--verify", backup)
     assert code == 1 and "meta.group is damaged" in err
     code, _, err = await spillway("serve", "--data-dir", str(tmp_path / "x"), *FLAGS)
-    assert code == 3 and "is half of a restore that did not finish; run `spillway restore` again" in err
+    assert code == 3 and "holds an unfinished restore; run `spillway restore` again" in err

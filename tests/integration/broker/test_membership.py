@@ -138,7 +138,7 @@ async def test_a_founder_that_lost_its_disk_founds_no_second_cluster(cluster: Ma
             return not first.running
         await until("the rogue ends", ended)
         assert first.process is not None and first.process.returncode == 3
-        assert f"this node was one of cluster 'spillway' with the identity {identity}" in first.text()
+        assert f"this node belonged to cluster 'spillway' with the identity {identity}" in first.text()
         assert "start it with --join and an empty data_dir" in first.text()
         assert (client.topology.cluster_id, client.topology.nodes.keys()) == (identity, {"n1", "n2", "n3"})
         shutil.rmtree(first.data_dir)

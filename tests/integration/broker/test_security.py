@@ -116,7 +116,7 @@ async def test_whoever_has_no_valid_certificate_is_refused_at_the_clients_port(t
                 return False
 
         await until("it serves", works)
-        for channel, said in ((grpc.insecure_channel(node.address, OPTIONS), "a connection without TLS"),
+        for channel, said in ((grpc.insecure_channel(node.address, OPTIONS), "an incoming connection without TLS"),
                               (call(None), "a connection without a certificate"),
                               (call(users.issue("old", "app", expired=True)), "certificate has expired"),
                               (call(Authority(tmp_path, "strangers").issue("stranger", "app")), "unable to get local issuer certificate")):
@@ -161,11 +161,11 @@ async def test_a_peer_that_says_it_is_another_one_is_refused(tmp_path: Path, sta
             assert said in caught.value.details()
             await until(said, lambda said=said: said in node.text())
     error = refused(peer("app"))
-    assert error.code() is grpc.StatusCode.PERMISSION_DENIED and "no node of the cluster" in error.details()
+    assert error.code() is grpc.StatusCode.PERMISSION_DENIED and "not a node of the cluster" in error.details()
     assert refused(peer("n2", authority=Authority(tmp_path, "strangers"))).code() is grpc.StatusCode.UNAVAILABLE
     await until("stranger", lambda: "unable to get local issuer certificate" in node.text())
     assert refused(grpc.insecure_channel(node.peer_address, OPTIONS)).code() is grpc.StatusCode.UNAVAILABLE
-    await until("plaintext", lambda: "a connection without TLS" in node.text())
+    await until("plaintext", lambda: "an incoming connection without TLS" in node.text())
     # The cluster was not disturbed.
     assert all(s.leader for s in cluster.topology().shards)
 
@@ -218,7 +218,7 @@ def test_a_node_beyond_loopback_without_protection_does_not_start(tmp_path: Path
     node = NodeProcess(tmp_path, "n1", f"0.0.0.0:{port}", "127.0.0.1:0", [])
     node.start()
     assert node.wait() == 2
-    assert "without TLS: set tls_cert and tls_key, listen on loopback, or say allow_insecure" in node.text()
+    assert "without TLS: set tls_cert and tls_key, listen on loopback, or set allow_insecure" in node.text()
 
 
 async def test_what_a_token_does_not_allow_is_refused_by_name(started: Any) -> None:
@@ -387,7 +387,7 @@ async def test_a_cluster_goes_on_while_all_certificates_are_replaced_and_leaders
         await send(20)
         victim.start()
         cluster.wait_ready()
-        before = {n: node.text().count("took new files into use") for n, node in cluster.nodes.items()}
+        before = {n: node.text().count("reloaded TLS files") for n, node in cluster.nodes.items()}
         for node_id in cluster.nodes:
             cluster.rotate(node_id)
         async with Client(cluster.addresses, **cluster.trust, token_file=str(cluster.admin_token_file)) as admins:
@@ -397,7 +397,7 @@ async def test_a_cluster_goes_on_while_all_certificates_are_replaced_and_leaders
             await admins.admin.revoke_token(first.token_id)
             await send(20)
             await until("all have the new ones", lambda: all(
-                node.text().count("took new files into use") >= before[n] + 2 for n, node in cluster.nodes.items()))
+                node.text().count("reloaded TLS files") >= before[n] + 2 for n, node in cluster.nodes.items()))
             await send(20)
             victim = cluster.leader(2)
             victim.kill()
@@ -427,7 +427,7 @@ def test_tokens_from_the_command_line(started: Any) -> None:
     scripts can store it."""
     cluster = started()
     admins = {"SPILLWAY_TOKEN_FILE": str(cluster.admin_token_file)}
-    assert "no token: this cluster asks for one" in spillway(cluster, "status", code=5).stderr
+    assert "no token: this cluster requires authentication" in spillway(cluster, "status", code=5).stderr
     made = spillway(cluster, "token", "create", "ci", "--produce", "hello*", "--lease", "hello", "--expires", "1h", **admins)
     token = made.stdout.strip()
     assert token.startswith("spw_") and "\n" not in token
@@ -442,7 +442,7 @@ def test_tokens_from_the_command_line(started: Any) -> None:
     assert "revoked" in spillway(cluster, "produce", "hello", stdin="x\n", code=5, **mine).stderr
     assert json.loads(spillway(cluster, "token", "list", "-o", "json", **admins).stdout) == []
     wrong = spillway(cluster, "status", code=4, SPILLWAY_TLS_CA="")
-    assert "has told the topology" in wrong.stderr or "cannot be reached" in wrong.stderr
+    assert "has sent the topology" in wrong.stderr or "cannot be reached" in wrong.stderr
 
 
 async def test_a_dispatcher_that_is_refused_is_not_ready(started: Any) -> None:
@@ -563,7 +563,7 @@ async def test_the_smallest_limits(started: Any, caplog: pytest.LogCaptureFixtur
         with pytest.raises(SendTimeout):
             await second.send("d", b"x", timeout=1)
         await second.close()
-    assert "has 1 open Produce stream, the most that it may have at one node; close some, or share them" in caplog.text
+    assert "has 1 open Produce stream, its limit per node; close some, or share them" in caplog.text
 
     async with grpc.aio.secure_channel(node.address, cluster.clients.credentials(), OPTIONS) as channel:
         def ask(count: int) -> Any:
@@ -665,7 +665,7 @@ def test_a_cluster_without_any_of_it_works_as_before(tmp_path: Path) -> None:
     cluster = ClusterProcesses(tmp_path, 1)
     try:
         cluster.start()
-        assert "no TLS, no tokens; only this machine reaches it" in cluster.nodes["n1"].text()
+        assert "no TLS, no tokens; reachable from this machine only" in cluster.nodes["n1"].text()
     finally:
         cluster.end()
 

@@ -79,7 +79,7 @@ def refused(use):
     try:
         use()
     except Forked as error:
-        return 0 if "of this process's own" in str(error) else 2
+        return 0 if "a new client in this process" in str(error) else 2
     return 3
 with connect() as client, client.consumer("x") as consumer:
     print(forked(lambda: refused(lambda: consumer.next_run(1))))

@@ -111,7 +111,7 @@ BAD = [
     ("snapshot_bytes_per_second", "1048575", "at least 1 MiB"),
     ("feature_level_max", "99", "must be 0, or 1 to"), ("connection_streams_max", "-1", "at least 0"),
     ("connection_messages_per_second", "-1", "at least 0"), ("connection_bytes_in_flight_max", "-1", "at least 0"),
-    ("disk_free_bytes_min", "-1", "at least 0"), ("log_level", "loud", "say debug, info, warning or error")]
+    ("disk_free_bytes_min", "-1", "at least 0"), ("log_level", "loud", "it must be 'debug', 'info', 'warning' or 'error'")]
 
 
 @pytest.mark.parametrize(("name", "text", "says"), BAD, ids=[n for n, _, _ in BAD])
@@ -135,17 +135,18 @@ EVERYWHERE = ["--listen=0.0.0.0:7070", "--peer-listen=[::]:7071"]
 
 
 @pytest.mark.parametrize(("flags", "says"), [
-    (TLS[:1], "tls_key is missing; tls_cert and tls_key belong together"), (TLS[1:], "tls_cert is missing"),
+    (TLS[:1], "tls_key is missing; tls_cert and tls_key must be set together"), (TLS[1:], "tls_cert is missing"),
     (PEER_TLS[:2], "peer_tls_ca is missing"), (PEER_TLS[1:], "peer_tls_cert is missing"),
     (["--tls-client-ca=/a"], "tls_client_ca is set without tls_cert"),
-    (["--auth=password"], "auth is 'password'; say none or tokens"),
-    (["--admin-token-file=/t"], "admin_token_file is set, and auth is 'none'"), (JWT, "jwt_jwks_file is set, and auth is 'none'"),
+    (["--auth=password"], "auth is 'password'; it must be 'none' or 'tokens'"),
+    (["--admin-token-file=/t"], "admin_token_file is set, but auth is 'none'"), (JWT, "jwt_jwks_file is set, but auth is 'none'"),
     ([*JWT[:2], "--auth=tokens"], "jwt_audience is missing"), (["--jwt-issuer=i"], "jwt_jwks_file is missing"),
     ([*PEER_TLS, "--node-id=n\u00e9"], "a certificate can only name it if it is ASCII"),
-    (EVERYWHERE[:1], "flag --listen: listen is 0.0.0.0:7070, which other machines reach, without TLS: set tls_cert and tls_key, listen on"),
-    ([EVERYWHERE[0], *TLS], "flag --listen: listen is 0.0.0.0:7070, which other machines reach, and anybody may do anything there: set "),
+    (EVERYWHERE[:1], "flag --listen: listen is 0.0.0.0:7070, which other machines can reach, without TLS: set tls_cert and tls_key, "
+                     "listen on"),
+    ([EVERYWHERE[0], *TLS], "flag --listen: listen is 0.0.0.0:7070, which other machines can reach, without authentication: set "),
     ([EVERYWHERE[0], "--auth=tokens"], "without TLS"), (EVERYWHERE[1:], "flag --peer-listen: peer_listen is [::]:7071, which other"),
-    ([*EVERYWHERE, *TLS, "--auth=tokens"], "peer_listen is [::]:7071, which other machines reach, without TLS: set peer_tls_cert"),
+    ([*EVERYWHERE, *TLS, "--auth=tokens"], "peer_listen is [::]:7071, which other machines can reach, without TLS: set peer_tls_cert"),
     (["--listen=host.example:7070"], "without TLS"),
     ([EVERYWHERE[0], *TLS, "--auth=tokens"], None), ([EVERYWHERE[0], *TLS, "--tls-client-ca=/a"], None),
     ([*EVERYWHERE, *TLS, *PEER_TLS, "--auth=tokens", *JWT, "--admin-token-file=/t"], None), ([*EVERYWHERE, "--allow-insecure"], None),
@@ -159,10 +160,10 @@ def test_a_node_protects_itself_or_stays_at_home(flags: list[str], says: str | N
 
 
 @pytest.mark.parametrize(("flags", "says"), [
-    (["--join=a:1", "--peer-listen=0.0.0.0:7071"], "flag --peer-listen: peer_listen has 0.0.0.0:7071, where no other node"),
-    (["--join=a:1", "--listen=[::]:7070"], "flag --listen: listen has [::]:7070, where no other node reaches this one; say with advertise"),
+    (["--join=a:1", "--peer-listen=0.0.0.0:7071"], "flag --peer-listen: peer_listen has 0.0.0.0:7071, which other nodes cannot reach"),
+    (["--join=a:1", "--listen=[::]:7070"], "flag --listen: listen has [::]:7070, which other nodes cannot reach; set advertise"),
     (["--join=a:1", "--listen=127.0.0.1:0"], "flag --listen: listen has 127.0.0.1:0, where"),
-    (["--advertise=0.0.0.0:1/b:2"], "flag --advertise: advertise has 0.0.0.0:1, where no other node reaches"),
+    (["--advertise=0.0.0.0:1/b:2"], "flag --advertise: advertise has 0.0.0.0:1, which other nodes cannot reach"),
     (["--join=a:1", "--peer-listen=0.0.0.0:7071", "--listen=0.0.0.0:7070", "--advertise=a:1/b:2", "--allow-insecure"], None),
     (["--listen=0.0.0.0:7070", "--allow-insecure"], None)])
 def test_a_node_that_joins_says_where_it_is(flags: list[str], says: str | None) -> None:
@@ -193,13 +194,13 @@ def test_a_wrong_value_that_is_overridden_by_a_right_one_is_still_refused() -> N
 def test_a_switch_is_true_or_false(text: str) -> None:
     """A switch can be set to true, false, yes, no, 1 or 0. The error for anything else says so."""
     assert wrong(env={"SPILLWAY_AUTO_CREATE": text}) == (
-        f"variable SPILLWAY_AUTO_CREATE: auto_create is {text!r}; say true or false")
+        f"variable SPILLWAY_AUTO_CREATE: auto_create is {text!r}; it must be true or false")
     for word, value in (("TRUE", True), ("yes", True), ("1", True), ("No", False), ("0", False)):
         assert load([], {"SPILLWAY_AUTO_CREATE": word}).auto_create is value
 
 
 @pytest.mark.parametrize(("line", "says"), [
-    ("shard = 4", "unknown setting 'shard'; known are admin_token_file, advertise, allow_insecure,"),
+    ("shard = 4", "unknown setting 'shard'; valid names: admin_token_file, advertise, allow_insecure,"),
     ("[node]\nshards = 4", "unknown setting 'node'"),
     ("shards = '4x'", "shards is '4x'"), ("shards = true", "shards is True"), ("node_id = 4", "node_id is 4"),
     ("peers = [1]", "peers is [1]")])

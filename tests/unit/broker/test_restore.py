@@ -151,7 +151,7 @@ def test_nothing_is_restored_over_anything(backup: Path, tmp_path: Path, capsys:
     (other / "state").write_text("of that one")
     with (other / RESTORING).open("wb") as marker:
         fcntl.flock(marker, fcntl.LOCK_EX)
-        assert "another restore is at work" in refused(capsys, str(backup), "--data-dir", str(other))
+        assert "another restore is running" in refused(capsys, str(backup), "--data-dir", str(other))
     assert (other / "state").read_text() == "of that one"
 
     def finish(*_: object) -> None:  # the other restore finishes at the last moment
@@ -178,7 +178,7 @@ def test_half_a_restore_is_no_data_directory(backup: Path, tmp_path: Path, monke
     with pytest.raises(KeyboardInterrupt):
         main.restore([str(backup), "--data-dir", str(path)])
     monkeypatch.undo()
-    with pytest.raises(DataDirError, match=r"is half of a restore that did not finish; run `spillway restore` again, or empty"):
+    with pytest.raises(DataDirError, match=r"holds an unfinished restore; run `spillway restore` again, or empty"):
         claim(load(["--data-dir", str(path), "--shards", "2"], {}))
     assert main.restore([str(backup), "--data-dir", str(path)]) == 0
     assert claim(load(["--data-dir", str(path), "--shards", "2", "--replicas", "1"], {})) == path
@@ -191,7 +191,7 @@ def test_settings_that_do_not_fit_are_refused(backup: Path, tmp_path: Path, caps
     text = refused(capsys, str(backup), *into, "--shards", "4")
     assert "shards is 4, but 2 in the backup, and cannot change: leave it out, or set it to 2" in text
     text = refused(capsys, str(backup), *into, "--join", "127.0.0.1:1")
-    assert "join is set; what is restored is the first node of a new cluster, which others join: leave it out" in text
+    assert "join is set; a restore creates the first node of a new cluster, so leave join out" in text
     assert "node_id is ''" in refused(capsys, str(backup), *into, "--node-id", "")
     assert not (tmp_path / "new").exists()
     text = refused(capsys, str(backup), *into, "--disk-free-bytes-min", str(1 << 60))

@@ -52,7 +52,7 @@ def test_bounds_are_reached_by_their_own_value() -> None:
     bounds = {"age": Bounds(60, 91), "backlog": Bounds(1, 5), "dead": Bounds(2, None)}
     silent = dataclasses.replace(STATS, messages=0, oldest_enqueue_time=None, shards_missing=(3,))
     found = judge(FINE, reports(d=STATS, e=silent), bounds, NOW)
-    assert found == [Finding(Level.CRITICAL, "d", "5 messages wait"), Finding(Level.UNKNOWN, "", "shards 3 did not answer"),
+    assert found == [Finding(Level.CRITICAL, "d", "5 messages wait"), Finding(Level.UNKNOWN, "", "shards 3 did not respond"),
                      Finding(Level.WARNING, "d", "its oldest message is 1m 30s old")]
 
 
@@ -63,7 +63,7 @@ def test_bounds_are_reached_by_their_own_value() -> None:
      r"it is parked for another 1m 30s, and 5 messages wait; last failure: down \S+ ago: HTTP 503; see spillway explain 'a b'"),
     ({"consumers": 1, "queues_stuck": 1, "stuck_since_time": NOW - timedelta(seconds=59)}, True, None),
     ({"consumers": 1, "queues_stuck": 2, "stuck_since_time": NOW - timedelta(seconds=300), "last_failure": FAILURE}, False,
-     r"2 queues cannot go on, one of them for 5m: the first message keeps failing; "
+     r"2 queues cannot advance, one of them for 5m: the first message keeps failing; "
      r"last failure: down \S+ ago: HTTP 503; see spillway stuck 'a b'")])
 def test_what_is_not_delivered_is_a_warning_with_the_reason(change: dict[str, object], http: bool, says: str | None) -> None:
     """There is no warning for what an operator paused, for destinations without a URL, and for what failed a moment ago."""

@@ -107,7 +107,7 @@ def test_stuck_queues_are_listed_retried_and_given_up(run: Run, state: AdminStat
     assert [one["key"] for one in json.loads(run("stuck", "d", "-o", "json")[1])] == ["a", "b", "c"]
     state.shards_missing = [4]
     code, out, err = run("stuck", "d")
-    assert code == 4 and "HTTP 500" in out and "shards 4 did not answer" in err
+    assert code == 4 and "HTTP 500" in out and "shards 4 did not respond" in err
     assert run("retry", "d", "acme", "a")[:2] == (
         0, "retrying now: 3 queues of 'd', tenant 'acme', key 'a'; opened 1 gate\n")
     assert run("dead-letter", "add", "d", stdin="n\n")[0] == 1
@@ -196,7 +196,7 @@ def test_queues_are_listed_and_their_first_messages_shown(run: Run, state: Admin
     state.shards_missing = [4]
     for command in ("queues", "peek"):
         code, out, err = run(command, "d")
-        assert code == 4 and "acme" in out and "shards 4 did not answer" in err
+        assert code == 4 and "acme" in out and "shards 4 did not respond" in err
 
 
 def test_purge_counts_and_asks_first(run: Run, state: AdminState) -> None:
@@ -205,7 +205,7 @@ def test_purge_counts_and_asks_first(run: Run, state: AdminState) -> None:
         return [not c.validate_only for c in asked(state, pb.PurgeMessagesRequest)]
 
     code, out, err = run("purge", "d", "t", stdin="n\n")
-    assert code == 1 and not out and "remove 3 messages of 2 queues of 'd', tenant 't' for good?" in err and not any(purges())
+    assert code == 1 and not out and "remove 3 messages of 2 queues of 'd', tenant 't' permanently?" in err and not any(purges())
     assert run("purge", "d")[0] == 1 and not any(purges())  # nobody to ask
     assert run("purge", "d", "--dry-run")[:2] == (0, "would be removed: 3 messages of 2 queues of 'd'\n") and not any(purges())
     code, out, _ = run("purge", "d", "t", "k", stdin="y\n")
@@ -288,7 +288,7 @@ def test_top_tenants(run: Run, state: AdminState) -> None:
     assert code == 0 and "acme" in out and "512" in out and asked(state, pb.ListTopTenantsRequest)[0].limit == 5
     state.top.shards_missing.append(3)
     code, out, err = run("top", "d", "-o", "json")
-    assert code == 4 and json.loads(out)["shards_missing"] == [3] and "shards 3 did not answer" in err
+    assert code == 4 and json.loads(out)["shards_missing"] == [3] and "shards 3 did not respond" in err
 
 
 FILE = """

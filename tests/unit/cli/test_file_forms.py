@@ -105,12 +105,12 @@ def test_files_of_operators(saved: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("content", "form", "says"), [
-    ("a;b,c\n1;2,3", Form.TABLE, "line 1: the header has commas and semicolons: say with --delimiter"),
+    ("a;b,c\n1;2,3", Form.TABLE, "line 1: the header has commas and semicolons: choose one with --delimiter"),
     ("a,b\n1,2,3", Form.TABLE, "line 2: it has 3 values, and the header has 2 names; values with a comma in them need quotes"),
     ("a,b\n1", Form.TABLE, "line 2: it has 1 values"), ("a,a\n1,2", Form.TABLE, "line 1: the header has 'a' twice"),
     ("a,,b\n1,2,3", Form.TABLE, "line 1: column 2 of the header has no name"),
-    ('a,b\n1,"2\n3', Form.TABLE, "line 2: the quotes that begin"),
-    ("a,b\r1,2", Form.TABLE, "line 1: its lines end as on old Macs"),
+    ('a,b\n1,"2\n3', Form.TABLE, "line 2: a quote that opens"),
+    ("a,b\r1,2", Form.TABLE, "line 1: it has CR line endings"),
     ('{"id": "Zo\xeb"}', Form.EVENTS, r"line 1: b'\\xeb' is not UTF-8: save the file as UTF-8"),
     ('{"id": 1}\n{"i": 1}', Form.EVENTS, "line 2: it has no field 'id'"),
     ('{"id": {}}', Form.EVENTS, "line 1: its field 'id' is not a text")])

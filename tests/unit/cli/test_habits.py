@@ -52,11 +52,11 @@ def test_help_is_there(command_line: Run, typed: tuple[str, ...]) -> None:
 @pytest.mark.parametrize("typed", [("status",), ("destination", "list"), ("produce", "d", "x"), ("consume", "d"), ("top", "--once"),
                                    ("explain", "d"), ("cluster", "status")])
 def test_no_node_is_one_plain_sentence(command_line: Run, typed: tuple[str, ...]) -> None:
-    """If no node answers, one sentence says what to do, without gRPC's words."""
+    """If no node responds, one sentence says what to do, without gRPC's words."""
     where = f"127.0.0.1:{free_ports(1)[0]}"
     code, out, err = command_line(*typed, "-a", where)
     assert (code, out) == (4, "")
-    assert err == (f"spillway: no node answers at {where} (connection refused). Start one with `spillway serve`, or name another one with "
+    assert err == (f"spillway: no node responds at {where} (connection refused). Start one with `spillway serve`, or name another one with "
                    "--address HOST:PORT\n")
 
 
@@ -77,5 +77,5 @@ def test_ids_below_zero(command_line: Run) -> None:
 def test_a_monitor_hears_of_it_too(command_line: Run) -> None:
     """`check` reports a cluster that does not answer as a finding."""
     code, out, _ = command_line("check", "-o", "json", "-a", f"127.0.0.1:{free_ports(1)[0]}")
-    assert code == 3 and "no node answers" in json.dumps(json.loads(out))
+    assert code == 3 and "no node responds" in json.dumps(json.loads(out))
     assert ADDRESS == "127.0.0.1:7070"

@@ -13,7 +13,7 @@ def test_an_unset_variable_makes_no_token(command_line: Any, option: str) -> Non
     """The command refuses an empty pattern, which a shell's unset variable becomes, because it would stand for everything."""
     code, out, err = command_line("token", "create", "ci", "--produce", "billing", option, "")
     assert code == 2 and not out
-    assert f"{option} has an empty pattern: is a variable not set?" in " ".join(err.replace("│", " ").split())
+    assert f"{option} has an empty pattern: is an environment variable not set?" in " ".join(err.replace("│", " ").split())
 
 
 def test_an_empty_pattern_is_refused_by_the_client() -> None:

@@ -116,8 +116,8 @@ def _sealed(kind: bytes, number: int, body: bytes, checksum: int = 0) -> bytes:
 
 
 BREAKS: dict[str, tuple[Any, str]] = {
-    "nothing": (lambda c: [], "it broke off"),
-    "no end": (lambda c: c[:-1], "it broke off"),
+    "nothing": (lambda c: [], "the stream ended early"),
+    "no end": (lambda c: c[:-1], "the stream ended early"),
     "no beginning": (lambda c: c[1:], "chunk 1 instead of 0"),
     "one missing": (lambda c: c[:5] + c[6:], "chunk 6 instead of 5"),
     "one twice": (lambda c: c[:5] + c[4:], "chunk 4 instead of 5"),
@@ -270,7 +270,7 @@ async def test_an_empty_key_is_a_position_like_any_other(tmp_path: Path) -> None
 async def test_a_position_that_cannot_be_is_refused(tmp_path: Path, position: Position) -> None:
     """Positions come from other nodes, so they are checked."""
     source, _ = filled(tmp_path)
-    with pytest.raises(SnapshotInvalid, match="cannot go on at"):
+    with pytest.raises(SnapshotInvalid, match="cannot resume at"):
         source.exporter(GROUP).resume(position)
     source.close()
 

@@ -58,7 +58,7 @@ def test_what_is_wrong_with_files_is_said(authority: Authority, tmp_path: Path) 
             ((cert, authority.issue("n2")[1], ca), "", "are not a certificate and its key"),
             ((cert, key, ca), "n2", "does not name this node: it needs the DNS name 'n2' among its subject .* has 'n1', 'n1.example'"),
             ((cert, key, ca), "N1", "does not name this node"),
-            ((cert, key, strangers.issue("x")[2]), "n1", "It must be of that authority"),
+            ((cert, key, strangers.issue("x")[2]), "n1", "It must be signed by that CA"),
             (tuple(authority.issue("old", until=2021)), "old", "certificate has expired"),
             (tuple(authority.issue("*.example")), "n1.example", "does not name this node")):
         with pytest.raises(TlsInvalid, match=said):
@@ -86,7 +86,7 @@ def test_changed_files_are_taken_if_they_are_valid(authority: Authority, caplog:
     whole = Path(cert).read_bytes()
     Path(cert).write_bytes(whole[:-100])
     assert not files.poll() and not files.poll() and files.version == 2
-    assert sum("going on with what was read before" in m for m in caplog.messages) == 1
+    assert sum("keeping the previous contents" in m for m in caplog.messages) == 1
     Path(cert).write_bytes(whole)
     files.poll()
     authority.issue("n2", file="n1")

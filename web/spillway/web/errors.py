@@ -50,7 +50,7 @@ def invalid(field: str, description: str) -> Refusal:
 
 def unanswered(why: str, code: str = "UNAVAILABLE") -> Refusal:
     """Returns the refusal of a request that went to a node and got no answer."""
-    return Refusal(code, f"the node did not answer ({why}); the call may have been done")
+    return Refusal(code, f"the node did not respond ({why}); the call may have taken effect")
 
 
 def of_item(error: ItemError) -> Refusal:
@@ -64,7 +64,7 @@ def of_call(error: grpc.aio.AioRpcError) -> Refusal:
     if code == "UNIMPLEMENTED":
         details = "the node is too old for this call; upgrade the cluster"
     elif details.startswith("no token:"):
-        details = "this cluster asks for a token; send the header Authorization: Bearer TOKEN"
+        details = "this cluster requires authentication; send the header Authorization: Bearer TOKEN"
     for key, value in error.trailing_metadata() or ():
         if key == "grpc-status-details-bin":
             bad = error_details_pb2.BadRequest()

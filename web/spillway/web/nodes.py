@@ -69,7 +69,7 @@ class Nodes:
         self._needs_tokens = needs_tokens
         self.node = Node("", None)  # the one that was chosen last
         self._found = asyncio.Event()
-        self._trouble = self._no_answer = f"no node answers at {', '.join(addresses)}"
+        self._trouble = self._no_answer = f"no node responds at {', '.join(addresses)}"
 
     @property
     def trouble(self) -> str:
@@ -83,7 +83,7 @@ class Nodes:
                 channel = self._channels.get(address, "control")
                 if await self._serves(channel) and await self._is_safe(address, channel):
                     if address != self.node.address or not self._found.is_set():
-                        log.info("passes calls on to %s", address)
+                        log.info("forwarding calls to %s", address)
                     if channel is not self.node.channel:
                         former.create_task(self.node.see_out())
                         self.node = Node(address, channel)
@@ -93,7 +93,7 @@ class Nodes:
                         continue
                 if address == self.node.address and self._found.is_set():
                     self._found.clear()
-                    log.warning("%s no longer answers", address)
+                    log.warning("%s no longer responds", address)
                 await asyncio.sleep(AGAIN_SECONDS)
 
     async def _serves_until_doubted(self, node: Node) -> bool:
@@ -115,7 +115,7 @@ class Nodes:
             return True
         if isinstance(code := await _probe(channel, "/spillway.v1.ClusterService/GetTopology", PROBE_SECONDS), grpc.StatusCode):
             return code is grpc.StatusCode.UNAUTHENTICATED
-        trouble = "the nodes ask for no tokens, so anybody could do anything here; start them with --auth tokens, or say --allow-insecure"
+        trouble = "the nodes have no authentication, so anybody could use them; start them with --auth tokens, or pass --allow-insecure"
         if trouble != self._trouble:
             self._trouble = trouble
             log.error("%s: %s", address, trouble)

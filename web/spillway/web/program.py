@@ -89,7 +89,7 @@ async def serve(options: argparse.Namespace) -> None:
     tls, connection = _tls(options), from_arguments(options)
     public = (options.behind_proxy or not is_loopback(options.listen)) and not options.allow_insecure
     if public and tls is None and not options.behind_proxy:
-        raise InvalidArgument("--listen", "other machines reach it, and tokens would travel unencrypted; give --https-cert and "
+        raise InvalidArgument("--listen", "other machines can reach it, and tokens would travel unencrypted; give --https-cert and "
                                           "--https-key, --behind-proxy, or --allow-insecure")
     channels = Channels(Security(tls_ca=connection.tls_ca or "", tls_cert=connection.tls_cert or "", tls_key=connection.tls_key or "",
                                  tls_server_name=connection.tls_server_name or ""))
@@ -132,7 +132,8 @@ def _tls(options: argparse.Namespace) -> ssl.SSLContext | None:
     try:
         context.load_cert_chain(options.https_cert or "", options.https_key, password="")
     except OSError as error:
-        raise InvalidArgument("--https-cert", f"it and --https-key must be PEM files that belong together: {error.strerror}") from None
+        raise InvalidArgument("--https-cert", "it and --https-key must be a matching certificate and key in PEM format: "
+                                              f"{error.strerror}") from None
     return context
 
 

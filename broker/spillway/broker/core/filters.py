@@ -94,7 +94,7 @@ class Filter:
         except FilterError as error:
             # Each variable has one type, so an argument that does not fit now never does.
             if found_call := _NO_OVERLOAD.match(str(error)):
-                raise FilterError(f"{found_call[1]} does not take what it is called with") from None
+                raise FilterError(f"{found_call[1]} does not accept these arguments") from None
             if isinstance(error.__cause__, TypeError):
                 raise
             return  # it works for messages that have a header, or another value
@@ -107,7 +107,7 @@ class Filter:
         names = self._names
         if names is None:
             if len(headers) > HEADERS_MAX:
-                raise FilterError(f"the message has {len(headers)} headers; a filter that looks at all takes {HEADERS_MAX}")
+                raise FilterError(f"the message has {len(headers)} headers; a filter that iterates over them supports {HEADERS_MAX}")
             seen = headers if type(headers) is dict else dict(headers)
         else:
             seen = {name: headers[name] for name in names if name in headers}
@@ -222,7 +222,7 @@ class _Tokens:
                 stack.append(i)
                 chains.append(0)
                 if len(stack) > DEPTH_MAX:
-                    self._fail(token, f"more than {DEPTH_MAX} brackets within one another")
+                    self._fail(token, f"more than {DEPTH_MAX} nested brackets")
             elif text in (")", "]", "}"):
                 if not stack or _CLOSING[self.tokens[stack[-1]].text] != text:
                     self._fail(token, f"{text!r} closes nothing")
@@ -267,8 +267,8 @@ class _Checker(_Tokens):
         cost = sum(_regex_cost(p) for p in self.patterns)
         self.cost = self._cost(cost)
         if cost > REGEX_COST_MAX:
-            raise FilterError(f"its regular expressions are too costly ({cost}; at most {REGEX_COST_MAX}): every message "
-                              "pays for compiling them; use fewer classes like \\w and smaller repetitions")
+            raise FilterError(f"its regular expressions are too costly ({cost}; at most {REGEX_COST_MAX}): they are compiled for every "
+                              "message; use fewer classes like \\w and smaller repetitions")
         self.scans = bool(self.macros or self.patterns)
 
     def _cost(self, patterns: int) -> int:
@@ -298,7 +298,7 @@ class _Checker(_Tokens):
             self._fail(token, f"{token.text} takes a variable and a condition on it")
         variable = self._text(i + 2)
         if variable in VARIABLES or variable in ("true", "false", "null", "in"):
-            self._fail(self.tokens[i + 2], f"{variable!r} has a meaning already")
+            self._fail(self.tokens[i + 2], f"{variable!r} is already defined")
 
         start = i - 2
         if self._text(start) == "]" and self._is(start, "operator"):
@@ -309,7 +309,7 @@ class _Checker(_Tokens):
         elif self._text(start) != "headers" or self._text(start - 1) == ".":
             start = -1
         if start < 0:
-            self._fail(token, f"{token.text} works through headers or a list that is written out only")
+            self._fail(token, f"{token.text} can only iterate over headers or a list literal")
         return _Macro(start, i + 1, self.partner[i + 1], variable)
 
     def _check_macros(self) -> None:
@@ -319,7 +319,7 @@ class _Checker(_Tokens):
         steps = 0
         for macro in self.macros:
             if any(other.start < macro.start and macro.end <= other.end for other in self.macros):
-                self._fail(self.tokens[macro.open - 1], "all, exists and exists_one may not stand within one another")
+                self._fail(self.tokens[macro.open - 1], "all, exists and exists_one cannot be nested")
             steps += self._elements(macro) * (macro.end - macro.open)
         if steps > STEPS_MAX:
             raise FilterError(f"its macros may take {steps} steps; at most {STEPS_MAX}: use shorter lists and conditions")
@@ -332,7 +332,7 @@ class _Checker(_Tokens):
                            or self._text(i - 2) in (")", "]", "}")):
             self._fail(token, "unexpected '.'")
         if self._text(i + 1) == "{" and self._is(i + 1, "operator"):
-            self._fail(token, "messages cannot be made here")
+            self._fail(token, "message literals are not supported")
 
         if self._called(i):
             if name == "in":
@@ -351,9 +351,9 @@ class _Checker(_Tokens):
     def _pattern(self, i: int) -> None:
         """Notes the regular expression of a call of matches. It must be one string, so that its cost is known."""
         if self.partner[i + 1] != i + 3 or not self._is(i + 2, "string"):
-            self._fail(self.tokens[i], "matches takes one string that is written out")
+            self._fail(self.tokens[i], "matches takes one string literal")
         if any(m.open < i < m.end for m in self.macros):
-            self._fail(self.tokens[i], "matches may not stand within all, exists or exists_one")
+            self._fail(self.tokens[i], "matches cannot be used inside all, exists or exists_one")
         self.patterns.append(self._text(i + 2))
 
     def _header(self, i: int) -> str | None:
@@ -426,14 +426,14 @@ def _regex_cost(literal: str) -> int:
         elif kind == "repeat" and not sets:
             costs[-1] += 1
         elif kind == "brace" and not sets:
-            raise FilterError(f"a brace in a regular expression that repeats nothing is written as [{atom['brace']}]")
+            raise FilterError(f"a literal brace in a regular expression must be written as [{atom['brace']}]")
         else:
             last = {"wide": 300, "narrow": 50, "dot": 10}.get(kind or "", len(atom.group()))
             costs[-1] += last
 
         if kind == "group" and not sets and atom["flags"]:
             if not re.fullmatch(r"[ism]*(-[ism]*)?", atom["flags"]):
-                raise FilterError(f"the flags {atom['flags']!r} are not there in regular expressions; i, s and m are")
+                raise FilterError(f"the flags {atom['flags']!r} are not supported in regular expressions; use i, s or m")
             if "i" in atom["flags"]:
                 factor = 2
     return sum(costs) * factor

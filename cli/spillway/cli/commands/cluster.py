@@ -75,7 +75,7 @@ def undrain(node: NodeId, output: Format = Output.TABLE, connection: Connection 
 @command(app, "remove", examples=("spillway cluster remove n2 --yes",))
 def remove(node: NodeId, wait: Wait = 600.0, yes: Yes = False, output: Format = Output.TABLE, connection: Connection = HERE) -> None:
     """Drains a node, then removes it from the cluster. Also removes permanently failed nodes. This cannot be undone."""
-    confirmed(f"Remove node {node} from the cluster for good?", yes)
+    confirmed(f"Remove node {node} from the cluster permanently?", yes)
     _leave("remove", node, wait, output, connection)
 
 

@@ -110,7 +110,7 @@ def purge(destination: DestinationName, tenant: TenantName = None, yes: Yes = Fa
     async def work(admin: Admin) -> int:
         count = await admin.purge_dead_letters(destination, tenant, dry_run=True)
         if not dry_run and count:
-            confirmed(f"remove {plural(count, 'dead letter')} of {subject(destination, tenant)} for good?", yes)
+            confirmed(f"remove {plural(count, 'dead letter')} of {subject(destination, tenant)} permanently?", yes)
             count = await admin.purge_dead_letters(destination, tenant)
         print_done(f"{'would be removed' if dry_run else 'removed'}: {plural(count, 'dead letter')} of "
                    f"{subject(destination, tenant)}", output, dead_letters=count, dry_run=dry_run)

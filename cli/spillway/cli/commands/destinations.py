@@ -135,7 +135,7 @@ def apply(
     With --file, destinations become exactly what the file says: keys that are not in it take their defaults."""
     if file is not None:
         if name is not None or policy or http:
-            raise typer.BadParameter("the file has names and policies: give neither a name nor options of a policy", param_hint="--file")
+            raise typer.BadParameter("cannot be combined with a name or with policy options", param_hint="--file")
         apply_file(file, dry_run, output, connection)
     if name is None:
         raise typer.BadParameter("give a name, or --file", param_hint="DESTINATION")

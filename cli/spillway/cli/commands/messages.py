@@ -70,10 +70,11 @@ def produce(
     fields = {name: field for name, field in (
         ("tenant", tenant_field), ("key", key_field), ("id", id_field), ("dedup_id", dedup_field)) if field}
     if payload is not None and (file is not None or json_lines or whole or table or fields):
-        raise typer.BadParameter("it is the message; leave out --file, --json, --csv, --whole and the --*-field options",
+        raise typer.BadParameter("cannot be combined with --file, --json, --csv, --whole or the --*-field options",
                                  param_hint="PAYLOAD")
     if json_lines + whole + table > 1 or (fields and (json_lines or whole)):
-        raise typer.BadParameter("give only one of --json, --csv and --whole; the --*-field options go with --csv or with none",
+        raise typer.BadParameter("give only one of --json, --csv and --whole; the --*-field options cannot be combined with --json or "
+                                 "--whole",
                                  param_hint="--json")
 
     template = record_type(lane)(destination, b"", tenant, key, _headers(header or []), "", delay, deliver_at, ttl, dedup_id)

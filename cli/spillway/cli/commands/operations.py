@@ -145,7 +145,7 @@ def purge(destination: DestinationName, tenant: TenantName = None, key: KeyName 
     async def work(admin: Admin) -> int:
         found = await admin.purge(destination, tenant, key, dry_run=True)
         if not dry_run and found.messages:
-            confirmed(f"remove {told(found)} for good?", yes)
+            confirmed(f"remove {told(found)} permanently?", yes)
             found = await admin.purge(destination, tenant, key)
         print_done(f"{'would be removed' if dry_run else 'removed'}: {told(found)}", output, messages=found.messages,
                    queues=found.queues, dry_run=dry_run)

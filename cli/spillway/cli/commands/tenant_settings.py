@@ -61,7 +61,7 @@ def apply(
     from spillway.client import Endpoint, InvalidArgument, Tenant
 
     if file is not None and (tenant, url, wanted, disabled) != (None,) * 4:
-        raise typer.BadParameter("the file has names and settings: give neither a tenant nor its options", param_hint="--file")
+        raise typer.BadParameter("cannot be combined with a tenant or with its options", param_hint="--file")
     if file is None and tenant is None:
         raise typer.BadParameter("give a tenant, or --file", param_hint="TENANT")
 

@@ -46,13 +46,13 @@ def create(
 
     for option, patterns in (("--produce", produce), ("--lease", lease), ("--admin", admin)):
         if "" in (patterns or ()):  # a shell's unset variable must not create a token for everything
-            raise typer.BadParameter(f"{option} has an empty pattern: is a variable not set? '*' stands for all destinations")
+            raise typer.BadParameter(f"{option} has an empty pattern: is an environment variable not set? '*' stands for all destinations")
     scopes = [TokenScope("lease", pattern) for pattern in lease or ()]
     for action, patterns in (("produce", produce), ("admin", admin)):
         for pattern in patterns or ():
             scopes += [TokenScope(action, pattern, one) for one in tenant or ("*",)]
     if not scopes:
-        raise typer.BadParameter("say what it may do: give --produce, --lease or --admin with a destination, or '*'")
+        raise typer.BadParameter("the token needs a scope: give --produce, --lease or --admin with a destination, or '*'")
     if tenant and not (produce or admin):
         raise typer.BadParameter("--tenant needs --produce or --admin; a token that may lease gets messages of all tenants")
 
@@ -95,7 +95,7 @@ def revoke(
     connection: Connection = HERE,
 ) -> None:
     """Revokes a token. It stops working on every node, and streams that were opened with it end. This cannot be undone."""
-    confirmed(f"Revoke the token {token_id} for good?", yes)
+    confirmed(f"Revoke the token {token_id} permanently?", yes)
 
     async def work(admin: Admin) -> int:
         await admin.revoke_token(token_id)

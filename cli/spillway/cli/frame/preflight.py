@@ -19,7 +19,7 @@ async def somebody(addresses: Sequence[str]) -> None:
         return  # only the proxy can tell whether they answer
     if (reasons := await _refusals(addresses)) is not None:
         where = ", ".join(f"{address} ({reason})" for address, reason in zip(addresses, reasons, strict=True))
-        raise Unavailable(f"no node answers at {where}. Start one with `{program()} serve`, or name another one with "
+        raise Unavailable(f"no node responds at {where}. Start one with `{program()} serve`, or name another one with "
                           "--address HOST:PORT")
 
 

@@ -56,7 +56,7 @@ class _Table:
     def end(self) -> None:
         """Raises InvalidArgument if a row is not complete."""
         if self._begun:
-            raise InvalidArgument(f"line {self._first}", "the quotes that begin there do not end")
+            raise InvalidArgument(f"line {self._first}", "a quote that opens there is never closed")
 
     def _row(self, number: int, record: str) -> tuple[int, Value] | None:
         if not self._delimiter and record.startswith("sep=") and len(record) == 5:
@@ -71,8 +71,8 @@ class _Table:
             return None
         if any(cells[len(header):]) or len(cells) < len(header):
             raise InvalidArgument(f"line {number}", f"it has {len(cells)} values, and the header has {len(header)} names; values "
-                                  f"with a {DELIMITERS.get(delimiter, repr(delimiter))} in them need quotes, and no title may stand above "
-                                  "the header")
+                                  f"with a {DELIMITERS.get(delimiter, repr(delimiter))} in them need quotes, and the header must be the "
+                                  "first line")
         row = dict(zip(header, cells, strict=False))
         return number, Value(row, json.dumps(row, ensure_ascii=False, separators=(",", ":")).encode())
 
@@ -101,7 +101,7 @@ def _cells(number: int, record: str, delimiter: str) -> list[str]:
     try:
         cells, = csv.reader([record], delimiter=delimiter, strict=True, skipinitialspace=True)
     except csv.Error as error:
-        why = "its lines end as on old Macs: save the file as CSV UTF-8" if "\r" in record else (
+        why = "it has CR line endings: save the file as CSV UTF-8" if "\r" in record else (
             f'it is not CSV ({error}); within a value in quotes, write a quote as ""')
         raise InvalidArgument(f"line {number}", why) from None
     return cells
@@ -113,7 +113,7 @@ def _delimiter(number: int, header: str) -> str:
     found = [one for one in DELIMITERS if one in plain]
     if len(found) > 1:
         kinds = " and ".join(f"{DELIMITERS[one]}s" for one in found)
-        raise InvalidArgument(f"line {number}", f"the header has {kinds}: say with --delimiter which separate the names")
+        raise InvalidArgument(f"line {number}", f"the header has {kinds}: choose one with --delimiter")
     return found[0] if found else ","
 
 

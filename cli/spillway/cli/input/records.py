@@ -95,7 +95,7 @@ def record(template: Record, number: int, value: Value) -> Record:
     try:
         found = _in_own_form(value.parsed, template.destination)
         if unknown := set(found) - KNOWN - OF_CONSUME:
-            raise ValueError(f"unknown fields {sorted(unknown)}; known are {sorted(KNOWN)}")
+            raise ValueError(f"unknown fields {sorted(unknown)}; valid names: {sorted(KNOWN)}")
         if found.keys() & {"delay", "deliver_at"}:  # either one replaces both of the template
             changes["delay"] = changes["deliver_at"] = None
         found = {name: value for name, value in found.items() if value is not None}
@@ -130,7 +130,7 @@ def _in_own_form(given: dict[str, Any], destination: str) -> dict[str, Any]:
     if (named := found.get("destination") or destination) != destination and "sequence" not in found:
         raise ValueError(f"it is for {named!r}, not for {destination!r}; leave out its destination, or produce to that one")
     if unknown := set(message) - set(_OF_MESSAGE):
-        raise ValueError(f"its message has unknown fields {sorted(unknown)}; known are {sorted(_OF_MESSAGE)}")
+        raise ValueError(f"its message has unknown fields {sorted(unknown)}; valid names: {sorted(_OF_MESSAGE)}")
     parts = {_OF_MESSAGE[name]: encoded(value) if name == "json" else value for name, value in message.items() if value is not None}
     if (twice := parts.keys() & found.keys()) or None not in (message.get("text"), message.get("json")):
         raise ValueError(f"it has {min(twice, default='payload')} twice")
@@ -165,7 +165,7 @@ def event(template: Record, fields: Mapping[str, str], number: int, value: Value
     found: dict[str, Any] = {name: _field(where, value.parsed, path) for name, path in fields.items()}
     if "tenant" in found and not found["tenant"].strip():
         if not template.tenant:
-            raise InvalidArgument(where, f"its field {fields['tenant']!r} is empty; fill it in, or say with --tenant whose such events are")
+            raise InvalidArgument(where, f"its field {fields['tenant']!r} is empty; fill it in, or give a default with --tenant")
         del found["tenant"]
     return template._replace(payload=value.raw, **found)
 

@@ -24,7 +24,7 @@ def subject(destination: str, tenant: str | None = None, key: str | None = None)
 def silent_shards(shards: Iterable[int]) -> str:
     """Returns "shards 3, 7 did not answer", or "" if all did."""
     names = ", ".join(map(str, shards))
-    return f"shards {names} did not answer" if names else ""
+    return f"shards {names} did not respond" if names else ""
 
 
 def preview(payload: bytes) -> str:

@@ -255,7 +255,7 @@ class Admin(TenantCalls):
             for one in page.queues:
                 yield one
         if missing:
-            raise Unavailable(f"shards {', '.join(map(str, sorted(missing)))} did not answer; their queues are missing")
+            raise Unavailable(f"shards {', '.join(map(str, sorted(missing)))} did not respond; their queues are missing")
 
     # Stuck queues
 
@@ -349,7 +349,7 @@ class Admin(TenantCalls):
                     yield RedriveProgress(so_far, response.done)
                     if response.done:
                         return
-                failure = Unavailable(f"{address} ended the stream before everything was back")
+                failure = Unavailable(f"{address} ended the stream before the redrive was complete")
             except Unavailable as silent:
                 failure = silent
             except grpc.aio.AioRpcError as error:
@@ -507,7 +507,7 @@ async def _next(call: grpc.aio.UnaryStreamCall[Any, T], channel: grpc.aio.Channe
             if await answers(channel, QUESTION_SECONDS_MAX):
                 heard()
             elif not reading.done():
-                raise Unavailable(f"{address} does not answer")
+                raise Unavailable(f"{address} does not respond")
         response = reading.result()
         return None if response is grpc.aio.EOF else response  # type: ignore[return-value]
     finally:

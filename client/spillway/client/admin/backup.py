@@ -64,7 +64,7 @@ class BackupWriter:
         if known is None:
             self._cluster = cluster
         elif (known.cluster, known.shard_count) != (cluster.cluster, cluster.shard_count):
-            raise InternalError(f"the addresses are of two clusters: {known.cluster!r} and {cluster.cluster!r}")
+            raise InternalError(f"the addresses belong to two clusters: {known.cluster!r} and {cluster.cluster!r}")
 
     def wrote(self, bytes_: int) -> None:
         """Reports progress: this many bytes of the present group are written."""
@@ -138,11 +138,11 @@ class ChunkReader:
                     file.write(framed)
                 self._writer.wrote(size)
             if not chain.complete:
-                raise ChunkInvalid("it broke off")
+                raise ChunkInvalid("the stream ended early")
         except ChunkInvalid as error:
-            raise Unavailable(f"group {self._group} came damaged: {error}") from None
+            raise Unavailable(f"group {self._group} arrived damaged: {error}") from None
         except TimeoutError:
-            raise Unavailable(f"group {self._group}: nothing came for {SILENCE_SECONDS:.0f} s") from None
+            raise Unavailable(f"group {self._group}: no data for {SILENCE_SECONDS:.0f} s") from None
         finally:
             call.cancel()
 

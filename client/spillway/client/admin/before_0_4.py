@@ -11,7 +11,7 @@ from spillway.client.errors import DestinationNotFound
 from spillway.client.model import Destination, DestinationOrder, DestinationReport, DestinationsReport, DestinationStats
 
 # Why a call fails for which earlier versions have no substitute.
-TOO_OLD = "the cluster has nodes of a version before 0.4.0, which do not know this call; upgrade them all"
+TOO_OLD = "the cluster has nodes of a version before 0.4.0, which do not support this call; upgrade them all"
 ASKED_AT_A_TIME = 16  # destinations; not more, because the node asks every shard about each
 
 

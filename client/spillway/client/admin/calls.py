@@ -40,7 +40,7 @@ class Calls:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         backoff = Backoff(0.05, 1.0)
-        last = Unavailable("no node answered in time")
+        last = Unavailable("no node responded in time")
         turn = 0
         older: set[str] = set()
         while (left := deadline - loop.time()) > 0:
@@ -87,7 +87,7 @@ class Calls:
             if error.code() is grpc.StatusCode.UNIMPLEMENTED:
                 older.add(address)
                 if not older.issuperset(self._router.watch.addresses):
-                    raise Unavailable(f"the node at {address} is of an older version, which does not know this call") from None
+                    raise Unavailable(f"the node at {address} runs an older version, which does not support this call") from None
             if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                 self._channels.replace(address, "control")
             found = translated(error)

@@ -62,7 +62,7 @@ async def update(calls: Calls, destinations: Sequence[Destination], create: bool
             return results
 
         if len(response.responses) != len(requests):
-            raise InternalError(f"the broker answered {len(response.responses)} changes, of a request of {len(requests)}")
+            raise InternalError(f"the broker returned {len(response.responses)} results for {len(requests)} changes")
         refused = {one.index: in_python(from_status(one.code, one.message)) for one in response.refused}
         for i, answer in enumerate(response.responses):
             refusal = refused.get(i)

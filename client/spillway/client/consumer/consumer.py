@@ -275,7 +275,7 @@ class Consumer:
             health = self._router.health
             address = next((a for a in self._router.watch.addresses if a not in unreachable and health.is_up(a)), None)
             if address is not None:
-                log.info("consumer %r leases through %s what %s lead", self.name, address, ", ".join(sorted(unreachable)))
+                log.info("consumer %r leases through %s from the shards of %s", self.name, address, ", ".join(sorted(unreachable)))
                 self._forwarded = LeaseStream(self, "forwarded", address, local_only=False)
         elif not unreachable and self._forwarded is not None:
             stream, self._forwarded = self._forwarded, None
@@ -310,7 +310,7 @@ class Consumer:
         self._check_forwarding()
         if not self._warned:
             self._warned = True
-            log.warning("consumer %r lost its stream to %s (%s); it keeps trying. Further failures are logged at DEBUG.",
+            log.warning("consumer %r lost its stream to %s (%s); reconnecting. Further failures are logged at DEBUG.",
                         self.name, stream.address, error)
         else:
             log.debug("consumer %r lost its stream to %s: %s", self.name, stream.address, error)
@@ -475,7 +475,7 @@ class Consumer:
         lag = now - self._extend_due
         if not self._warned_lag and self._held.is_late(lag):
             self._warned_lag = True
-            log.warning("the event loop stood still for %.1f s: leases may expire; keep blocking work off it", lag)
+            log.warning("the event loop was blocked for %.1f s: leases may expire; keep blocking work off it", lag)
 
         due = self._held.due(now)
         for run in due.given_up:
@@ -518,7 +518,7 @@ class Consumer:
             async with asyncio.timeout(self._close_timeout):
                 await self._settler.drained()
         except TimeoutError:
-            log.warning("%r closed with %d settlements uncertain", self, self._settler.unfinished)
+            log.warning("%r closed with %d settlements unconfirmed", self, self._settler.unfinished)
         except (Exception, asyncio.CancelledError):  # not `finally`: a coroutine that is destroyed must not wait
             await self._end_tasks(stream.task for stream in streams)
             raise

@@ -252,7 +252,7 @@ class Settler:
             left += stream.pending
         left += [one for held in self._held.values() for one in held]
         for one in left:
-            one.finish(Closed("the consumer was closed before the settlement was certain"))
+            one.finish(Closed("the consumer was closed before the settlement was confirmed"))
         self.unfinished = 0
         self._tell_drained()
 

@@ -141,7 +141,7 @@ def record_options(delay: float | None, deliver_at: datetime | None, ttl: float 
 
     if deliver_at is not None:
         if delay is not None:
-            raise InvalidArgument("deliver_at", "it is given together with delay; give one of them")
+            raise InvalidArgument("deliver_at", "cannot be combined with delay")
         if not isinstance(deliver_at, datetime):
             raise wrong_type("deliver_at", deliver_at, "an aware datetime")
         if deliver_at.tzinfo is None:

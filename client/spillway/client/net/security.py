@@ -34,11 +34,11 @@ class Security:
                 raise wrong_type(field, value, "str")
         if bool(tls_cert) != bool(tls_key):
             missing = "tls_key" if tls_cert else "tls_cert"
-            raise InvalidArgument(missing, "is missing; tls_cert and tls_key belong together")
+            raise InvalidArgument(missing, "is missing; tls_cert and tls_key must be set together")
         if (tls_cert or tls_server_name) and not tls_ca:
-            raise InvalidArgument("tls_ca", f"is missing: name the file with the nodes' authority, or {GRPC_ROOTS!r} for public ones")
+            raise InvalidArgument("tls_ca", f"is missing: give the file with the nodes' CA, or {GRPC_ROOTS!r} for public CAs")
         if token and token_file:
-            raise InvalidArgument("token_file", "is given together with token; give one of them")
+            raise InvalidArgument("token_file", "cannot be combined with token")
 
         self.tls = bool(tls_ca)
         self._files = ("" if tls_ca == GRPC_ROOTS else tls_ca, tls_key, tls_cert)
@@ -64,7 +64,7 @@ class Security:
                 if _stamp("tls", self._files) != self._stamp or self._made_by is not grpc:
                     self._read()
             except InvalidArgument as error:
-                log.warning("%s; going on with what was read before", error)
+                log.warning("%s; keeping the previous contents", error)
         return self.version
 
     def channel(self, address: str, options: Sequence[tuple[str, int | str]]) -> Any:
@@ -80,7 +80,7 @@ class Security:
         if self._credentials is None:
             if (self._token or self._token_file) and not self._warned and not is_loopback(address):
                 self._warned = True
-                log.warning("a token is sent to %s without TLS: whoever is on the way can read it", address)
+                log.warning("a token is sent to %s without TLS: anyone on the network path can read it", address)
             channel = grpc.aio.insecure_channel(address, options=options)
         else:
             if self._server_name:
@@ -96,7 +96,7 @@ class Security:
                     self._token = _checked("token_file", _text("token_file", self._token_file))
                     self._token_stamp = stamp
             except InvalidArgument as error:  # the file is just being replaced
-                log.warning("%s; going on with what was read before", error)
+                log.warning("%s; keeping the previous contents", error)
         return self._token
 
     def _metadata(self) -> tuple[tuple[str, str], ...]:
@@ -140,7 +140,7 @@ class _TokenChannel:
 
 def _checked(name: str, token: str) -> str:
     if len(token) > TOKEN_BYTES_MAX or not all("!" <= c <= "~" for c in token):
-        raise InvalidArgument(name, f"is no token: up to {TOKEN_BYTES_MAX} printable ASCII characters without spaces")
+        raise InvalidArgument(name, f"is not a token: use up to {TOKEN_BYTES_MAX} printable ASCII characters without spaces")
     if name == "token_file" and not token:
         raise InvalidArgument(name, "has no token in it")
     return token

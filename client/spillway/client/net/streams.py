@@ -130,7 +130,7 @@ class RequestStream(Generic[B]):
                     alive, question = question.result(), None
                     if not alive:
                         self.reconnect()
-                        return Unavailable(f"{self.address} does not answer"), False
+                        return Unavailable(f"{self.address} does not respond"), False
                 now = self._loop.time()
                 if reason := self.in_flight.given_up(now, self.moved):
                     return Unavailable(f"{self.address} {reason}"), False
@@ -180,7 +180,7 @@ class RequestStream(Generic[B]):
             self.health.worked(self.address)
             in_flight.heard(self._loop.time())
             if not in_flight:
-                raise InternalError(f"{self.address} answered what it was not asked")
+                raise InternalError(f"{self.address} sent a response without a request")
             self.check(in_flight.oldest, response)
             self.answered(in_flight.take_oldest(), response)
             self._work.set()
@@ -189,4 +189,4 @@ class RequestStream(Generic[B]):
 def check_answer(asked: int, answered: int, errors: Sequence[ItemError]) -> None:
     """Raises InternalError unless an answer has one result for each item that was asked for."""
     if answered != asked or any(error.index >= asked for error in errors):
-        raise InternalError(f"the broker answered {answered} items, and refused {len(errors)}, of a request of {asked}")
+        raise InternalError(f"the broker returned {answered} results and {len(errors)} errors for {asked} items")

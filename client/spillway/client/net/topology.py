@@ -190,7 +190,7 @@ class TopologyWatch:
                     async for response in call:
                         if not self._heard(response.topology, address):
                             call.cancel()
-                            reason = "it is of another cluster"
+                            reason = "it belongs to another cluster"
                             break
                         if not response.topology.shard_count:
                             continue  # the node has not joined yet
@@ -202,7 +202,7 @@ class TopologyWatch:
                         self.reason, self._refused = "", None
             except TimeoutError:
                 call.cancel()
-                reason = "it has not told the topology"
+                reason = "it has not sent the topology"
             except grpc.aio.AioRpcError as error:
                 reason = said(error)
                 if is_final(error.code()) and self._channels.token() == token:
@@ -235,7 +235,7 @@ class TopologyWatch:
             self._health.failed(address)
             if heard.cluster_id not in self._foreign and len(self._foreign) < FOREIGN_MAX:
                 self._foreign.add(heard.cluster_id)
-                log.error("%s belongs to another cluster, %r, with the identity %s instead of %s; what it says is ignored. To use that "
+                log.error("%s belongs to another cluster, %r, with the identity %s instead of %s; ignoring it. To use that "
                           "cluster, restart this client", address, heard.cluster, heard.cluster_id, old.cluster_id)
             return False
 
@@ -244,7 +244,7 @@ class TopologyWatch:
         try:
             new = merged(old, heard)
         except InternalError as error:
-            log.error("%s; what it says is ignored", error)
+            log.error("%s; ignoring it", error)
             return True
         if new == old:
             return True

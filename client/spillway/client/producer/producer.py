@@ -371,7 +371,7 @@ class Producer:
         if not self._router.watch.current.shard_count:
             raise Unavailable("the topology is not known yet; await Client.wait_ready() first")
         if self._early:
-            raise Unavailable("sends that waited for the topology are about to go on, and must not be overtaken; try again in a moment")
+            raise Unavailable("earlier sends are still queued; retry shortly")
         record = record_type(lane)(destination, payload, tenant, key, headers, id, delay, deliver_at, ttl, dedup_id)
         if self._tracing is None:
             return self._send_nowait(record)
@@ -609,8 +609,8 @@ class Producer:
     @staticmethod
     def _timed_out(never_sent: bool) -> SendTimeout:
         if never_sent:
-            return SendTimeout("the record was not sent in time, and is forgotten", outcome_unknown=False)
-        return SendTimeout("the record was sent but not acknowledged in time; it may be, or still become, stored",
+            return SendTimeout("the record was not sent in time, and was dropped", outcome_unknown=False)
+        return SendTimeout("the record was sent but not acknowledged in time; it may still be stored",
                            outcome_unknown=True)
 
     def _take_room(self, size: int) -> bool:
@@ -794,7 +794,7 @@ class Producer:
     def _warn(self, error: SpillwayError) -> None:
         if not self._warned:
             self._warned = True
-            log.warning("a produce request failed (%s); what may still succeed is sent again, other sends raise. Further failures of this "
+            log.warning("a produce request failed (%s); retryable records are resent, other sends raise. Further failures of this "
                         "producer are logged at DEBUG.", error)
         else:
             log.debug("a produce request failed: %s", error)

@@ -67,7 +67,7 @@ class Contexts:
         name = self.named(name)
         if name not in self.all:
             known = ", ".join(sorted(self.all)) or "none"
-            raise ContextError(f"there is no context {name!r} in {self.path}; known are: {known}")
+            raise ContextError(f"there is no context {name!r} in {self.path}; contexts: {known}")
         return self.all[name]
 
     def named(self, name: str) -> str:
@@ -129,7 +129,7 @@ class Contexts:
         try:
             return _checked(parse_json(text_of(text)))
         except ValueError as error:
-            raise ContextError(f"{self.path} is no file of contexts: {error}; repair or remove it") from None
+            raise ContextError(f"{self.path} is not a valid contexts file: {error}; repair or remove it") from None
 
     def _write(self) -> None:
         import tempfile  # every command starts faster without it

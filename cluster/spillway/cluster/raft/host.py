@@ -119,7 +119,7 @@ def end_process(error: BaseException) -> None:
     if isinstance(error, StoreRefused):
         log.critical("%s", error)
     else:
-        log.critical("fatal: %s; the process ends, what it acknowledged is safe", error, exc_info=error)
+        log.critical("fatal: %s; the process exits, and acknowledged data is safe", error, exc_info=error)
     logging.shutdown()
     os._exit(EXIT_REFUSED if isinstance(error, StoreRefused) else EXIT_FATAL)
 
@@ -539,7 +539,7 @@ class RaftHost:
     def _check_recovered(self) -> None:
         """Ends the node's recovery once all replicas are admitted. Call it when that is on disk."""
         if self._started and self.store.node.recovering and all(g.recovery is None for g in self.groups.values()):
-            log.info("this node has recovered and takes part again")
+            log.info("this node has recovered and rejoined its groups")
             self.store.change_node(recovering=False, formed=True)
 
     # The turn

@@ -122,7 +122,7 @@ class Membership:
         if not self._engine.serving:
             raise NotLeading(f"this node does not lead group {self._group}")
         if self.index > self._engine.commit:
-            raise ChangeInFlight(f"another change of group {self._group} is under way, in entry {self.index}")
+            raise ChangeInFlight(f"another change of group {self._group} is in progress, in entry {self.index}")
         if handing_over:
             raise ChangeInFlight(f"the leadership of group {self._group} is being handed over")
 
@@ -134,7 +134,7 @@ class Membership:
         if change.kind is not ChangeKind.ADD_LEARNER:
             alive = 1 + sum(self._in_touch(n) for n in changed.voters if n != self._node_id)
             if alive < changed.quorum:
-                raise NotCaughtUp(f"group {self._group} would have {len(changed.voters)} voters, but only {alive} are in touch")
+                raise NotCaughtUp(f"group {self._group} would have {len(changed.voters)} voters, but only {alive} are reachable")
         return changed
 
     def _in_touch(self, node_id: str) -> bool:

@@ -82,13 +82,13 @@ class TlsFiles:
                 return False
         except TlsInvalid as error:
             if stamp != self._refused:
-                log.error("%s; going on with what was read before", error)
+                log.error("%s; keeping the previous contents", error)
             self._refused = stamp
             return False
 
         self._stamp, self._refused = stamp, ()
         self._take(pem)
-        log.info("took new files into use: %s", ", ".join(path for path in self._paths if path))
+        log.info("reloaded TLS files: %s", ", ".join(path for path in self._paths if path))
         return True
 
     def server_credentials(self) -> grpc.ServerCredentials:
@@ -170,7 +170,8 @@ class TlsFiles:
             server, _ = _meet(self._context(ssl.PROTOCOL_TLS_SERVER), self._context(ssl.PROTOCOL_TLS_CLIENT))
         except ssl.SSLError as error:
             raise TlsInvalid(f"{self._names.cert} {self._paths.cert} is not valid between nodes with {self._names.ca} {self._paths.ca}: "
-                             f"{_said(error)}. It must be of that authority, not expired, and for both server and client") from None
+                             f"{_said(error)}. It must be signed by that CA, not expired, and valid for both server and client "
+                             "authentication") from None
         return server.getpeercert() or {}
 
     def _end(self) -> float:

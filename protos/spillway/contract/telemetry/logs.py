@@ -79,7 +79,7 @@ class NonBlockingHandler(logging.StreamHandler[TextIO]):
         try:
             line = self.format(record)
             if self.lost:
-                told = f"{self.lost} lines of the log are missing here, as nobody read it"
+                told = f"{self.lost} log lines were dropped here, because the output was not being read"
                 note = logging.LogRecord(__name__, logging.WARNING, "", 0, told, None, None)
                 if not self._write(self.format(note)):
                     self.lost += 1

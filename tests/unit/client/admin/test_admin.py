@@ -160,7 +160,7 @@ async def test_an_answer_for_other_destinations_is_refused(answered: int) -> Non
             """See `many.Calls`."""
             return pb.UpdateDestinationsResponse(responses=[pb.UpdateDestinationResponse()] * answered)
 
-    with pytest.raises(InternalError, match=f"answered {answered} changes, of a request of 2"):
+    with pytest.raises(InternalError, match=f"returned {answered} results for 2 changes"):
         await chunked.update(Broker(), [Destination("a"), Destination("b")], False, 1.0)  # type: ignore[arg-type]
 
 
@@ -324,7 +324,7 @@ async def test_a_message_is_found_by_its_receipt() -> None:
             with pytest.raises(InvalidArgument):
                 await call
         state.old = True
-        with pytest.raises(Unavailable, match=r"a version before 0\.4\.0, which do not know this call; upgrade them all"):
+        with pytest.raises(Unavailable, match=r"a version before 0\.4\.0, which do not support this call; upgrade them all"):
             await admin.find_message("d", Receipt(17, 5))
 
 

@@ -53,7 +53,7 @@ async def test_a_group_whose_stream_breaks_is_begun_again(tmp_path: Path, kind: 
         await client.cluster.back_up(tmp_path / "b")
         verify_backup(tmp_path / "b")
         setattr(node, kind, 100)
-        with pytest.raises(Unavailable, match=r"the leader changed|came damaged: chunk 3 instead of 2"):
+        with pytest.raises(Unavailable, match=r"the leader changed|arrived damaged: chunk 3 instead of 2"):
             await client.cluster.back_up(tmp_path / "c")
     with pytest.raises(BackupError, match=r"is not a complete backup: it has no backup\.json; name another directory"):
         verify_backup(tmp_path / "c")
@@ -75,7 +75,7 @@ async def test_addresses_of_two_clusters_are_no_cluster(tmp_path: Path) -> None:
 
         def rename(progress: BackupProgress) -> None:
             fake.name = "other"
-        with pytest.raises(InternalError, match="of two clusters: 'fake' and 'other'"):
+        with pytest.raises(InternalError, match="belong to two clusters: 'fake' and 'other'"):
             await client.cluster.back_up(tmp_path / "b", on_progress=rename)
 
 

@@ -115,7 +115,7 @@ def test_what_is_selected_may_go(contexts: Contexts) -> None:
         contexts.select("-")
     contexts.select("bare")
     assert contexts.select("") == "" and contexts.previous == "bare"
-    with pytest.raises(ContextError, match="known are: bare"):
+    with pytest.raises(ContextError, match="contexts: bare"):
         contexts.get("prod")
 
 
@@ -135,7 +135,7 @@ def test_a_file_that_is_none_of_contexts_is_told(tmp_path: Path, text: str) -> N
     file.write_text(text, errors="surrogatepass")
     before = file.read_bytes()
     for touch in (lambda c: c.current(), lambda c: c.add("a", {"address": ["a:1"]}), lambda c: c.select("a")):
-        with pytest.raises(ContextError, match="is no file of contexts"):
+        with pytest.raises(ContextError, match="is not a valid contexts file"):
             touch(Contexts(file))
     assert file.read_bytes() == before
 

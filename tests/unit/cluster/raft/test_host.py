@@ -499,7 +499,7 @@ class Snapshots:
             rows.append((int(index), int(term), command))
         if self.failures:
             self.failures -= 1
-            raise SnapshotInvalid("it broke off")
+            raise SnapshotInvalid("the stream ended early")
         if not rows or rows[-1][0] <= above:
             raise SnapshotInvalid("too old")
         self.machine.seen = rows

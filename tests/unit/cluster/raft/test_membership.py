@@ -192,7 +192,7 @@ def test_no_change_that_could_not_be_committed() -> None:
     bench = _bench()
     bench.cut("A", "B")
     bench.settle("A", "C", rounds=30)
-    with pytest.raises(NotCaughtUp, match="only 1 are in touch"):
+    with pytest.raises(NotCaughtUp, match="only 1 are reachable"):
         bench["A"].group.propose_change(Change(REMOVE, "C"))
     bench["A"].group.propose_change(Change(REMOVE, "B"))
 

@@ -68,4 +68,4 @@ def test_a_log_that_nobody_reads_holds_up_nothing() -> None:
         read += pipe.read(1 << 16)
         lines = read.decode().splitlines()
         assert [line.split()[0] for line in lines[:3000 - lost]] == [str(number) for number in range(3000 - lost)]
-        assert lines[-2:] == [f"{lost} lines of the log are missing here, as nobody read it", "again"]
+        assert lines[-2:] == [f"{lost} log lines were dropped here, because the output was not being read", "again"]

@@ -76,7 +76,7 @@ def set_field(message: Any, name: str, value: Any, path: str) -> None:
     fields = message.DESCRIPTOR.fields_by_name
     field = fields.get(name) or message.DESCRIPTOR.fields_by_camelcase_name.get(name)
     if field is None:
-        raise invalid(path, f"is not a field; there are: {', '.join(fields) or 'no fields'}")
+        raise invalid(path, f"is not a field; valid fields: {', '.join(fields) or 'no fields'}")
     if value is None:
         return
     if field.full_name == CONCURRENCY and value == "auto":

@@ -131,7 +131,7 @@ def of_raw(destination: str, query: Mapping[str, str], headers: Mapping[str, str
         elif name.startswith("header."):
             record.message.headers[name.removeprefix("header.")] = value
         elif name not in QUERY:
-            raise invalid(name, f"is not a parameter; there are: {', '.join(QUERY)}, header.NAME")
+            raise invalid(name, f"is not a parameter; valid parameters: {', '.join(QUERY)}, header.NAME")
     for name in _KEPT_HEADERS:
         if name in headers and (headers[name] != _FORM or _FIRST_FIELD.match(body)):
             record.message.headers.setdefault(name, header_text(headers[name]))

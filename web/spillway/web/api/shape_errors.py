@@ -21,7 +21,7 @@ def misfit(error: msgspec.ValidationError, shape: Any) -> tuple[str, str]:
     if found := re.fullmatch(r"Object (missing required|contains unknown) field `(.*)`", said, re.DOTALL):
         names = ", ".join(field.encode_name for field in getattr(wanted, "fields", ()) if field.name.islower())  # not their aliases
         return f"{path}.{found[2]}" if path else found[2], (
-            "is missing" if found[1] == "missing required" else f"is not a field; there are: {names}")
+            "is missing" if found[1] == "missing required" else f"is not a field; valid fields: {names}")
     if isinstance(wanted, inspect.ListType) and "of length" in said:
         return path, f"must have {wanted.min_length or 0} to {wanted.max_length} entries"
     if found := re.fullmatch(r"Expected `(\w+).*`, got `(\w+)`", said):

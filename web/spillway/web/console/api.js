@@ -30,7 +30,7 @@ export async function call(method, request = {}, { recent = false, signal } = {}
   } catch {
     answer = undefined;
   }
-  if (!answer || (!response.ok && !answer.error?.code)) throw new Error("The server does not answer."); // or a proxy did, in its place
+  if (!answer || (!response.ok && !answer.error?.code)) throw new Error("The server does not respond."); // or a proxy did, in its place
   if (answer.error?.code === "UNAUTHENTICATED" && method !== "GetCaller") news.dispatchEvent(new Event("refused"));
   const at = Number(response.headers.get("Spillway-Time") ?? Date.now());
   return { ...checked(answer), at, seconds: Number(response.headers.get("Age")) };
@@ -52,7 +52,7 @@ export function useCall(method, request = {}, { live = true, fetcher = call, aft
     const later = () => (timer = setTimeout(() => (document.hidden ? later() : load()), POLL_MS));
     const show = (next) => setState((last) => ({ question, data: last.question === question ? last.data : undefined, ...next }));
     function late() {
-      show({ error: new Error("The server has not answered for a while.") });
+      show({ error: new Error("The server has not responded for a while.") });
       timer = setTimeout(load, GIVE_UP_MS - LATE_MS);
     }
     async function load() {

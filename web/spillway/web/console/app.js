@@ -26,7 +26,7 @@ function signIn(text) {
 const SignIn = ({ why }) => html`
   <${Heading} title="Sign in" />
   ${why && html`<p class="notice bad" role="alert">${sentence(why)}</p>`}
-  <p>This cluster asks for a token. It is kept only in this tab.</p>
+  <p>This cluster requires a token. It is kept only in this tab.</p>
   <${Ask} label="Token" type="password" button="Sign in" then=${signIn} />`;
 
 function page(name, query, access) {

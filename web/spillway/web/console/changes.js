@@ -24,8 +24,8 @@ export const unpark = (subject) => ({
 
 export const retry = (subject) => ({
   label: "Retry now", method: "RetryStuckQueues", request: subject,
-  says: () => `The failed messages of ${subjectName(subject)} are tried again at once. What an operator has paused stays paused.`,
-  did: (answer) => `Ended the wait of ${plural(answer.queues, "queue")}, and ${plural(answer.gates, "parking")}.`,
+  says: () => `The failed messages of ${subjectName(subject)} are retried now. What an operator has paused stays paused.`,
+  did: (answer) => `Ended the backoff of ${plural(answer.queues, "queue")}, and ${plural(answer.gates, "parking")}.`,
 });
 
 export const giveUp = (subject) => ({
@@ -73,12 +73,12 @@ export const drain = ({ node, replicas }, others, needed) => ({
   label: "Drain", method: "DrainNode", request: { node_id: node.id }, impossible: others < needed,
   says: () => others < needed
     ? `Each shard has ${plural(needed, "replica")}, and ${plural(others, "machine")} would be left for them. Add a machine first.`
-    : `This moves ${plural(replicas, "replica")} from ${node.id} to other machines. Deliveries go on, and it stays in the cluster.`,
+    : `This moves ${plural(replicas, "replica")} from ${node.id} to other machines. Deliveries continue, and it stays in the cluster.`,
   did: () => "The replicas are moving.",
 });
 
 export const undrain = ({ node }) => ({
   label: "Undrain", method: "UndrainNode", request: { node_id: node.id },
-  says: () => `${node.id} gets its share of the replicas again. Deliveries go on.`,
+  says: () => `${node.id} gets its share of the replicas again. Deliveries continue.`,
   did: () => "The replicas are moving back.",
 });

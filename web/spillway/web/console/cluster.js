@@ -16,7 +16,7 @@ function machines(nodes, groups, access) {
     : one.node.state === "NODE_STATE_DRAINING" && changeButton(undrain(one));
   return table(nodes, (one) => one.node.id, "", {
     Machine: (one) => html`<strong>${one.node.id}</strong>`,
-    State: (one) => (one.reachable ? badge(active(one) ? "good" : "warn", lastWord(one.node.state)) : badge("bad", "no answer")),
+    State: (one) => (one.reachable ? badge(active(one) ? "good" : "warn", lastWord(one.node.state)) : badge("bad", "no response")),
     Address: ({ node }) => node.address + (node.zone && ` (${node.zone})`),
     Version: (one) => one.version,
     "Processes#": up(({ processes }) => `${processes.filter((one) => one.reachable).length} of ${processes.length}`),

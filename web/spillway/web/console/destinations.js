@@ -14,7 +14,7 @@ function stateOf({ stats, http }, whole) {
   const failure = stats.last_failure?.reason ?? "";
   if (stats.paused) return ["warn", "paused", "by an operator"];
   if (stats.parked_until_time) return ["bad", "parked", failure];
-  if (stats.messages === "0") return whole ? ["", "empty", ""] : ["warn", "unknown", "some shards did not answer"];
+  if (stats.messages === "0") return whole ? ["", "empty", ""] : ["warn", "unknown", "some shards did not respond"];
   if (stats.queues_stuck > 0) return ["bad", `${plural(stats.queues_stuck, "queue")} failing`, failure];
   if (!stats.consumers && stats.leased === "0") return ["warn", http ? "no dispatcher" : "no consumer", ""];
   if (stats.parked_tenants > 0) return ["warn", `${plural(stats.parked_tenants, "tenant")} stopped`, failure];
@@ -44,8 +44,8 @@ function Overview({ answer, filtered, byName }) {
   return html`
     ${facts({
       Waiting: number(totals.messages),
-      "Sent a second": latest(samples, "sent"),
-      "Delivered a second": latest(samples, "delivered"),
+      "Sent per second": latest(samples, "sent"),
+      "Delivered per second": latest(samples, "delivered"),
       "Dead letters": number(totals.dead_letters),
     }, "tiles")}
     ${plots(samples)}

@@ -68,7 +68,7 @@ export function Attempts({ subject }) {
   const id = (one) => one.message_id || `${one.shard}-${one.sequence}`;
   const show = ({ attempts }) => table(attempts, (one) => `${one.start_unix_ms} ${id(one)}`, "There was no HTTP request lately.", {
     Time: (one) => html`<time>${time(Number(one.start_unix_ms))}</time>`,
-    Status: (one) => badge(one.failed ? "bad" : "good", `${one.status || "no answer"}, ${outcome(one)}`),
+    Status: (one) => badge(one.failed ? "bad" : "good", `${one.status || "no response"}, ${outcome(one)}`),
     Message: (one) => (one.messages > 1 ? `a batch of ${one.messages}` : name(id(one))),
     Answer: (one) => visible(one.answer),
     "Took#": (one) => `${number(one.duration_ms)} ms`,

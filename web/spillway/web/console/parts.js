@@ -38,7 +38,7 @@ export function loaded({ data, error }, show) {
   const missing = [...new Set(data?.shards_missing)].sort((a, b) => a - b).join(", ");
   return html`
     ${error && html`<${Trouble} error=${error} stale=${Boolean(data)} />`}
-    ${missing && html`<p class="notice warn">These shards did not answer, and are not counted: ${missing}.</p>`}
+    ${missing && html`<p class="notice warn">These shards did not respond, and are not counted: ${missing}.</p>`}
     ${data ? show(data) : !error && html`<p class="muted loading">Loading …</p>`}
     ${data?.seconds > OLD_SECONDS && html`<p class="muted">Counted ${data.seconds} s ago.</p>`}`;
 }

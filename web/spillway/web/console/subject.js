@@ -57,8 +57,8 @@ function Figures({ answer }) {
   const samples = useSamples(answer, stats);
   return html`
     ${facts({
-      "Sent a second": latest(samples, "sent"),
-      "Delivered a second": latest(samples, "delivered"),
+      "Sent per second": latest(samples, "sent"),
+      "Delivered per second": latest(samples, "delivered"),
       Oldest: age(stats.oldest_enqueue_time, answer.at),
       Size: bytes(stats.message_bytes),
       Consumers: number(stats.consumers),

@@ -68,7 +68,7 @@ class Bodies:
         with Work(self._time, customer, checked=customer != STRANGERS):
             whole = unpacked(body, encoding, BODY_BYTES_MAX, BRIEF_SECONDS if owed > 0 else UNPACK_SECONDS)
         if whole is None:
-            raise used_up(owed) if owed > 0 else Refusal("TOO_LARGE", "takes too long to unpack; split it, or do not compress it", "body")
+            raise used_up(owed) if owed > 0 else Refusal("TOO_LARGE", "takes too long to decompress; split it, or send it plain", "body")
         _check_size(len(whole))
         return whole
 

@@ -22,9 +22,9 @@ class Shares:
         token, most = customer[0], self._bytes_max
         own, of_token = self._held.get(customer, 0) + size, self._held.get(token, 0) + size
         if own > most // TENANT_PART or (whole > SMALL_BYTES and token and of_token > most // TOKEN_PART):
-            raise Refusal("RESOURCE_EXHAUSTED", "this token or tenant has too many requests under way; wait for their responses")
+            raise Refusal("RESOURCE_EXHAUSTED", "this token or tenant has too many requests in flight; wait for their responses")
         if whole > SMALL_BYTES and self._total + size > most:
-            raise Refusal("UNAVAILABLE", "too many requests are under way; send it again")
+            raise Refusal("UNAVAILABLE", "too many requests are in flight; retry")
         if size:
             self._held[customer], self._held[token] = own, of_token
             self._total += size

@@ -79,5 +79,5 @@ class Work:
 
 def used_up(seconds: float) -> Refusal:
     """Returns the refusal of a caller that must wait for so long."""
-    return Refusal("RESOURCE_EXHAUSTED", "this token or tenant has used up its share of the time for parsing; send it again later",
+    return Refusal("RESOURCE_EXHAUSTED", "this token or tenant has used up its share of CPU time for parsing; retry later",
                    retry_seconds=math.ceil(seconds))

@@ -58,7 +58,7 @@ def check_origin(request: web.Request, hosts: Sequence[str], origin_allowed: boo
     if ("." in name or origin is not None) and name not in ("localhost", "127.0.0.1") and name not in hosts and not _is_address(name):
         raise Refusal("PERMISSION_DENIED", f"is not a known name of this server; start it with --host {name}", "Host")
     if origin is not None and not origin_allowed and origin.partition("://")[2].lower() != host:
-        raise Refusal("PERMISSION_DENIED", "pages of other sites may not make calls here. If this is the console behind a proxy, start "
+        raise Refusal("PERMISSION_DENIED", "cross-origin requests are not allowed. If this is the console behind a proxy, start "
                       "spillway web with --behind-proxy. For a cluster without tokens, use --host NAME instead, and let the proxy pass "
                       "the Host header on (nginx: proxy_set_header Host $http_host)", "Origin")
 

@@ -50,4 +50,4 @@ class Strangers:
 
 
 def _crowded() -> Refusal:
-    return Refusal("RESOURCE_EXHAUSTED", "too many unchecked requests are under way, and this was the oldest; send it again")
+    return Refusal("RESOURCE_EXHAUSTED", "too many unverified requests are in flight, and this was the oldest; retry")

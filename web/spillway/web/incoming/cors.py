@@ -45,7 +45,7 @@ class Cors:
 
 def _preflight(request: web.Request, allowed: bool) -> web.StreamResponse:
     if not allowed:
-        return Refusal("PERMISSION_DENIED", "pages of this site may not send here; allow them with --allow-origin", "Origin").response()
+        return Refusal("PERMISSION_DENIED", "this origin is not allowed (CORS); allow it with --allow-origin", "Origin").response()
     asked = re.findall(r"[\w-]+", request.headers.get("Access-Control-Request-Headers", ""), re.ASCII)
     return web.Response(status=204, headers={"Access-Control-Allow-Methods": "POST", "Access-Control-Allow-Headers": ", ".join(asked),
                                              "Access-Control-Max-Age": str(PREFLIGHT_SECONDS)})
@@ -55,5 +55,5 @@ def _as_browsers_write(origin: str) -> str:
     written = _DEFAULT_PORT.sub(r"\1\2", origin.lower().removesuffix("/"))
     if not _ORIGIN.fullmatch(written):
         raise InvalidArgument("--allow-origin", f"{origin!r} is not an origin; write https://shop.example, https://*.shop.example or *, "
-                                                "without a path, and a name beyond ASCII as xn--")
+                                                "without a path, and a non-ASCII name in Punycode (xn--)")
     return written

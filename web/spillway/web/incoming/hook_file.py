@@ -61,7 +61,7 @@ def _check_target(where: str, hook: Hook) -> None:
         if len(name.encode()) > NAME_BYTES_MAX or re.search(r"[\x00-\x1f\x7f-\x9f]", name):
             raise InvalidArgument(f"{where}.{field}", f"must have at most {NAME_BYTES_MAX} bytes, and no control characters")
     if hook.key_field and (hook.key_field.startswith("$.") or "[" in hook.key_field or not all(hook.key_field.split("."))):
-        raise InvalidArgument(f"{where}.key_field", 'must be names of fields or positions in lists, with full stops between them, as '
+        raise InvalidArgument(f"{where}.key_field", 'must be names of fields or positions in lists, separated by dots, as '
                                                     '"data.object.customer" or "items.0.id"')
 
 

@@ -100,7 +100,7 @@ class Hooks:
             if hook.name not in self._logged:
                 self._logged.add(hook.name)
                 log.error("hook %s got a signed webhook, but %s", hook.name, why)
-            raise Refusal("UNAVAILABLE", f"the signature is right, but {why}") from None
+            raise Refusal("UNAVAILABLE", f"the signature is valid, but {why}") from None
         self._logged.discard(hook.name)
         return response
 

@@ -120,7 +120,7 @@ class Segment:
         if (place := await self._tokens.check(key)) is None:
             raise invalid("writeKey", "does not say where events go. Use a token that may produce to one destination as one tenant "
                                       "(spillway token create NAME --produce DESTINATION --tenant TENANT), or DESTINATION/TENANT if the "
-                                      "cluster asks for no tokens; or send to /segment/DESTINATION/TENANT/v1/batch")
+                                      "cluster has no authentication; or send to /segment/DESTINATION/TENANT/v1/batch")
         return place
 
     def _warn(self, place: Place, count: int, why: str) -> None:

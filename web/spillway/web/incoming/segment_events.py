@@ -100,7 +100,7 @@ def records(given: SegmentBody, destination: str, tenant: str, now: datetime) ->
 
         payload = _encode(event)
         if len(payload) > EVENT_BYTES_MAX:
-            made.rejected[i] = f"has {len(payload)} bytes, which is more than nodes take (payload_bytes_max)"
+            made.rejected[i] = f"has {len(payload)} bytes, which is more than nodes accept (payload_bytes_max)"
         if (size := size + (shared_bytes if i in made.rejected else len(payload))) > FRAME_BYTES_MAX:
             raise Refusal("TOO_LARGE", f"has more than {FRAME_BYTES_MAX} bytes with the context in each event; split it", "batch")
         if i in made.rejected:

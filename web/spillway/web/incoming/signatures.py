@@ -85,5 +85,5 @@ def fault(sender: Sender, secrets: list[str], headers: Headers, body: bytes, now
         if any(hmac.compare_digest(one.encode(), expected.encode()) for one in given):
             if time is None or (time.isdecimal() and len(time) < 12 and abs(now - int(time)) <= TOLERANCE_SECONDS):
                 return ""
-            return f"was made more than {TOLERANCE_SECONDS} s from now; check the clocks"
+            return f"has a timestamp more than {TOLERANCE_SECONDS} s from now; check the clocks"
     return "does not match the body and the secret"

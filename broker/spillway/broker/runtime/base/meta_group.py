@@ -140,7 +140,7 @@ class MetaRuntime:
         change = await self._change(
             lambda number: d.SetHold(self.node_id, number, subject, pause, paused, park_until, park_why))
         if change.outcome == d.FULL:
-            raise RequestError("tenant", f"{d.HOLDS_MAX} are paused or parked, the most that a cluster keeps")
+            raise RequestError("tenant", f"{d.HOLDS_MAX} are paused or parked, the limit for a cluster")
 
     async def put_member(self, member: Member, create: bool, replace: bool, etag: int = 0,
                          homes: Mapping[int, Sequence[str]] | None = None) -> Member:
@@ -154,7 +154,7 @@ class MetaRuntime:
         _check(change.outcome, f"node {member.node_id!r}", "node_id", "node_id", etag)
         if change.outcome == d.FULL:
             self.require(features.LARGE)
-            raise RequestError("node_id", f"there are {d.NODES_MAX} nodes, the most that a cluster has; remove one first")
+            raise RequestError("node_id", f"there are {d.NODES_MAX} nodes, the limit for a cluster; remove one first")
         assert isinstance(change.record, Member)
         return change.record
 
@@ -186,7 +186,7 @@ class MetaRuntime:
         change = await self._change(lambda number: d.PutToken(self.node_id, number, token))
         _check(change.outcome, f"token {token.token_id!r}", "token_id", "token_id", 0)
         if change.outcome == d.FULL:
-            raise RequestError("name", f"there are {TOKENS_MAX} tokens, the most that a cluster keeps; revoke some first")
+            raise RequestError("name", f"there are {TOKENS_MAX} tokens, the limit for a cluster; revoke some first")
         assert isinstance(change.record, Token)
         return change.record
 
@@ -334,7 +334,7 @@ def stored_destination(change: Change, destination: Destination, etag: int, fiel
         raise AlreadyExists(f"{field}.name", f"{destination.name!r} is the source of a route")
     _check(change.outcome, f"destination {destination.name!r}", f"{field}.name", f"{field}.etag", etag)
     if change.outcome == d.FULL:
-        raise RequestError(f"{field}.name", f"there are {d.DESTINATIONS_MAX} destinations, the most that a cluster keeps")
+        raise RequestError(f"{field}.name", f"there are {d.DESTINATIONS_MAX} destinations, the limit for a cluster")
     assert isinstance(change.record, Destination)
     return change.record
 
@@ -352,7 +352,7 @@ def stored_route(change: Change, route: Route, etag: int) -> Route:
         raise RequestError("route.targets", f"is a cycle of routes: {way}")
     _check(change.outcome, f"a route of {route.source!r}", "route.source", "route.etag", etag)
     if change.outcome == d.FULL:
-        raise RequestError("route.source", f"there are {d.ROUTES_MAX} routes, the most that a cluster keeps")
+        raise RequestError("route.source", f"there are {d.ROUTES_MAX} routes, the limit for a cluster")
     assert isinstance(change.record, Route)
     return change.record
 
@@ -368,4 +368,4 @@ def _check(outcome: int, what: str, name_field: str, etag_field: str, etag: int)
     if outcome == d.MISSING:
         raise NotFound(name_field, f"{what} does not exist")
     if outcome == d.ETAG:
-        raise EtagMismatch(etag_field, f"{etag} is not current: it was changed meanwhile; read it again")
+        raise EtagMismatch(etag_field, f"{etag} is not current: it was changed concurrently; read it again")

@@ -64,7 +64,7 @@ class Backups:
                 yield BackupResponse(chunk=chunk)
                 timer.cancel()
             if stalled:
-                raise Unavailable(f"nothing was taken for {STALL_SECONDS:.0f} s")
+                raise Unavailable(f"the client has read nothing for {STALL_SECONDS:.0f} s")
         except StorageFailed as error:
             self._context.fatal(error)
             raise Unavailable("this node cannot read its state") from None

@@ -84,7 +84,7 @@ class Events:
             try:
                 await self.look()
             except Exception:  # a bug here must not end this node, and then each one that leads after it
-                log.exception("events: looking at how destinations stand failed; trying again later")
+                log.exception("events: checking the state of destinations failed; retrying later")
 
     async def look(self) -> None:
         """Sends the events that are due, if this node leads the meta group."""
@@ -192,7 +192,7 @@ class Events:
             self._incidents.told(notice, now)
             return True
         except (BrokerError, grpc.aio.AioRpcError) as error:
-            log.info("events: cannot explain %s now, trying again later: %s", notice.subject, error)
+            log.info("events: cannot explain %s now, retrying later: %s", notice.subject, error)
             return False
 
         body = json.dumps(event(notice, explained, now), ensure_ascii=False).encode()
@@ -207,7 +207,7 @@ class Events:
         await call.done
 
         if call.errors:
-            log.warning("events: %r takes no event, trying again later: %s", EVENTS, call.errors[0][3])
+            log.warning("events: %r refused an event, retrying later: %s", EVENTS, call.errors[0][3])
             return False
         self._incidents.told(notice, now)
         return True

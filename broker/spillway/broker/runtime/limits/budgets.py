@@ -82,7 +82,7 @@ class Budgets:
             if self._exceeded(destination, Retention(max(1, most // 2)), size, now) is not None and self._usage[destination].size:
                 return f"{_words(destination)} keeps half of its retention budget for new messages"
         elif not self._crowding.takes_copy(destination, size):
-            return f"{_words(destination)} keeps half of its room on the disk for new messages"
+            return f"{_words(destination)} keeps half of its disk share for new messages"
 
         budgets = [(name, Retention(budget.bytes_max)) for name, budget in self._of(policy, destination, subject)]
         return self._charge(budgets, size, now, None)

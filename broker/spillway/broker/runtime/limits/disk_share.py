@@ -64,9 +64,9 @@ class Crowding:
             found[name] = found.get(name, 0) + size
         found = {name: size for name, size in found.items() if size > room and not self._context.policy(name).retention.bytes_max}
         for name in found.keys() - self.sizes.keys():
-            log.warning("destination=%s takes no more for now: %s", name.decode(), _words(found[name], room))
+            log.warning("destination=%s refuses new messages for now: %s", name.decode(), _words(found[name], room))
         for name in self.sizes.keys() - found.keys():
-            log.info("destination=%s takes messages again", name.decode())
+            log.info("destination=%s accepts messages again", name.decode())
         self.changes += found.keys() != self.sizes.keys()
         self.sizes, self._room = found, room
 
@@ -83,7 +83,7 @@ class Crowding:
         name = destination.decode()
         return named(name, f"destination {name!r}", "a destination") + only_for(
             name, f" {_words(size, self._room)}; deliver or purge some, or give it a budget of its own (retention.bytes_max)",
-            " holds as much as the disk has left for it")
+            " has used up its share of the disk")
 
 
 def _larger(counters: Iterable[Counters], size: int) -> list[bytes]:

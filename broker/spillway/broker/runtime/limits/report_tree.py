@@ -165,5 +165,5 @@ def _decoded(data: bytes) -> Tallies:
     try:
         return tallies.decode(data)
     except CorruptEntry as error:
-        log.warning("%s; it is left out", error)
+        log.warning("%s; ignoring it", error)
         return {}

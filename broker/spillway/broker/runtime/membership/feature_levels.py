@@ -56,7 +56,7 @@ class Levels:
         now = self._meta.directory.level
         level = features.next_level(now, found)
         if level != now:
-            log.info("feature level %d: every node knows it", level)
+            log.info("feature level %d: every node supports it", level)
             await self._meta.raise_level(level)
 
     def held_below(self, level: int) -> bool:
@@ -75,7 +75,7 @@ class Levels:
         """
         if self._meta.feature(level):
             return
-        behind = [f"{n} (does not answer)" if levels is None else f"{n} (knows up to level {levels.high})"
+        behind = [f"{n} (does not respond)" if levels is None else f"{n} (supports up to level {levels.high})"
                   for n, levels in sorted(self._of_nodes().items()) if levels is None or levels.high < level]
         raise Unavailable(f"the cluster is at feature level {self._meta.directory.level}, and {what} from {level} on: " + (
             f"first upgrade every node; it waits for {', '.join(behind)}" if behind else "it is about to be raised; try again"))

@@ -37,9 +37,9 @@ ELECTION_SECONDS = 2.5  # longer than an election that succeeds at once
 LEADERLESS_SECONDS = 5.0  # longer than one with a split vote, and as long as calls wait for any other leader
 RISING_SECONDS = 3.0  # for which a process that starts waits for a higher feature level; a node that is away holds that back for longer
 
-STARTING = "this node has not caught up with the meta group since it started; ask another node"
-LEADERLESS = "this node has no contact with the meta group's leader, so it cannot tell whether a token is revoked; ask another node"
-SILENT = "this process has no news from its node's first process; ask another node"
+STARTING = "this node has not caught up with the meta group since it started; try another node"
+LEADERLESS = "this node has no contact with the meta group's leader, so it cannot tell whether a token is revoked; try another node"
+SILENT = "this process has lost contact with its node's first process; try another node"
 
 
 class Doubt(NamedTuple):

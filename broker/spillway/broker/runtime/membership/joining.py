@@ -256,11 +256,11 @@ def check_addresses(new: ClusterMember, members: Iterable[d.Member]) -> None:
         for name in ("peer_address", "client_address"):
             address = getattr(member, name)
             if is_nowhere(address):
-                raise Unavailable(f"node {member.node_id!r} says that it is at {address}, where no other node reaches it; start it again "
-                                  "with --advertise peerhost:port/clienthost:port")
+                raise Unavailable(f"node {member.node_id!r} advertises {address}, which other nodes cannot reach; restart it with "
+                                  "--advertise peerhost:port/clienthost:port")
             if address == getattr(new, name):
                 raise RequestError(name, f"is {address}, and so is that of node {member.node_id!r}: choose another one, or remove that "
-                                   "node first if it is gone for good")
+                                   "node first if it is permanently gone")
 
 
 def check_departure(node_id: str, staying: list[str], there: Collection[str], replicas: int) -> None:
@@ -275,5 +275,5 @@ def check_departure(node_id: str, staying: list[str], there: Collection[str], re
                            "node join first")
     silent = [n for n in left if n not in there]
     if len(left) - len(silent) < need:  # its replicas would wait for dead nodes, for ever
-        raise RequestError("node_id", f"without node {node_id!r} there are {len(left) - len(silent)} nodes that answer, and shards have "
+        raise RequestError("node_id", f"without node {node_id!r} there are {len(left) - len(silent)} reachable nodes, and shards have "
                            f"{need} replicas; start {', '.join(silent)}, or let another node join first")

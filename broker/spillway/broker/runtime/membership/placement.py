@@ -207,7 +207,7 @@ class Placement:
             if directory.nodes_revision != given[0]:
                 return
         if changed:
-            log.info("%d shards are placed anew", len(changed))
+            log.info("%d shards get a new placement", len(changed))
             await meta.settle(changed)
         else:
             self._placed = given

@@ -294,7 +294,7 @@ class LeaseProxy:
             except asyncio.CancelledError:
                 raise_own_cancellation()
             except WireInvalid as error:
-                log.warning("a lease stream to node %s is opened again: %s", peer, error)
+                log.warning("reopening a lease stream to node %s: %s", peer, error)
             finally:
                 stream.end()
                 self._streams.pop(peer, None)

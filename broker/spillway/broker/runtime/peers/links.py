@@ -199,7 +199,7 @@ class OrderedStream:
             self._in_flight.heard(asyncio.get_running_loop().time())
             for answer in _items_of(data) if way.parcels else (data,):
                 if not self._in_flight:
-                    raise WireInvalid("it answered what it was not asked")
+                    raise WireInvalid("it sent a response without a request")
                 self._in_flight.oldest.answered(answer)  # what raises stays in line, and is lost with all others
                 self._in_flight.take_oldest()
             if not self._in_flight and self._way() != way:
@@ -288,7 +288,7 @@ async def channel_at(address: str, tls: TlsFiles | None) -> grpc.aio.Channel:
     except TlsInvalid as error:
         raise Unavailable(str(error)) from None
     if not names:
-        raise Unavailable(f"nobody answers at {address}" if names is None else f"the certificate at {address} names nobody")
+        raise Unavailable(f"no response from {address}" if names is None else f"the certificate at {address} has no DNS name")
     return _channel(names[0], address, tls)
 
 
@@ -311,7 +311,7 @@ class Links:
     def to(self, node_id: str) -> PeerLink:
         """Returns the link to another process. Raises Unavailable if that has left the cluster, or this one stops."""
         if self.closed:
-            raise Unavailable("this node stops")
+            raise Unavailable("this node is stopping")
         link = self._links.get(node_id)
         if link is None:
             member = self._members.processes.get(node_id)

@@ -86,7 +86,7 @@ class NodeStatus(NamedTuple):
             answer: GetNodeStatusResponse = await self.links.to(node_id).cluster.GetNodeStatus(
                 GetNodeStatusRequest(process_only=process_only), timeout=seconds, wait_for_ready=self.links.in_touch(node_id))
         except (grpc.aio.AioRpcError, Unavailable) as error:
-            log.debug("node %s does not tell its status: %s", node_id, error)
+            log.debug("node %s did not report its status: %s", node_id, error)
             return None
         return answer
 

@@ -113,7 +113,7 @@ class Reroute:
         if not batch.give_up:
             batch.give_up = now + WAIT_SECONDS
         elif now > batch.give_up:
-            records.failed(f"shard {shard}: its leader keeps changing, or does not answer")
+            records.failed(f"shard {shard}: its leader keeps changing, or does not respond")
             return
 
         def act(leader: str | None) -> None:
@@ -153,7 +153,7 @@ class Reroute:
         now = asyncio.get_running_loop().time()
         acks = _Acks(self, shard, call, settlements, give_up or now + WAIT_SECONDS)
         if now > acks.give_up:
-            acks.failed(f"shard {shard}: its leader keeps changing, or does not answer")
+            acks.failed(f"shard {shard}: its leader keeps changing, or does not respond")
             return
 
         def act(leader: str | None) -> None:
@@ -338,7 +338,7 @@ def parsed(kind: type[Answer], data: bytes) -> Answer:
 def _check_answer(asked: int, answered: int, errors: Sequence[ItemError]) -> None:
     """Raises WireInvalid if an answer does not fit a request of `asked` items."""
     if answered != asked:
-        raise WireInvalid(f"it answered {answered} items of {asked}")
+        raise WireInvalid(f"it returned {answered} results for {asked} items")
     for error in errors:
         if error.index >= asked:
             raise WireInvalid(f"it refused item {error.index} of {asked}")

@@ -145,7 +145,7 @@ class TenantCache(SettingsSource):
         except (grpc.aio.AioRpcError, Unavailable):
             pass
         except CorruptEntry as error:
-            log.error("settings of tenants from node %s cannot be read: %s", leader, error)
+            log.error("tenant settings from node %s cannot be read: %s", leader, error)
 
         if asked:
             await asyncio.sleep(AGAIN_SECONDS)

@@ -267,5 +267,5 @@ def _tell(future: asyncio.Future[Any], result: Any) -> None:
 
 def _fail(future: asyncio.Future[Any]) -> None:
     if not future.done():
-        future.set_exception(Unavailable("the shard's leader changed; ask again"))
+        future.set_exception(Unavailable("the shard's leader changed; retry"))
         future.exception()  # marks the error as seen: asyncio would log it if nobody waits any longer

@@ -174,7 +174,7 @@ class Copier:
         await call.done
 
         if call.errors:
-            log.info("shard %d: copies of a route are tried again: %s", self._number, told(call.errors[0][3]))
+            log.info("shard %d: retrying the copies of a route: %s", self._number, told(call.errors[0][3]))
             return False
         self._chain = chain
         self._done, self._partial = done, partial

@@ -29,7 +29,7 @@ from spillway.v1.queue_service_pb2 import SETTLEMENT_RESULT_ALREADY_SETTLED, SET
 PER_ENTRY_BYTES = 256 << 10  # of settlements, with their reasons
 SETTLE_BYTES = 64  # of one without its reason
 BEYOND = 1 << 20  # position for a settlement whose run is not known here: greater than any real one
-STALE = "the lease is over: its fencing token is not current"
+STALE = "the lease has ended: its fencing token is not current"
 
 Asked = tuple[Call, int]
 """Who settles: a call, and which of its settlements this is."""

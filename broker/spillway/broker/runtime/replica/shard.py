@@ -397,7 +397,7 @@ class ShardRuntime:
             batch.call.waiting += 1
         for batch in whole:
             if batch.call in unknown:
-                self._fail(batch, "the leader changed, and this must not overtake the records before it")
+                self._fail(batch, "the leader changed; resend this record after the earlier ones, to keep their order")
             else:
                 around.reroute.pass_on(self.number, batch)
         settling.pass_on(self.number, *self.settling.waiting(), around.reroute, context.now_ms())

@@ -264,7 +264,7 @@ class DeadLetters:
         """Reads a page of dead letters in spare time. Raises Unavailable."""
         async with self._shards.page():
             if not runtime.leading:
-                raise Unavailable(f"shard {runtime.number}: the leader changed; ask again")
+                raise Unavailable(f"shard {runtime.number}: the leader changed; retry")
             return runtime.state.dead_letters(destination.encode(), None if tenant is None else tenant.encode(), after, size)
 
     async def _redrive(self, led: list[ShardRuntime], request: pb.RedriveDeadLettersRequest, rate: float) -> AsyncIterator[int]:

@@ -133,7 +133,7 @@ class Catalogue:
         found = pb.ListDestinationStatsResponse()
         await self._report([name], found)
         if found.shards_missing:
-            raise Unavailable(f"shards {', '.join(map(str, found.shards_missing))} do not answer, so {name!r} may not be empty")
+            raise Unavailable(f"shards {', '.join(map(str, found.shards_missing))} do not respond, so {name!r} may not be empty")
         stats = found.destinations[0].stats
         if stats.messages or stats.dead_letters:
             raise RequestError("name", f"{name!r} has {stats.messages} messages and {stats.dead_letters} dead letters; purge them first")

@@ -68,7 +68,7 @@ class Messages:
             while True:
                 async with self._shards.page():
                     if not shard.leading:
-                        raise Unavailable(f"shard {shard.number}: the leader changed; ask again")
+                        raise Unavailable(f"shard {shard.number}: the leader changed; retry")
                     names = [name for name in shard.state.queue_names(prefix, start, size) if not exact or name == prefix]
                     counts = [queue.count for name in names if request.validate_only and (queue := shard.state.open(name)) is not None]
                 if not request.validate_only:

@@ -172,7 +172,7 @@ class Replay:
         self._shards.wake(number)
         await batch.call.done
         if batch.call.errors:
-            raise Unavailable(f"shard {number}: the leader changed; ask again")
+            raise Unavailable(f"shard {number}: the leader changed; retry")
 
 
 def _add(total: pb.ReplayMessagesResponse, part: pb.ReplayMessagesResponse) -> None:

@@ -87,7 +87,7 @@ class StuckQueues:
                 total.gates = max(total.gates, part.gates)  # nodes keep the same gates, so they must not be added up
 
         await self._leader.check_subject(*subject_of_request(request))
-        self._levels.require(features.HEADS, "backoffs are ended by operators")
+        self._levels.require(features.HEADS, "operators can retry stuck queues")
         await self._shards.insist(once)
         note(queues=total.queues, gates=total.gates)
         return total
@@ -127,7 +127,7 @@ class StuckQueues:
         check_reason("reason", request.reason)
         if request.HasField("stuck_min"):
             stuck_ms = duration_ms("stuck_min", request.stuck_min, 0, STUCK_MS_MAX)
-        self._levels.require(features.HEADS, "operators dead-letter what is stuck")
+        self._levels.require(features.HEADS, "operators can dead-letter stuck messages")
         await self._shards.insist(once)
         note(dead_letters=total.dead_letters, leased=total.leased)
         return total
@@ -159,7 +159,7 @@ class StuckQueues:
         least `stuck_ms`. Raises Unavailable once another node leads."""
         def among(names: list[bytes]) -> list[Queue]:
             if not runtime.leading:
-                raise Unavailable(f"shard {runtime.number}: the leader changed; ask again")
+                raise Unavailable(f"shard {runtime.number}: the leader changed; retry")
             now = self._now_ms()
             return [queue for name in names if (queue := runtime.state.open(name)) is not None and queue.attempts >= attempts_min
                     and _since(runtime, name, now) <= now - stuck_ms]

@@ -79,7 +79,7 @@ def parse_token(request: pb.CreateTokenRequest, token_id: str, digest: bytes, no
         check_name(f"scopes[{i}].tenants", scope.tenants, empty=True)
         action, tenants = scope.action - pb.TOKEN_ACTION_PRODUCE, scope.tenants if scope.HasField("tenants") else ANY
         if action == LEASE and tenants != ANY:
-            raise RequestError(f"scopes[{i}].tenants", "is set in a scope to lease: a consumer gets messages of all tenants of a "
+            raise RequestError(f"scopes[{i}].tenants", "is set in a lease scope: a consumer gets messages of all tenants of a "
                                "destination; leave it unset")
         scopes.append(Scope(action, scope.destinations or ANY, tenants))
 

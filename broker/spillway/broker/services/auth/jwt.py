@@ -62,7 +62,7 @@ class Keys:
             keys = self._parsed(self._path.read_bytes())
         except (OSError, ValueError, RecursionError) as error:
             if self._keys:
-                log.error("jwt_jwks_file %s: %s; going on with what was read before", self._path, error)
+                log.error("jwt_jwks_file %s: %s; keeping the previous contents", self._path, error)
             return False
         changed, self._keys = keys != self._keys, keys
         return changed

@@ -65,8 +65,8 @@ class Account:
         most, count = self.limits.streams, self.streams[method]
         if most and count >= most:
             name = method.rpartition("/")[2]
-            raise TooMuch(f"{self.what} has {count} open {name} {'stream' if count == 1 else 'streams'}, the most that it may have at one "
-                          "node; close some, or share them", RETRY_SECONDS)
+            raise TooMuch(f"{self.what} has {count} open {name} {'stream' if count == 1 else 'streams'}, its limit per node; close some, "
+                          "or share them", RETRY_SECONDS)
         if not most and (share := self._share.streams):
             count = sum(self.streams[one] for one in _LASTING) if method in _LASTING else count
             if count >= share:

@@ -25,7 +25,7 @@ class Lookups:
         """Waits until a token may run one more lookup. Raises TooMuch."""
         key = principal.key or principal.name
         if self._open[key] >= OPEN_MAX:
-            raise TooMuch(f"{principal.name} has {OPEN_MAX} lookups under way, the most that it may have at one node; retry shortly")
+            raise TooMuch(f"{principal.name} has {OPEN_MAX} lookups in flight, its limit per node; retry shortly")
         self._open[key] += 1
         try:
             async with self._running.setdefault(key, asyncio.Semaphore(RUNNING_MAX)):

@@ -178,7 +178,7 @@ class Find:
                     return
                 yield
                 if not runtime.leading:
-                    raise Unavailable(f"shard {runtime.number}: the leader changed; ask again")
+                    raise Unavailable(f"shard {runtime.number}: the leader changed; retry")
             complete = True
 
         with closing(steps):
@@ -208,7 +208,7 @@ async def _has_come_to(runtime: ShardRuntime, sequence: int) -> bool:
         async with asyncio.timeout(BARRIER_SECONDS):
             await runtime.barrier()
     except TimeoutError:
-        raise Unavailable(f"shard {runtime.number}: a majority of its replicas does not answer") from None
+        raise Unavailable(f"shard {runtime.number}: a majority of its replicas does not respond") from None
     return sequence >> SEQUENCE_SHIFT <= runtime.applied
 
 

@@ -53,7 +53,7 @@ def words(request: pb.FindMessageRequest, answer: pb.FindMessageResponse, asked:
         case pb.MESSAGE_FATE_NEVER_STORED:
             sentence, remedy = _never_stored(receipt, request, asked)
         case pb.MESSAGE_FATE_REPETITION:
-            return ("The producer had sent this message before, and it was stored then. The receipt is for the repetition, which was not "
+            return ("The producer had sent this message before, and it was stored then. The receipt is for the duplicate, which was not "
                     "stored again.", f"look for the message itself: {_looks(request, request.destination)}")
         case pb.MESSAGE_FATE_NO_QUORUM:
             sentence = f"Shard {request.shard} has no leader, as a majority of its replicas is not up. Its messages are safe and wait."
@@ -61,7 +61,7 @@ def words(request: pb.FindMessageRequest, answer: pb.FindMessageResponse, asked:
         case _:
             sentence = (f"Message {receipt} was not found in time: {printable(request.destination)} has too many queues in that shard to "
                         "look through them all.")
-            remedy = f"say whose it is: spillway find {_queue_of(request, request.destination)} --receipt {receipt}"
+            remedy = f"give its tenant and key: spillway find {_queue_of(request, request.destination)} --receipt {receipt}"
 
     if request.duplicate:
         sentence = f"This message was not stored, as one with its dedup_id was there before. The receipt is for the earlier one. {sentence}"

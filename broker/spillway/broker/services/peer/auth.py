@@ -54,7 +54,7 @@ class PeerNames(grpc.aio.ServerInterceptor):
         if method.startswith(SIBLINGS) and self._members.own.node_id not in names:
             return f"the certificate names {said}, but only this node's own processes may make this call"
         if self._members.complete and self._members.keys().isdisjoint(names):  # a node that is joining does not know the others yet
-            return f"the certificate names {said}, which is no node of the cluster"
+            return f"the certificate names {said}, which is not a node of the cluster"
         if isinstance(request, share_service_pb2.ShareRequest) and request.node_id not in names:
             return f"the certificate names {said}, but the request says that it comes from {request.node_id[:80]!r}"
         if isinstance(request, share_service_pb2.PoolRequest) and node_of(request.process_id) not in names:

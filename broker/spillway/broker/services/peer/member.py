@@ -62,7 +62,7 @@ def _check(request: pb.JoinRequest) -> None:
         except ConfigError as error:
             raise RequestError(name, str(error)) from None
         if is_nowhere(address):
-            raise RequestError(name, f"is {address}, where no other node reaches it; start it with "
+            raise RequestError(name, f"is {address}, which other nodes cannot reach; start it with "
                                "--advertise peerhost:port/clienthost:port")
     for name in ("zone", "host", "incarnation"):
         if len(getattr(member, name)) > NAME_LENGTH_MAX:

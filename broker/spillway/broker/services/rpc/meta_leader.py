@@ -138,7 +138,7 @@ class MetaLeader:
                 if error.code() is grpc.StatusCode.INVALID_ARGUMENT:
                     raise RequestError("destination.name", error.details() or "refused") from None
                 if error.code() is not grpc.StatusCode.ALREADY_EXISTS and asyncio.get_running_loop().time() > deadline:
-                    raise Unavailable(f"the meta group's leader does not answer: {error.details()}") from None
+                    raise Unavailable(f"the meta group's leader does not respond: {error.details()}") from None
             except Unavailable:
                 if asyncio.get_running_loop().time() > deadline:
                     raise

@@ -35,7 +35,7 @@ def token(raw: bytes) -> str:
 
 def no_token() -> RequestError:
     """Returns the error for a token that this service never gave out."""
-    return RequestError("page_token", "was not given out by this service; start with an empty one")
+    return RequestError("page_token", "was not issued by this service; start with an empty one")
 
 
 def token_bytes(text: str) -> bytes:

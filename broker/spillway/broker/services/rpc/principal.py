@@ -108,7 +108,7 @@ class AdminFile:
         self.poll()
         if self.digest is None:
             raise ConfigError(f"admin_token_file {path} cannot be read, or has no token of {TOKEN_CHARACTERS_MIN} to "
-                              f"{TOKEN_CHARACTERS_MAX} characters; make one by: openssl rand -hex 32")
+                              f"{TOKEN_CHARACTERS_MAX} characters; create one with: openssl rand -hex 32")
 
     def poll(self) -> bool:
         """Reads the file if it has changed. Returns whether the token has changed, too."""
@@ -152,8 +152,8 @@ class Authenticator:
     async def by_header(self, given: Sequence[object]) -> Principal:
         """Returns who sends these `authorization` headers. Raises Unauthenticated."""
         if not given:
-            raise Unauthenticated("no token: this cluster asks for one (metadata `authorization: Bearer TOKEN`; the client's token_file, "
-                                  "the command's --token-file)")
+            raise Unauthenticated("no token: this cluster requires authentication (metadata `authorization: Bearer TOKEN`; the client's "
+                                  "token_file, the command's --token-file)")
         kind, _, token = given[0].partition(" ") if isinstance(given[0], str) else ("", "", "")
         token = token.strip()
         if len(given) > 1 or kind.lower() != "bearer" or not 0 < len(token) <= TOKEN_CHARACTERS_MAX:

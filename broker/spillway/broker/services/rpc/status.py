@@ -86,7 +86,7 @@ async def pass_on(context: Any, error: Exception) -> NoReturn:
     """Ends the call with the error's status. If the error is another node's answer, passes it on with its details."""
     if isinstance(error, grpc.aio.AioRpcError) and error.code() is grpc.StatusCode.UNAVAILABLE and not any(
             key == STATUS_KEY for key, _ in error.trailing_metadata() or ()):
-        error = e.Unavailable("another node does not answer; ask again")  # gRPC's own words help nobody, and name the peers' port
+        error = e.Unavailable("another node does not respond; retry")  # gRPC's own words help nobody, and name the peers' port
     if isinstance(error, grpc.aio.AioRpcError):
         await context.abort(error.code(), error.details() or "", tuple(error.trailing_metadata() or ()))
         raise AssertionError("abort returned")

@@ -99,7 +99,7 @@ def troubles(report: DestinationReport, today: datetime) -> list[str]:
         found.append(f"{plural(stats.messages, 'message')} wait, and no dispatcher delivers to its URL; start one: {program()} dispatch")
 
     if stats.stuck_since_time is not None and (age := (today - stats.stuck_since_time).total_seconds()) >= STUCK_SECONDS:
-        found.append(f"{plural(stats.queues_stuck, 'queue')} cannot go on, one of them for {span(age)}: the first message keeps "
+        found.append(f"{plural(stats.queues_stuck, 'queue')} cannot advance, one of them for {span(age)}: the first message keeps "
                      f"failing{failure}; see {program()} stuck {name}")
     return found
 

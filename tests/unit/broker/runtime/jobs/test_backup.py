@@ -133,7 +133,7 @@ async def test_who_takes_nothing_holds_nothing(world: World, monkeypatch: pytest
     assert world.node.backups._open
     while world.node.backups._open:
         await asyncio.sleep(0.001)
-    with pytest.raises(Unavailable, match="nothing was taken for"):
+    with pytest.raises(Unavailable, match="the client has read nothing for"):
         await anext(reader)
 
 

@@ -69,9 +69,9 @@ def test_who_may_join(formed: bool, inside: bool, member: d.Member | None, runni
     ("ab", "", 3, "there are 1 nodes, and shards have 2 replicas"),
     ("a", "", 3, "the last one"), ("a", "", 1, "the last one"),
     ("abcd", "a", 3, None),  # the node itself is dead, and enough others are left
-    ("abcd", "d", 3, "without node 'a' there are 2 nodes that answer, and shards have 3 replicas; start d, or let another node join first"),
-    ("abcd", "cd", 3, "there are 1 nodes that answer, and shards have 3 replicas; start c, d, or let another"),
-    ("abcd", "ad", 3, "there are 2 nodes that answer"), ("abcde", "ad", 3, None), ("ab", "b", 1, "there are 0 nodes that answer")])
+    ("abcd", "d", 3, "without node 'a' there are 2 reachable nodes, and shards have 3 replicas; start d, or let another node join first"),
+    ("abcd", "cd", 3, "there are 1 reachable nodes, and shards have 3 replicas; start c, d, or let another"),
+    ("abcd", "ad", 3, "there are 2 reachable nodes"), ("abcde", "ad", 3, None), ("ab", "b", 1, "there are 0 reachable nodes")])
 def test_who_may_leave(staying: str, dead: str, replicas: int, refused: str | None) -> None:
     """No node may leave if fewer nodes than replicas would be left. Its replicas would then wait for ever for nodes that do not answer."""
     there = set(staying) - set(dead)
@@ -101,7 +101,7 @@ def test_nobody_joins_whom_it_cannot_reach() -> None:
     """Nobody can join a cluster of one that listens on all addresses and has not said where it can be reached. The error says how to fix
     that."""
     new = ClusterMember(node_id="n4", peer_address="p:4", client_address="c:4")
-    with pytest.raises(Unavailable, match=r"'n1' says that it is at 0\.0\.0\.0:7071, where no other node reaches it"):
+    with pytest.raises(Unavailable, match=r"'n1' advertises 0\.0\.0\.0:7071, which other nodes cannot reach"):
         check_addresses(new, [d.Member("n1", 1, "0.0.0.0:7071", "c:1")])
 
 
@@ -136,7 +136,7 @@ async def test_who_is_a_member_already_needs_no_leader(world: World, said: dict[
 
 
 @pytest.mark.parametrize(("said", "refused"), [
-    ({"peer_address": "0.0.0.0:7071"}, "peer_address: is 0.0.0.0:7071, where no other node reaches it; start it with --advertise"),
+    ({"peer_address": "0.0.0.0:7071"}, "peer_address: is 0.0.0.0:7071, which other nodes cannot reach; start it with --advertise"),
     ({"client_address": "[::]:7070"}, "client_address: is"), ({"client_address": "c:0"}, "client_address: is c:0")])
 async def test_a_node_that_is_nowhere_does_not_join(world: World, said: dict[str, str], refused: str) -> None:
     """A node cannot join with an address that means "this machine", as the others would look for it on their own machines."""

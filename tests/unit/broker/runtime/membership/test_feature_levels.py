@@ -166,7 +166,7 @@ async def test_a_level_is_raised_once() -> None:
 
 
 @pytest.mark.parametrize(("peers", "says"), [
-    ({"n2": OLD, "n3": None}, r"first upgrade every node; it waits for n2 \(knows up to level 1\), n3 \(does not answer\)"),
+    ({"n2": OLD, "n3": None}, r"first upgrade every node; it waits for n2 \(supports up to level 1\), n3 \(does not respond\)"),
     ({"n2": NEW}, "it is about to be raised; try again")])
 def test_who_changes_the_nodes_too_early_is_told_what_it_waits_for(peers: dict[str, Range | None], says: str) -> None:
     """Until the cluster has the level that it needs for nodes to join or leave, such changes are refused, and the error says which nodes to

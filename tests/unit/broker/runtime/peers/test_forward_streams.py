@@ -360,7 +360,7 @@ async def test_nobody_waits_for_a_node_that_hangs_and_leads_no_more(leaders: tup
     if producer:
         assert sent.call.results == [7, 7] and not sent.call.errors
     else:
-        assert "node n2: it does not answer, and node n3 leads shard 1 now; the outcome is unknown" in sent.call.errors[0][3]
+        assert "node n2: it does not respond, and node n3 leads shard 1 now; the outcome is unknown" in sent.call.errors[0][3]
     await node.links.close()
 
 
@@ -394,7 +394,7 @@ async def test_what_was_not_sent_to_a_node_that_hangs_goes_on(leaders: tuple[Lea
     node.leader[2] = "n3"
     await asyncio.wait_for(asyncio.gather(*(sent.call.done for sent in (first, second, third))), 30)
     for lost in (first, second):
-        assert "node n2: it does not answer, and node n3 leads shard 2 now; the outcome is unknown" in lost.call.errors[0][3]
+        assert "node n2: it does not respond, and node n3 leads shard 2 now; the outcome is unknown" in lost.call.errors[0][3]
     assert third.call.results == [7, 7] and not third.call.errors
     await node.links.close()
 
@@ -413,7 +413,7 @@ async def test_nobody_waits_for_a_node_that_raft_does_not_hear_of(leaders: tuple
     assert not sent.call.errors
     node.touch = False
     await asyncio.wait_for(sent.call.done, 30)
-    assert "node n2: it does not answer; the outcome is unknown" in sent.call.errors[0][3]
+    assert "node n2: it does not respond; the outcome is unknown" in sent.call.errors[0][3]
     await node.links.close()
 
 
@@ -422,7 +422,7 @@ async def test_a_node_that_stops_makes_no_links() -> None:
     node = Node(n2="127.0.0.1:1")
     node.links.to("n2")
     await node.links.close()
-    with pytest.raises(Unavailable, match="this node stops"):
+    with pytest.raises(Unavailable, match="this node is stopping"):
         node.links.to("n2")
     leaders: list[str | None] = []
     node.reroute._with_leader(1, leaders.append)

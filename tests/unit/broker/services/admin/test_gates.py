@@ -200,7 +200,7 @@ async def test_parkings_that_are_over_make_room(world: World, monkeypatch: pytes
     for tenant in ("a", "b"):
         await world.admin("ParkDelivery", pb.ParkDeliveryRequest(destination="d", tenant=tenant, duration=Duration(seconds=1)))
     await world.admin("PauseDelivery", pb.PauseDeliveryRequest(destination="d", tenant="c"))
-    with pytest.raises(Refused, match=r"INVALID_ARGUMENT: tenant: .* the most that a cluster keeps"):
+    with pytest.raises(Refused, match=r"INVALID_ARGUMENT: tenant: .* the limit for a cluster"):
         await world.admin("PauseDelivery", pb.PauseDeliveryRequest(destination="d", tenant="d"))
     world.now += 1001
     await world.admin("PauseDelivery", pb.PauseDeliveryRequest(destination="d", tenant="d"))
@@ -326,5 +326,5 @@ async def test_a_node_that_does_not_answer_is_not_passed_over(world: World) -> N
     """If a node does not answer, the call fails, because a list without that node's gates would be wrong."""
     gone = grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata(), "gone")
     asked = service(world, {1: "n1", 2: "n2"}, {"n2": Peer({"ListGates": gone})})
-    with pytest.raises(Refused, match="UNAVAILABLE: another node does not answer"):
+    with pytest.raises(Refused, match="UNAVAILABLE: another node does not respond"):
         await finish(world, asked.ListGates(pb.ListGatesRequest(destination="d"), Context()))

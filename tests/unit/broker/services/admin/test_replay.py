@@ -128,7 +128,7 @@ async def test_without_a_budget_a_replay_leaves_room_on_the_disk(leader, consume
     await leader.drain(consumer)
     for _ in range(3):
         await look()
-        with pytest.raises(Refused, match="half of its room on the disk"):
+        with pytest.raises(Refused, match="half of its disk share"):
             await replay(leader, tenant="v")
     await look()
     assert leader.totals("d").size > 250_000

@@ -82,7 +82,7 @@ def test_keys_follow_their_file(path: Path, caplog: pytest.LogCaptureFixture) ->
     one, two = keys.principal(token("e"), 0), keys.principal(token("d"), 0)
     assert not keys.poll()
     path.write_bytes(b"{")
-    assert not keys.poll() and not keys.poll() and "going on with what was read before" in caplog.text and keys.still(one)
+    assert not keys.poll() and not keys.poll() and "keeping the previous contents" in caplog.text and keys.still(one)
     path.write_bytes(published("d", "other"))
     assert keys.poll() and not keys.still(one) and keys.still(two)
     with pytest.raises(Unauthenticated, match="a key that is not in"):

@@ -121,8 +121,8 @@ SSL = "Handshake failed with error SSL_ERROR_SSL: error:100000f7:SSL routines:OP
 
 
 @pytest.mark.parametrize(("line", "meaning"), [
-    (SSL + "WRONG_VERSION_NUMBER", "a connection without TLS, or an address that this node calls and that does not speak TLS"),
-    (SSL + "PEER_DID_NOT_RETURN_A_CERTIFICATE", "a connection without a certificate, to a port that demands one"),
+    (SSL + "WRONG_VERSION_NUMBER", "an incoming connection without TLS, or an outgoing one to an address that does not speak TLS"),
+    (SSL + "PEER_DID_NOT_RETURN_A_CERTIFICATE", "a connection without a certificate, to a port that requires one"),
     (SSL + "CERTIFICATE_VERIFY_FAILED: certificate has expired", "a certificate that is not valid here: certificate has expired"),
     (SSL + "CERTIFICATE_VERIFY_FAILED", "a certificate that is not valid here: no reason given"),
     (SSL + "TLSV1_ALERT_UNKNOWN_CA", "the other side does not accept the certificate of this node: tlsv1 alert unknown ca"),

@@ -225,7 +225,7 @@ async def test_a_search_that_takes_too_long(world: World, monkeypatch: pytest.Mo
     monkeypatch.setattr(find_module, "SEARCH_SECONDS", -1.0)
     found = await world.admin("FindMessage", receipt(sequence))
     assert found.fate == pb.MESSAGE_FATE_NOT_FOUND_IN_TIME
-    assert found.remedy == f"say whose it is: spillway find d TENANT KEY --receipt {home()}/{sequence}"
+    assert found.remedy == f"give its tenant and key: spillway find d TENANT KEY --receipt {home()}/{sequence}"
     monkeypatch.undo()
     assert (await world.admin("FindMessage", receipt(sequence))).fate == pb.MESSAGE_FATE_WAITING
 
@@ -252,7 +252,7 @@ async def test_others_go_on_during_a_search(world: World) -> None:
         await asyncio.sleep(0)
     assert not search.done()
     world.host.machines[home()].role_changed(Role.FOLLOWER, 2, "n2")
-    with pytest.raises(Refused, match="the leader changed; ask again"):
+    with pytest.raises(Refused, match="the leader changed; retry"):
         await search
 
 
