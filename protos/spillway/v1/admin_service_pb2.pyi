@@ -90,11 +90,13 @@ class _NackPolicyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NackPolicy
     NACK_POLICY_UNSPECIFIED: _NackPolicy.ValueType  # 0
     """Means BLOCK."""
     NACK_POLICY_BLOCK: _NackPolicy.ValueType  # 1
-    """It is retried for ever. In an ordered queue, the messages behind it wait."""
+    """It is retried for ever. In an ordered queue, the messages behind it wait (head-of-line
+    blocking).
+    """
     NACK_POLICY_BLOCK_UNTIL: _NackPolicy.ValueType  # 2
     """It is retried as with BLOCK, up to `attempts_max` or `age_max`, and then becomes a dead letter."""
     NACK_POLICY_SKIP: _NackPolicy.ValueType  # 3
-    """It becomes a dead letter at the first failure, and the queue goes on."""
+    """It becomes a dead letter at the first failure, and the queue continues."""
 
 class NackPolicy(_NackPolicy, metaclass=_NackPolicyEnumTypeWrapper):
     """Says what happens to a message whose delivery failed."""
@@ -102,11 +104,13 @@ class NackPolicy(_NackPolicy, metaclass=_NackPolicyEnumTypeWrapper):
 NACK_POLICY_UNSPECIFIED: NackPolicy.ValueType  # 0
 """Means BLOCK."""
 NACK_POLICY_BLOCK: NackPolicy.ValueType  # 1
-"""It is retried for ever. In an ordered queue, the messages behind it wait."""
+"""It is retried for ever. In an ordered queue, the messages behind it wait (head-of-line
+blocking).
+"""
 NACK_POLICY_BLOCK_UNTIL: NackPolicy.ValueType  # 2
 """It is retried as with BLOCK, up to `attempts_max` or `age_max`, and then becomes a dead letter."""
 NACK_POLICY_SKIP: NackPolicy.ValueType  # 3
-"""It becomes a dead letter at the first failure, and the queue goes on."""
+"""It becomes a dead letter at the first failure, and the queue continues."""
 Global___NackPolicy: _TypeAlias = NackPolicy  # noqa: Y015
 
 class _StatusOutcome:
@@ -334,7 +338,7 @@ class _StallCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StallCause
     STALL_CAUSE_BACKOFF: _StallCause.ValueType  # 6
     """Its first message failed and waits for the end of its backoff, or its last deliveries failed."""
     STALL_CAUSE_DELAYED: _StallCause.ValueType  # 7
-    """Its first message has a delay that has not ended."""
+    """Its first message is delayed."""
     STALL_CAUSE_LIMIT: _StallCause.ValueType  # 8
     """It has reached a limit on deliveries per second or leases at a time."""
     STALL_CAUSE_NO_CONSUMER: _StallCause.ValueType  # 9
@@ -362,7 +366,7 @@ STALL_CAUSE_LEASED: StallCause.ValueType  # 5
 STALL_CAUSE_BACKOFF: StallCause.ValueType  # 6
 """Its first message failed and waits for the end of its backoff, or its last deliveries failed."""
 STALL_CAUSE_DELAYED: StallCause.ValueType  # 7
-"""Its first message has a delay that has not ended."""
+"""Its first message is delayed."""
 STALL_CAUSE_LIMIT: StallCause.ValueType  # 8
 """It has reached a limit on deliveries per second or leases at a time."""
 STALL_CAUSE_NO_CONSUMER: StallCause.ValueType  # 9
@@ -484,7 +488,7 @@ class DeliveryPolicy(_message.Message):
     KEEP_DELIVERED_FIELD_NUMBER: _builtins.int
     KEEP_DELIVERED_BYTES_MAX_FIELD_NUMBER: _builtins.int
     run_messages_max: _builtins.int
-    """Most messages of a queue in one lease; 1 to 1024, default 64."""
+    """Maximum number of messages of a queue in one lease; 1 to 1024, default 64."""
     nack_policy: Global___NackPolicy.ValueType
     """What to do with a message that keeps failing; default BLOCK."""
     attempts_max: _builtins.int
@@ -504,7 +508,7 @@ class DeliveryPolicy(_message.Message):
     others; 0.01 to 100, default 1.
     """
     keep_delivered_bytes_max: _builtins.int
-    """With `keep_delivered`: most bytes to keep, an equal part in each shard. The oldest messages
+    """With `keep_delivered`: maximum bytes to keep, an equal part in each shard. The oldest messages
     of the tenant with the most make room. 0 means 1 GiB.
     """
     @_builtins.property
@@ -608,12 +612,14 @@ class Limit(_message.Message):
     BURST_FIELD_NUMBER: _builtins.int
     LEASES_MAX_FIELD_NUMBER: _builtins.int
     messages_per_second: _builtins.float
-    """Most deliveries per second, on average; 0.01 to 1,000,000. 0: unlimited."""
+    """Maximum number of deliveries per second, on average; 0.01 to 1,000,000. 0: unlimited."""
     burst: _builtins.int
-    """Most deliveries at once after a quiet time. 0: as many as a second allows, at least 1."""
+    """Maximum number of deliveries at once after an idle period (the burst). 0: as many as a second
+    allows, at least 1.
+    """
     leases_max: _builtins.int
-    """Most leases at a time. 0: unlimited. In an ordered destination this is the concurrency, because
-    the messages of a lease are handled one after the other.
+    """Maximum number of leases at a time. 0: unlimited. In an ordered destination this is the
+    concurrency, because the messages of a lease are handled one after the other.
     """
     def __init__(
         self,
@@ -639,12 +645,12 @@ class Retention(_message.Message):
     BYTES_MAX_FIELD_NUMBER: _builtins.int
     AGE_MAX_FIELD_NUMBER: _builtins.int
     bytes_max: _builtins.int
-    """Most bytes of messages that wait or are leased; dead letters do not count. Beyond it, Produce
-    refuses records with OVER_BUDGET. 0: unlimited.
+    """Maximum bytes of messages that wait or are leased; dead letters do not count. Beyond it,
+    Produce refuses records with OVER_BUDGET. 0: unlimited.
     """
     @_builtins.property
     def age_max(self) -> _duration_pb2.Duration:
-        """Greatest age of the oldest message that waits or is leased. While that one is older, Produce
+        """Maximum age of the oldest message that waits or is leased. While that one is older, Produce
         refuses records with OVER_BUDGET. 1 s to 366 days. If unset, unlimited.
         """
 
@@ -861,14 +867,16 @@ class HttpTarget(_message.Message):
     `url_per_tenant`.
     """
     concurrency_max: _builtins.int
-    """Most requests at a time from each dispatcher; 1 to 8192, default 16. Over HTTP, "auto" is
-    short for `concurrency_auto`.
+    """Maximum number of requests at a time from each dispatcher; 1 to 8192, default 16. Over HTTP,
+    "auto" is short for `concurrency_auto`.
     """
     allow_private_addresses: _builtins.bool
-    """Allows loopback, private and link-local addresses, too. Otherwise only public ones are called."""
+    """Allows loopback, private and link-local addresses, too. Otherwise only public ones are called,
+    to prevent SSRF.
+    """
     redirects_max: _builtins.int
-    """Most redirects (307 and 308 only) to follow, each under the same checks as the URL; 0 to 5,
-    default 0.
+    """Maximum number of redirects (307 and 308 only) to follow, each under the same checks as the
+    URL; 0 to 5, default 0.
     """
     content_type: _builtins.str
     """Content-Type of messages that have no header of this name. If empty, the payload decides.
@@ -892,7 +900,7 @@ class HttpTarget(_message.Message):
     """
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
-        """How long one request may take; 100 ms to 10 min, default 10 s."""
+        """Request timeout; 100 ms to 10 min, default 10 s."""
 
     @_builtins.property
     def headers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -921,7 +929,7 @@ class HttpTarget(_message.Message):
 
     @_builtins.property
     def tls(self) -> _http_pb2.Certificates:
-        """A client certificate, or other authorities than the system's, if set."""
+        """A client certificate, or other CAs than the system's, if set."""
 
     @_builtins.property
     def secrets(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -1010,7 +1018,7 @@ class CreateDestinationResponse(_message.Message):
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What was stored but will not work, and what to do about it; for people."""
+        """What was stored but will not work, and what to do about it, as human-readable text."""
 
     def __init__(
         self,
@@ -1068,7 +1076,7 @@ class UpdateDestinationResponse(_message.Message):
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What was stored but will not work, and what to do about it; for people."""
+        """What was stored but will not work, and what to do about it, as human-readable text."""
 
     def __init__(
         self,
@@ -1223,8 +1231,8 @@ class GetDestinationRequest(_message.Message):
     name: _builtins.str
     """The destination's name."""
     allow_missing: _builtins.bool
-    """If `name` does not exist, answers without `destination` instead of with NOT_FOUND. If the
-    answer is `complete`, every destination that is missing from it does not exist. Since 0.4.0.
+    """If `name` does not exist, responds without `destination` instead of with NOT_FOUND. If the
+    response is `complete`, every destination that is missing from it does not exist. Since 0.4.0.
     """
     @_builtins.property
     def other_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1371,7 +1379,7 @@ class GetDestinationStatsResponse(_message.Message):
 
     @_builtins.property
     def shards_missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Shards that did not answer and are not included; empty if all answered."""
+        """Shards that did not respond and are not included; empty if all responded."""
 
     def __init__(
         self,
@@ -1465,11 +1473,11 @@ class DestinationStats(_message.Message):
     paused: _builtins.bool
     """The whole destination is paused."""
     leases_limit: _builtins.int
-    """Most leases allowed at a time, over all nodes; 0: unlimited."""
+    """Maximum number of leases allowed at a time, over all nodes; 0: unlimited."""
     consumers: _builtins.int
     """Consumers that lease from the destination."""
     acked_per_second: _builtins.float
-    """Messages acknowledged per second, over about the last half minute."""
+    """Messages acknowledged per second, over about the last 30 s."""
     overflowed_total: _builtins.int
     """Copies of routes that were left out because this destination was over its budget, or because
     the route's filter failed on the message.
@@ -1581,9 +1589,7 @@ class ListDestinationStatsRequest(_message.Message):
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
     pattern: _builtins.str
-    """Lists only destinations whose names match, where '*' stands for any run of characters. If
-    empty, all.
-    """
+    """Lists only destinations whose names match, where '*' matches any characters. If empty, all."""
     order: Global___DestinationOrder.ValueType
     """Which destinations come first; default NAME."""
     page_size: _builtins.int
@@ -1635,7 +1641,7 @@ class ListDestinationStatsResponse(_message.Message):
 
     @_builtins.property
     def shards_missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Shards that did not answer and are not included; empty if all answered."""
+        """Shards that did not respond and are not included; empty if all responded."""
 
     def __init__(
         self,
@@ -1964,7 +1970,7 @@ class RedriveDeadLettersRequest(_message.Message):
     key: _builtins.str
     """With a tenant: puts back only this queue's, if set."""
     messages_per_second: _builtins.float
-    """Most dead letters to put back per second; 0.1 to 100,000, default 100."""
+    """Maximum number of dead letters to put back per second; 0.1 to 100,000, default 100."""
     validate_only: _builtins.bool
     """Only counts, and changes nothing."""
     @_builtins.property
@@ -2081,7 +2087,7 @@ class ListQueuesResponse(_message.Message):
 
     @_builtins.property
     def shards_missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Shards that did not answer and are not included; empty if all answered."""
+        """Shards that did not respond and are not included; empty if all responded."""
 
     def __init__(
         self,
@@ -2191,7 +2197,7 @@ class ListStuckQueuesResponse(_message.Message):
 
     @_builtins.property
     def shards_missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Shards that did not answer and are not included; empty if all answered."""
+        """Shards that did not respond and are not included; empty if all responded."""
 
     def __init__(
         self,
@@ -2349,18 +2355,18 @@ class DeadLetterStuckQueuesRequest(_message.Message):
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
-    """Takes only this tenant's queues, if set."""
+    """Selects only this tenant's queues, if set."""
     key: _builtins.str
-    """With a tenant: takes only this queue, if set."""
+    """With a tenant: selects only this queue, if set."""
     attempts_min: _builtins.int
-    """Takes only messages that failed at least this often; 0 means once."""
+    """Selects only messages that failed at least this often; 0 means once."""
     reason: _builtins.str
-    """Why, for people; up to 1024 bytes. The dead letters show it before the last failure."""
+    """A human-readable reason; up to 1024 bytes. The dead letters show it before the last failure."""
     validate_only: _builtins.bool
     """Only counts, and changes nothing."""
     @_builtins.property
     def stuck_min(self) -> _duration_pb2.Duration:
-        """Takes only messages that first failed at least this long ago. If unset, all."""
+        """Selects only messages that first failed at least this long ago. If unset, all."""
 
     def __init__(
         self,
@@ -2431,7 +2437,7 @@ class PeekMessagesRequest(_message.Message):
     key: _builtins.str
     """The queue's key."""
     limit: _builtins.int
-    """Most messages to return; 0 means 10, at most 100."""
+    """Maximum number of messages to return; 0 means 10, at most 100."""
     def __init__(
         self,
         *,
@@ -2558,7 +2564,7 @@ class FindMessageRequest(_message.Message):
     """The shard in the receipt."""
     sequence: _builtins.int
     """The sequence in the receipt, as in ProduceResponse; or 0 for a record that was recognised as a
-    repetition.
+    duplicate.
     """
     duplicate: _builtins.bool
     """The receipt says that the record was a duplicate."""
@@ -2613,7 +2619,7 @@ class FindMessageResponse(_message.Message):
     WAYS_OUT_FIELD_NUMBER: _builtins.int
     DELIVER_TIME_FIELD_NUMBER: _builtins.int
     sentence: _builtins.str
-    """What became of the message, in sentences for people."""
+    """What became of the message, as human-readable text."""
     fate: Global___MessageFate.ValueType
     """What became of the message, for programs."""
     remedy: _builtins.str
@@ -2817,7 +2823,7 @@ class PauseDeliveryRequest(_message.Message):
     tenant: _builtins.str
     """Pauses only this tenant, if set."""
     reason: _builtins.str
-    """Why, for people; up to 1024 bytes."""
+    """A human-readable reason; up to 1024 bytes."""
     def __init__(
         self,
         *,
@@ -2912,7 +2918,7 @@ class ParkDeliveryRequest(_message.Message):
     tenant: _builtins.str
     """Parks only this tenant, if set."""
     reason: _builtins.str
-    """Why, for people; up to 1024 bytes."""
+    """A human-readable reason; up to 1024 bytes."""
     @_builtins.property
     def duration(self) -> _duration_pb2.Duration:
         """How long to park it; 1 ms to 7 days."""
@@ -3158,7 +3164,7 @@ class ExplainResponse(_message.Message):
     QUEUES_STUCK_FIELD_NUMBER: _builtins.int
     SLOTS_FULL_FIELD_NUMBER: _builtins.int
     sentence: _builtins.str
-    """One sentence for people, with names and times."""
+    """One human-readable sentence, with names and times."""
     cause: Global___StallCause.ValueType
     """The cause that the sentence names."""
     messages: _builtins.int
@@ -3179,7 +3185,7 @@ class ExplainResponse(_message.Message):
 
     @_builtins.property
     def drain_time(self) -> _timestamp_pb2.Timestamp:
-        """When all of them will have been delivered, at their own pace of the last half minute. Unset if
+        """When all of them will have been delivered, at their delivery rate of the last 30 s. Unset if
         nothing of them was delivered lately, or if some are failing, parked, paused or delayed.
         """
 
@@ -3226,7 +3232,7 @@ class ListTopTenantsRequest(_message.Message):
     destination: _builtins.str
     """The destination's name."""
     limit: _builtins.int
-    """Most tenants to return; 0 means 10, at most 1000."""
+    """Maximum number of tenants to return; 0 means 10, at most 1000."""
     tenant: _builtins.str
     """Returns only this tenant, if set."""
     def __init__(
@@ -3260,7 +3266,7 @@ class ListTopTenantsResponse(_message.Message):
 
     @_builtins.property
     def shards_missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Shards that did not answer and are not included; empty if all answered."""
+        """Shards that did not respond and are not included; empty if all responded."""
 
     def __init__(
         self,
@@ -3419,11 +3425,13 @@ class TenantChange(_message.Message):
     """The tenant had no settings before."""
     @_builtins.property
     def differences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What differs from the settings that it had, for people, without secrets."""
+        """What differs from the previous settings, as human-readable text without secrets."""
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What was stored but will not work or is a risk, and what to do about it; for people."""
+        """What was stored but will not work or is a risk, and what to do about it, as human-readable
+        text.
+        """
 
     def __init__(
         self,
@@ -3586,7 +3594,7 @@ class ListTenantsResponse(_message.Message):
     """Empty on the last page."""
     @_builtins.property
     def tenants(self) -> _containers.RepeatedCompositeFieldContainer[Global___Tenant]:
-        """One page. It may be short though others follow."""
+        """One page. It may be short even if more pages follow."""
 
     def __init__(
         self,
@@ -3834,7 +3842,7 @@ Global___ValidateDefinitionsResponse: _TypeAlias = ValidateDefinitionsResponse  
 
 @_typing.final
 class DefinitionVerdict(_message.Message):
-    """Says what UpdateDestination or UpdateRoute would answer."""
+    """Says what UpdateDestination or UpdateRoute would return."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3847,7 +3855,7 @@ class DefinitionVerdict(_message.Message):
     """The message of that status."""
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What would be stored but not work, and what to do about it; for people."""
+        """What would be stored but not work, and what to do about it, as human-readable text."""
 
     def __init__(
         self,

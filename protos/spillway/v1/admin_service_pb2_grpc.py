@@ -29,7 +29,7 @@ if _version_not_supported:
 
 class AdminServiceStub:
     """Manages destinations, routes, tokens and stored messages. Any node serves any call. The node that
-    made a change shows it at once: its answer waits up to a second for that. Other nodes may be
+    made a change shows it at once: its response waits up to a second for that. Other nodes may be
     behind for a moment, but none says that a destination does not exist if it does.
     """
 
@@ -253,7 +253,7 @@ class AdminServiceStub:
 
 class AdminServiceServicer:
     """Manages destinations, routes, tokens and stored messages. Any node serves any call. The node that
-    made a change shows it at once: its answer waits up to a second for that. Other nodes may be
+    made a change shows it at once: its response waits up to a second for that. Other nodes may be
     behind for a moment, but none says that a destination does not exist if it does.
     """
 
@@ -283,9 +283,8 @@ class AdminServiceServicer:
     def DeleteDestination(self, request, context):
         """Deletes a destination that has neither messages nor dead letters, with its policy and
         everything that is paused or parked in it. INVALID_ARGUMENT if it has any, or tenants with
-        settings, or if a route leads to it.
-        NOT_FOUND if it does not exist; ABORTED if `etag` is given and differs. Where nodes
-        create destinations by themselves, the next message to it creates it again.
+        settings, or if a route leads to it. NOT_FOUND if it does not exist; ABORTED if `etag` is given
+        and differs. With auto-create, the next message to it creates it again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -329,7 +328,7 @@ class AdminServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def PurgeDeadLetters(self, request, context):
-        """Deletes dead letters for good. NOT_FOUND if the destination does not exist.
+        """Permanently deletes dead letters. NOT_FOUND if the destination does not exist.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -338,10 +337,10 @@ class AdminServiceServicer:
     def RedriveDeadLetters(self, request, context):
         """Puts dead letters back at the head of their queues, in their original order and ahead of later
         messages, at a limited rate. Their age starts again from zero, and they lose the TTL that their
-        producer gave them. Runs as long as the caller listens. What was put back stays there, and a
-        later call continues. NOT_FOUND if the destination does not exist or has no such dead letter.
-        Waits for room in the tenant's budget and in half of the destination's. RESOURCE_EXHAUSTED if
-        some stay dead letters, because there was none for 10 s.
+        producer gave them. Runs until the caller cancels or all are back. What was put back stays
+        there, and a later call continues. NOT_FOUND if the destination does not exist or has no such
+        dead letter. Waits for room in the tenant's budget and in half of the destination's.
+        RESOURCE_EXHAUSTED if some stay dead letters because there was no room for 10 s.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -397,7 +396,7 @@ class AdminServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def PurgeMessages(self, request, context):
-        """Deletes the messages of a destination, a tenant or a queue for good, and ends their leases.
+        """Permanently deletes the messages of a destination, a tenant or a queue, and ends their leases.
         NOT_FOUND if the destination does not exist.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -406,7 +405,7 @@ class AdminServiceServicer:
 
     def PauseDelivery(self, request, context):
         """Stops deliveries of a destination, or of one tenant in it, until ResumeDelivery. Consumers keep
-        the leases that they have, and producers can go on sending.
+        the leases that they have, and producers can still send.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -486,7 +485,7 @@ class AdminServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RecordAttempts(self, request, context):
-        """Notes attempts for ListAttempts. Dispatchers call it. It does not wait until they are stored,
+        """Records attempts for ListAttempts. Dispatchers call it. It does not wait until they are stored,
         and drops those that cannot be stored now.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -572,7 +571,7 @@ class AdminServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RevokeToken(self, request, context):
-        """Revokes a token for good. Within about a second, every node refuses it and ends the streams
+        """Permanently revokes a token. Within about a second, every node refuses it and ends the streams
         that were opened with it. NOT_FOUND if it does not exist.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -809,7 +808,7 @@ def add_AdminServiceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class AdminService:
     """Manages destinations, routes, tokens and stored messages. Any node serves any call. The node that
-    made a change shows it at once: its answer waits up to a second for that. Other nodes may be
+    made a change shows it at once: its response waits up to a second for that. Other nodes may be
     behind for a moment, but none says that a destination does not exist if it does.
     """
 

@@ -30,7 +30,7 @@ GRPC_VERSION: str
 
 class AdminServiceStub:
     """Manages destinations, routes, tokens and stored messages. Any node serves any call. The node that
-    made a change shows it at once: its answer waits up to a second for that. Other nodes may be
+    made a change shows it at once: its response waits up to a second for that. Other nodes may be
     behind for a moment, but none says that a destination does not exist if it does.
     """
 
@@ -51,9 +51,8 @@ class AdminServiceStub:
     DeleteDestination: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.DeleteDestinationRequest, _admin_service_pb2.DeleteDestinationResponse]
     """Deletes a destination that has neither messages nor dead letters, with its policy and
     everything that is paused or parked in it. INVALID_ARGUMENT if it has any, or tenants with
-    settings, or if a route leads to it.
-    NOT_FOUND if it does not exist; ABORTED if `etag` is given and differs. Where nodes
-    create destinations by themselves, the next message to it creates it again.
+    settings, or if a route leads to it. NOT_FOUND if it does not exist; ABORTED if `etag` is given
+    and differs. With auto-create, the next message to it creates it again.
     """
     GetDestination: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.GetDestinationRequest, _admin_service_pb2.GetDestinationResponse]
     """Returns one destination. NOT_FOUND if it does not exist."""
@@ -70,14 +69,14 @@ class AdminServiceStub:
     ListDeadLetters: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.ListDeadLettersRequest, _admin_service_pb2.ListDeadLettersResponse]
     """Lists the dead letters of one destination, the oldest of each shard first, in pages."""
     PurgeDeadLetters: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.PurgeDeadLettersRequest, _admin_service_pb2.PurgeDeadLettersResponse]
-    """Deletes dead letters for good. NOT_FOUND if the destination does not exist."""
+    """Permanently deletes dead letters. NOT_FOUND if the destination does not exist."""
     RedriveDeadLetters: _grpc.UnaryStreamMultiCallable[_admin_service_pb2.RedriveDeadLettersRequest, _admin_service_pb2.RedriveDeadLettersResponse]
     """Puts dead letters back at the head of their queues, in their original order and ahead of later
     messages, at a limited rate. Their age starts again from zero, and they lose the TTL that their
-    producer gave them. Runs as long as the caller listens. What was put back stays there, and a
-    later call continues. NOT_FOUND if the destination does not exist or has no such dead letter.
-    Waits for room in the tenant's budget and in half of the destination's. RESOURCE_EXHAUSTED if
-    some stay dead letters, because there was none for 10 s.
+    producer gave them. Runs until the caller cancels or all are back. What was put back stays
+    there, and a later call continues. NOT_FOUND if the destination does not exist or has no such
+    dead letter. Waits for room in the tenant's budget and in half of the destination's.
+    RESOURCE_EXHAUSTED if some stay dead letters because there was no room for 10 s.
     """
     ListQueues: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.ListQueuesRequest, _admin_service_pb2.ListQueuesResponse]
     """Lists queues that have messages, in pages: by name, or those whose first message has waited
@@ -105,12 +104,12 @@ class AdminServiceStub:
     if the destination does not exist. Since 0.4.0.
     """
     PurgeMessages: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.PurgeMessagesRequest, _admin_service_pb2.PurgeMessagesResponse]
-    """Deletes the messages of a destination, a tenant or a queue for good, and ends their leases.
+    """Permanently deletes the messages of a destination, a tenant or a queue, and ends their leases.
     NOT_FOUND if the destination does not exist.
     """
     PauseDelivery: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.PauseDeliveryRequest, _admin_service_pb2.PauseDeliveryResponse]
     """Stops deliveries of a destination, or of one tenant in it, until ResumeDelivery. Consumers keep
-    the leases that they have, and producers can go on sending.
+    the leases that they have, and producers can still send.
     """
     ResumeDelivery: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.ResumeDeliveryRequest, _admin_service_pb2.ResumeDeliveryResponse]
     """Undoes PauseDelivery. Succeeds if nothing was paused."""
@@ -138,7 +137,7 @@ class AdminServiceStub:
     ListTenants: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.ListTenantsRequest, _admin_service_pb2.ListTenantsResponse]
     """Lists the tenants that have settings, shard by shard, in pages."""
     RecordAttempts: _grpc.UnaryUnaryMultiCallable[_history_pb2.RecordAttemptsRequest, _history_pb2.RecordAttemptsResponse]
-    """Notes attempts for ListAttempts. Dispatchers call it. It does not wait until they are stored,
+    """Records attempts for ListAttempts. Dispatchers call it. It does not wait until they are stored,
     and drops those that cannot be stored now.
     """
     ListAttempts: _grpc.UnaryUnaryMultiCallable[_history_pb2.ListAttemptsRequest, _history_pb2.ListAttemptsResponse]
@@ -176,7 +175,7 @@ class AdminServiceStub:
     ListTokens: _grpc.UnaryUnaryMultiCallable[_token_pb2.ListTokensRequest, _token_pb2.ListTokensResponse]
     """Lists all tokens by id, in pages."""
     RevokeToken: _grpc.UnaryUnaryMultiCallable[_token_pb2.RevokeTokenRequest, _token_pb2.RevokeTokenResponse]
-    """Revokes a token for good. Within about a second, every node refuses it and ends the streams
+    """Permanently revokes a token. Within about a second, every node refuses it and ends the streams
     that were opened with it. NOT_FOUND if it does not exist.
     """
     GetCaller: _grpc.UnaryUnaryMultiCallable[_token_pb2.GetCallerRequest, _token_pb2.GetCallerResponse]
@@ -185,7 +184,7 @@ class AdminServiceStub:
 @_typing.type_check_only
 class AdminServiceAsyncStub(AdminServiceStub):
     """Manages destinations, routes, tokens and stored messages. Any node serves any call. The node that
-    made a change shows it at once: its answer waits up to a second for that. Other nodes may be
+    made a change shows it at once: its response waits up to a second for that. Other nodes may be
     behind for a moment, but none says that a destination does not exist if it does.
     """
 
@@ -203,9 +202,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     DeleteDestination: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.DeleteDestinationRequest, _admin_service_pb2.DeleteDestinationResponse]  # type: ignore[assignment]
     """Deletes a destination that has neither messages nor dead letters, with its policy and
     everything that is paused or parked in it. INVALID_ARGUMENT if it has any, or tenants with
-    settings, or if a route leads to it.
-    NOT_FOUND if it does not exist; ABORTED if `etag` is given and differs. Where nodes
-    create destinations by themselves, the next message to it creates it again.
+    settings, or if a route leads to it. NOT_FOUND if it does not exist; ABORTED if `etag` is given
+    and differs. With auto-create, the next message to it creates it again.
     """
     GetDestination: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.GetDestinationRequest, _admin_service_pb2.GetDestinationResponse]  # type: ignore[assignment]
     """Returns one destination. NOT_FOUND if it does not exist."""
@@ -222,14 +220,14 @@ class AdminServiceAsyncStub(AdminServiceStub):
     ListDeadLetters: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.ListDeadLettersRequest, _admin_service_pb2.ListDeadLettersResponse]  # type: ignore[assignment]
     """Lists the dead letters of one destination, the oldest of each shard first, in pages."""
     PurgeDeadLetters: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.PurgeDeadLettersRequest, _admin_service_pb2.PurgeDeadLettersResponse]  # type: ignore[assignment]
-    """Deletes dead letters for good. NOT_FOUND if the destination does not exist."""
+    """Permanently deletes dead letters. NOT_FOUND if the destination does not exist."""
     RedriveDeadLetters: _aio.UnaryStreamMultiCallable[_admin_service_pb2.RedriveDeadLettersRequest, _admin_service_pb2.RedriveDeadLettersResponse]  # type: ignore[assignment]
     """Puts dead letters back at the head of their queues, in their original order and ahead of later
     messages, at a limited rate. Their age starts again from zero, and they lose the TTL that their
-    producer gave them. Runs as long as the caller listens. What was put back stays there, and a
-    later call continues. NOT_FOUND if the destination does not exist or has no such dead letter.
-    Waits for room in the tenant's budget and in half of the destination's. RESOURCE_EXHAUSTED if
-    some stay dead letters, because there was none for 10 s.
+    producer gave them. Runs until the caller cancels or all are back. What was put back stays
+    there, and a later call continues. NOT_FOUND if the destination does not exist or has no such
+    dead letter. Waits for room in the tenant's budget and in half of the destination's.
+    RESOURCE_EXHAUSTED if some stay dead letters because there was no room for 10 s.
     """
     ListQueues: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.ListQueuesRequest, _admin_service_pb2.ListQueuesResponse]  # type: ignore[assignment]
     """Lists queues that have messages, in pages: by name, or those whose first message has waited
@@ -257,12 +255,12 @@ class AdminServiceAsyncStub(AdminServiceStub):
     if the destination does not exist. Since 0.4.0.
     """
     PurgeMessages: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.PurgeMessagesRequest, _admin_service_pb2.PurgeMessagesResponse]  # type: ignore[assignment]
-    """Deletes the messages of a destination, a tenant or a queue for good, and ends their leases.
+    """Permanently deletes the messages of a destination, a tenant or a queue, and ends their leases.
     NOT_FOUND if the destination does not exist.
     """
     PauseDelivery: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.PauseDeliveryRequest, _admin_service_pb2.PauseDeliveryResponse]  # type: ignore[assignment]
     """Stops deliveries of a destination, or of one tenant in it, until ResumeDelivery. Consumers keep
-    the leases that they have, and producers can go on sending.
+    the leases that they have, and producers can still send.
     """
     ResumeDelivery: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.ResumeDeliveryRequest, _admin_service_pb2.ResumeDeliveryResponse]  # type: ignore[assignment]
     """Undoes PauseDelivery. Succeeds if nothing was paused."""
@@ -290,7 +288,7 @@ class AdminServiceAsyncStub(AdminServiceStub):
     ListTenants: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.ListTenantsRequest, _admin_service_pb2.ListTenantsResponse]  # type: ignore[assignment]
     """Lists the tenants that have settings, shard by shard, in pages."""
     RecordAttempts: _aio.UnaryUnaryMultiCallable[_history_pb2.RecordAttemptsRequest, _history_pb2.RecordAttemptsResponse]  # type: ignore[assignment]
-    """Notes attempts for ListAttempts. Dispatchers call it. It does not wait until they are stored,
+    """Records attempts for ListAttempts. Dispatchers call it. It does not wait until they are stored,
     and drops those that cannot be stored now.
     """
     ListAttempts: _aio.UnaryUnaryMultiCallable[_history_pb2.ListAttemptsRequest, _history_pb2.ListAttemptsResponse]  # type: ignore[assignment]
@@ -328,7 +326,7 @@ class AdminServiceAsyncStub(AdminServiceStub):
     ListTokens: _aio.UnaryUnaryMultiCallable[_token_pb2.ListTokensRequest, _token_pb2.ListTokensResponse]  # type: ignore[assignment]
     """Lists all tokens by id, in pages."""
     RevokeToken: _aio.UnaryUnaryMultiCallable[_token_pb2.RevokeTokenRequest, _token_pb2.RevokeTokenResponse]  # type: ignore[assignment]
-    """Revokes a token for good. Within about a second, every node refuses it and ends the streams
+    """Permanently revokes a token. Within about a second, every node refuses it and ends the streams
     that were opened with it. NOT_FOUND if it does not exist.
     """
     GetCaller: _aio.UnaryUnaryMultiCallable[_token_pb2.GetCallerRequest, _token_pb2.GetCallerResponse]  # type: ignore[assignment]
@@ -336,7 +334,7 @@ class AdminServiceAsyncStub(AdminServiceStub):
 
 class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     """Manages destinations, routes, tokens and stored messages. Any node serves any call. The node that
-    made a change shows it at once: its answer waits up to a second for that. Other nodes may be
+    made a change shows it at once: its response waits up to a second for that. Other nodes may be
     behind for a moment, but none says that a destination does not exist if it does.
     """
 
@@ -376,9 +374,8 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_admin_service_pb2.DeleteDestinationResponse, _abc.Awaitable[_admin_service_pb2.DeleteDestinationResponse]]:
         """Deletes a destination that has neither messages nor dead letters, with its policy and
         everything that is paused or parked in it. INVALID_ARGUMENT if it has any, or tenants with
-        settings, or if a route leads to it.
-        NOT_FOUND if it does not exist; ABORTED if `etag` is given and differs. Where nodes
-        create destinations by themselves, the next message to it creates it again.
+        settings, or if a route leads to it. NOT_FOUND if it does not exist; ABORTED if `etag` is given
+        and differs. With auto-create, the next message to it creates it again.
         """
 
     @_abc_1.abstractmethod
@@ -431,7 +428,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_service_pb2.PurgeDeadLettersRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_service_pb2.PurgeDeadLettersResponse, _abc.Awaitable[_admin_service_pb2.PurgeDeadLettersResponse]]:
-        """Deletes dead letters for good. NOT_FOUND if the destination does not exist."""
+        """Permanently deletes dead letters. NOT_FOUND if the destination does not exist."""
 
     @_abc_1.abstractmethod
     def RedriveDeadLetters(
@@ -441,10 +438,10 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_admin_service_pb2.RedriveDeadLettersResponse], _abc.AsyncIterator[_admin_service_pb2.RedriveDeadLettersResponse]]:
         """Puts dead letters back at the head of their queues, in their original order and ahead of later
         messages, at a limited rate. Their age starts again from zero, and they lose the TTL that their
-        producer gave them. Runs as long as the caller listens. What was put back stays there, and a
-        later call continues. NOT_FOUND if the destination does not exist or has no such dead letter.
-        Waits for room in the tenant's budget and in half of the destination's. RESOURCE_EXHAUSTED if
-        some stay dead letters, because there was none for 10 s.
+        producer gave them. Runs until the caller cancels or all are back. What was put back stays
+        there, and a later call continues. NOT_FOUND if the destination does not exist or has no such
+        dead letter. Waits for room in the tenant's budget and in half of the destination's.
+        RESOURCE_EXHAUSTED if some stay dead letters because there was no room for 10 s.
         """
 
     @_abc_1.abstractmethod
@@ -514,7 +511,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_service_pb2.PurgeMessagesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_service_pb2.PurgeMessagesResponse, _abc.Awaitable[_admin_service_pb2.PurgeMessagesResponse]]:
-        """Deletes the messages of a destination, a tenant or a queue for good, and ends their leases.
+        """Permanently deletes the messages of a destination, a tenant or a queue, and ends their leases.
         NOT_FOUND if the destination does not exist.
         """
 
@@ -525,7 +522,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_service_pb2.PauseDeliveryResponse, _abc.Awaitable[_admin_service_pb2.PauseDeliveryResponse]]:
         """Stops deliveries of a destination, or of one tenant in it, until ResumeDelivery. Consumers keep
-        the leases that they have, and producers can go on sending.
+        the leases that they have, and producers can still send.
         """
 
     @_abc_1.abstractmethod
@@ -619,7 +616,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _history_pb2.RecordAttemptsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_history_pb2.RecordAttemptsResponse, _abc.Awaitable[_history_pb2.RecordAttemptsResponse]]:
-        """Notes attempts for ListAttempts. Dispatchers call it. It does not wait until they are stored,
+        """Records attempts for ListAttempts. Dispatchers call it. It does not wait until they are stored,
         and drops those that cannot be stored now.
         """
 
@@ -723,7 +720,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _token_pb2.RevokeTokenRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_token_pb2.RevokeTokenResponse, _abc.Awaitable[_token_pb2.RevokeTokenResponse]]:
-        """Revokes a token for good. Within about a second, every node refuses it and ends the streams
+        """Permanently revokes a token. Within about a second, every node refuses it and ends the streams
         that were opened with it. NOT_FOUND if it does not exist.
         """
 

@@ -69,7 +69,7 @@ class Topology(_message.Message):
     disk. Ask another node.
     """
     cluster_id: _builtins.str
-    """Identifies the cluster. Made when the cluster is founded, or restored from a backup; empty
+    """Identifies the cluster. Made when the cluster is created, or restored from a backup; empty
     while the node does not know it. A client that knows the id must ignore a node that gives
     another one: that node belongs to another cluster, even if the name is the same.
     """
@@ -86,7 +86,7 @@ class Topology(_message.Message):
     @_builtins.property
     def former_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Ids of the clusters from whose backups this one was restored, directly or not, the latest
-        first. A client that knows one of them may go on with this cluster.
+        first. A client that knows one of them may continue with this cluster.
         """
 
     def __init__(
@@ -273,7 +273,7 @@ class GetNodeStatusRequest(_message.Message):
 
     PROCESS_ONLY_FIELD_NUMBER: _builtins.int
     process_only: _builtins.bool
-    """Answer only for the process that takes the call, and not for all processes of its node."""
+    """Respond only for the process that takes the call, and not for all processes of its node."""
     def __init__(
         self,
         *,
@@ -323,8 +323,8 @@ class GetNodeStatusResponse(_message.Message):
     streams: _builtins.int
     """Open Produce, Lease and Ack streams of clients."""
     streams_max: _builtins.int
-    """Most such streams that the node accepts (its setting `streams_max`). 0 if the node is of an
-    older version.
+    """Maximum number of such streams that the node accepts (its setting `streams_max`). 0 if the node
+    runs an older version.
     """
     @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupStatus]:
@@ -332,7 +332,7 @@ class GetNodeStatusResponse(_message.Message):
 
     @_builtins.property
     def processes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProcessReport]:
-        """The node's processes. `streams` is that of the one with the most. Empty if the node is of an
+        """The node's processes. `streams` is that of the one with the most. Empty if the node runs an
         older version.
         """
 
@@ -377,7 +377,7 @@ class ProcessReport(_message.Message):
     address: _builtins.str
     """Where clients reach it, host:port."""
     reachable: _builtins.bool
-    """The process answered. If not, the fields below are 0."""
+    """The process responded. If not, the fields below are 0."""
     pid: _builtins.int
     """Its id in the operating system, which changes when it is started again."""
     replicas: _builtins.int
@@ -443,7 +443,7 @@ class GroupStatus(_message.Message):
     """Highest index in the log."""
     configuration_index: _builtins.int
     """Index of the log entry that set the present voters and learners; 0 if they are those that the
-    group was founded with. While it is above commit_index, that change is not committed.
+    group was created with. While it is above commit_index, that change is not committed.
     """
     @_builtins.property
     def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -557,28 +557,28 @@ class NodeReport(_message.Message):
     STREAMS_MAX_FIELD_NUMBER: _builtins.int
     PROCESSES_FIELD_NUMBER: _builtins.int
     reachable: _builtins.bool
-    """The node answered."""
+    """The node responded."""
     version: _builtins.str
-    """The software's version; empty if the node did not answer."""
+    """The software's version; empty if the node did not respond."""
     replicas: _builtins.int
     """Number of shards that have a replica on the node, as far as is known."""
     leads: _builtins.int
     """Number of shards that the node leads."""
     feature_max: _builtins.int
-    """Highest feature level at which the node can work; 0 if it did not answer."""
+    """Highest feature level at which the node can work; 0 if it did not respond."""
     disk_free_bytes: _builtins.int
-    """As in GetNodeStatusResponse; 0 if the node did not answer."""
+    """As in GetNodeStatusResponse; 0 if the node did not respond."""
     streams: _builtins.int
-    """As in GetNodeStatusResponse; 0 if the node did not answer."""
+    """As in GetNodeStatusResponse; 0 if the node did not respond."""
     streams_max: _builtins.int
-    """As in GetNodeStatusResponse; 0 if the node did not answer."""
+    """As in GetNodeStatusResponse; 0 if the node did not respond."""
     @_builtins.property
     def node(self) -> Global___Node:
         """The node, as in the topology."""
 
     @_builtins.property
     def processes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProcessReport]:
-        """As in GetNodeStatusResponse; empty if the node did not answer."""
+        """As in GetNodeStatusResponse; empty if the node did not respond."""
 
     def __init__(
         self,
@@ -638,7 +638,7 @@ class GroupReport(_message.Message):
 
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaReport]:
-        """The replicas that answered."""
+        """The replicas that responded."""
 
     def __init__(
         self,
@@ -677,7 +677,7 @@ class ReplicaReport(_message.Message):
     lag: _builtins.int
     """Number of entries that the leader had committed and this replica had not applied."""
     role: _builtins.str
-    """As in GroupStatus. Empty if the node is of an older version."""
+    """As in GroupStatus. Empty if the node runs an older version."""
     def __init__(
         self,
         *,

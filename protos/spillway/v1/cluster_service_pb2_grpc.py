@@ -98,7 +98,7 @@ class ClusterServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetNodeStatus(self, request, context):
-        """Returns the state of the node that answers: its groups, roles and indexes.
+        """Returns the state of the node that responds: its groups, roles and indexes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -106,7 +106,7 @@ class ClusterServiceServicer:
 
     def GetClusterStatus(self, request, context):
         """Returns the state of the whole cluster: what moves, what is wrong, and what to do about it.
-        Covers the nodes that answer within two seconds.
+        Covers the nodes that respond within two seconds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -131,8 +131,8 @@ class ClusterServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RemoveNode(self, request, context):
-        """Drains a node, then removes it from the cluster. Stop it after that; its data directory is of
-        no more use. Also for a node that is dead for good.
+        """Drains a node, then removes it from the cluster. Stop it after that; its data directory cannot
+        be used again. Also for a node that has failed permanently.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -40,10 +40,10 @@ class ClusterServiceStub:
     WatchTopology: _grpc.UnaryStreamMultiCallable[_cluster_service_pb2.WatchTopologyRequest, _cluster_service_pb2.WatchTopologyResponse]
     """Sends the topology now and after every change, until the caller cancels."""
     GetNodeStatus: _grpc.UnaryUnaryMultiCallable[_cluster_service_pb2.GetNodeStatusRequest, _cluster_service_pb2.GetNodeStatusResponse]
-    """Returns the state of the node that answers: its groups, roles and indexes."""
+    """Returns the state of the node that responds: its groups, roles and indexes."""
     GetClusterStatus: _grpc.UnaryUnaryMultiCallable[_cluster_service_pb2.GetClusterStatusRequest, _cluster_service_pb2.GetClusterStatusResponse]
     """Returns the state of the whole cluster: what moves, what is wrong, and what to do about it.
-    Covers the nodes that answer within two seconds.
+    Covers the nodes that respond within two seconds.
     """
     DrainNode: _grpc.UnaryUnaryMultiCallable[_cluster_service_pb2.DrainNodeRequest, _cluster_service_pb2.DrainNodeResponse]
     """Moves every replica and leadership of a node to others. Returns when this is decided, not when
@@ -56,8 +56,8 @@ class ClusterServiceStub:
     INVALID_ARGUMENT for one that is being removed.
     """
     RemoveNode: _grpc.UnaryUnaryMultiCallable[_cluster_service_pb2.RemoveNodeRequest, _cluster_service_pb2.RemoveNodeResponse]
-    """Drains a node, then removes it from the cluster. Stop it after that; its data directory is of
-    no more use. Also for a node that is dead for good.
+    """Drains a node, then removes it from the cluster. Stop it after that; its data directory cannot
+    be used again. Also for a node that has failed permanently.
     """
     Backup: _grpc.UnaryStreamMultiCallable[_cluster_service_pb2.BackupRequest, _cluster_service_pb2.BackupResponse]
     """Sends the state of one group as of one moment. That moment is after everything that was
@@ -78,10 +78,10 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     WatchTopology: _aio.UnaryStreamMultiCallable[_cluster_service_pb2.WatchTopologyRequest, _cluster_service_pb2.WatchTopologyResponse]  # type: ignore[assignment]
     """Sends the topology now and after every change, until the caller cancels."""
     GetNodeStatus: _aio.UnaryUnaryMultiCallable[_cluster_service_pb2.GetNodeStatusRequest, _cluster_service_pb2.GetNodeStatusResponse]  # type: ignore[assignment]
-    """Returns the state of the node that answers: its groups, roles and indexes."""
+    """Returns the state of the node that responds: its groups, roles and indexes."""
     GetClusterStatus: _aio.UnaryUnaryMultiCallable[_cluster_service_pb2.GetClusterStatusRequest, _cluster_service_pb2.GetClusterStatusResponse]  # type: ignore[assignment]
     """Returns the state of the whole cluster: what moves, what is wrong, and what to do about it.
-    Covers the nodes that answer within two seconds.
+    Covers the nodes that respond within two seconds.
     """
     DrainNode: _aio.UnaryUnaryMultiCallable[_cluster_service_pb2.DrainNodeRequest, _cluster_service_pb2.DrainNodeResponse]  # type: ignore[assignment]
     """Moves every replica and leadership of a node to others. Returns when this is decided, not when
@@ -94,8 +94,8 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     INVALID_ARGUMENT for one that is being removed.
     """
     RemoveNode: _aio.UnaryUnaryMultiCallable[_cluster_service_pb2.RemoveNodeRequest, _cluster_service_pb2.RemoveNodeResponse]  # type: ignore[assignment]
-    """Drains a node, then removes it from the cluster. Stop it after that; its data directory is of
-    no more use. Also for a node that is dead for good.
+    """Drains a node, then removes it from the cluster. Stop it after that; its data directory cannot
+    be used again. Also for a node that has failed permanently.
     """
     Backup: _aio.UnaryStreamMultiCallable[_cluster_service_pb2.BackupRequest, _cluster_service_pb2.BackupResponse]  # type: ignore[assignment]
     """Sends the state of one group as of one moment. That moment is after everything that was
@@ -131,7 +131,7 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_service_pb2.GetNodeStatusRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_service_pb2.GetNodeStatusResponse, _abc.Awaitable[_cluster_service_pb2.GetNodeStatusResponse]]:
-        """Returns the state of the node that answers: its groups, roles and indexes."""
+        """Returns the state of the node that responds: its groups, roles and indexes."""
 
     @_abc_1.abstractmethod
     def GetClusterStatus(
@@ -140,7 +140,7 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_service_pb2.GetClusterStatusResponse, _abc.Awaitable[_cluster_service_pb2.GetClusterStatusResponse]]:
         """Returns the state of the whole cluster: what moves, what is wrong, and what to do about it.
-        Covers the nodes that answer within two seconds.
+        Covers the nodes that respond within two seconds.
         """
 
     @_abc_1.abstractmethod
@@ -171,8 +171,8 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_service_pb2.RemoveNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_service_pb2.RemoveNodeResponse, _abc.Awaitable[_cluster_service_pb2.RemoveNodeResponse]]:
-        """Drains a node, then removes it from the cluster. Stop it after that; its data directory is of
-        no more use. Also for a node that is dead for good.
+        """Drains a node, then removes it from the cluster. Stop it after that; its data directory cannot
+        be used again. Also for a node that has failed permanently.
         """
 
     @_abc_1.abstractmethod

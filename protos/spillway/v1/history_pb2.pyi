@@ -46,11 +46,11 @@ class Attempt(_message.Message):
     duration_ms: _builtins.int
     """How long it took, in milliseconds."""
     status: _builtins.int
-    """The HTTP status; 0 if no answer came."""
+    """The HTTP status; 0 if there was no response."""
     outcome: _queue_service_pb2.Outcome.ValueType
     """What became of the message. For a batch in which some failed, of the first of those."""
     answer: _builtins.str
-    """How the answer began, or why there was no answer."""
+    """The start of the response body, or why there was no response."""
     key: _builtins.str
     """The message's key."""
     message_id: _builtins.str
@@ -211,7 +211,7 @@ Global___ListAttemptsResponse: _TypeAlias = ListAttemptsResponse  # noqa: Y015
 
 @_typing.final
 class ReplayMessagesRequest(_message.Message):
-    """Request of ReplayMessages. A message must fit all fields that are set."""
+    """Request of ReplayMessages. A message must match all fields that are set."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -226,11 +226,11 @@ class ReplayMessagesRequest(_message.Message):
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
-    """Takes only this tenant's, if set."""
+    """Selects only this tenant's, if set."""
     key: _builtins.str
-    """With a tenant: takes only this queue's, if set."""
+    """With a tenant: selects only this queue's, if set."""
     message_id: _builtins.str
-    """Takes only messages with this id. A message without one goes by "shard-sequence"."""
+    """Selects only messages with this id. A message without one has the id "shard-sequence"."""
     validate_only: _builtins.bool
     """Only counts, and changes nothing."""
     request_id: _builtins.str
@@ -239,11 +239,11 @@ class ReplayMessagesRequest(_message.Message):
     """
     @_builtins.property
     def start_time(self) -> _timestamp_pb2.Timestamp:
-        """Takes only messages that the broker accepted at this time or later."""
+        """Selects only messages that the broker accepted at this time or later."""
 
     @_builtins.property
     def end_time(self) -> _timestamp_pb2.Timestamp:
-        """Takes only messages that the broker accepted before this time."""
+        """Selects only messages that the broker accepted before this time."""
 
     def __init__(
         self,

@@ -71,7 +71,7 @@ class _OutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Outcome.Value
     OUTCOME_RELEASE: _Outcome.ValueType  # 6
     """The consumer gives the message back. It is ready again at once; no attempt is counted."""
     OUTCOME_EXTEND: _Outcome.ValueType  # 7
-    """The consumer needs more time. The lease goes on."""
+    """The consumer needs more time. The lease continues."""
 
 class Outcome(_Outcome, metaclass=_OutcomeEnumTypeWrapper):
     """Says what became of a leased message. Every outcome but ACK and EXTEND ends the lease, and the
@@ -95,7 +95,7 @@ OUTCOME_REJECT: Outcome.ValueType  # 5
 OUTCOME_RELEASE: Outcome.ValueType  # 6
 """The consumer gives the message back. It is ready again at once; no attempt is counted."""
 OUTCOME_EXTEND: Outcome.ValueType  # 7
-"""The consumer needs more time. The lease goes on."""
+"""The consumer needs more time. The lease continues."""
 Global___Outcome: _TypeAlias = Outcome  # noqa: Y015
 
 class _SettlementResult:
@@ -128,7 +128,7 @@ Global___SettlementResult: _TypeAlias = SettlementResult  # noqa: Y015
 
 @_typing.final
 class ProduceRequest(_message.Message):
-    """A batch of messages to enqueue."""
+    """Messages to enqueue."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -185,8 +185,8 @@ class ProduceRecord(_message.Message):
     producer_sequence: _builtins.int
     """The record's number if the request has a `producer_id`: 1, 2, 3, ... for each producer id and
     shard, without gaps. A number that the shard has already is acknowledged again, and the record
-    is not stored twice. Send all unanswered records over one stream. After that stream ends, send
-    them again from the lowest number on.
+    is not stored twice. Send all unacknowledged records over one stream. After that stream ends,
+    send them again from the lowest number on.
     """
     dedup_id: _builtins.str
     """Recognises duplicates, for callers that have no producer id. For the destination's
@@ -241,7 +241,7 @@ Global___ProduceRecord: _TypeAlias = ProduceRecord  # noqa: Y015
 
 @_typing.final
 class ProduceResponse(_message.Message):
-    """Answers one ProduceRequest."""
+    """The response to one ProduceRequest."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -296,7 +296,7 @@ class LeaseRequest(_message.Message):
     @_builtins.property
     def credit(self) -> Global___Credit:
         """Adds to the unused credit, or takes some back if negative. Messages that were already granted
-        still arrive, and the next credit pays for them first.
+        still arrive, and are deducted from the next credit.
         """
 
     @_builtins.property
@@ -396,9 +396,9 @@ class BundleDemand(_message.Message):
     ONE_PER_QUEUE_FIELD_NUMBER: _builtins.int
     BATCHES_FIELD_NUMBER: _builtins.int
     messages: _builtins.int
-    """Most messages in one batch of the consumer; 1 to 1024."""
+    """Maximum number of messages in one batch of the consumer; 1 to 1024."""
     bytes: _builtins.int
-    """Most bytes in one batch, up to 4 MiB."""
+    """Maximum bytes in one batch, up to 4 MiB."""
     wait_ms: _builtins.int
     """How long the oldest message may wait for a batch to fill, in milliseconds; up to 10 min."""
     one_per_queue: _builtins.bool
@@ -447,9 +447,9 @@ class Subscribe(_message.Message):
     ENDPOINTS_FIELD_NUMBER: _builtins.int
     REOPENED_FIELD_NUMBER: _builtins.int
     consumer: _builtins.str
-    """The consumer's name, for people and for Explain; up to 255 bytes."""
+    """The consumer's display name, also used by Explain; up to 255 bytes."""
     run_messages_max: _builtins.int
-    """Most messages of one queue in one lease; 0 takes the destination's policy."""
+    """Maximum number of messages of one queue in one lease; 0 uses the destination's policy."""
     local_only: _builtins.bool
     """Leases only from shards that this node leads. For clients that watch the topology and subscribe
     at every node themselves.
@@ -461,8 +461,8 @@ class Subscribe(_message.Message):
     """
     stream: _builtins.int
     """With a session: the number of this stream, higher than that of any stream that the consumer
-    opened before. If 0, the node numbers it by its clock, and takes all earlier streams of the
-    session for ended.
+    opened before. If 0, the node numbers it by its clock, and treats all earlier streams of the
+    session as ended.
     """
     on_demand: _builtins.bool
     """Leases only what `demand` requests ask for. Responses tell which destinations have something to
@@ -486,8 +486,8 @@ class Subscribe(_message.Message):
     """
     @_builtins.property
     def destinations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Destination names, or patterns in which '*' stands for any run of characters. 1 to 256 of them,
-        or 4096 on demand.
+        """Destination names, or patterns in which '*' matches any characters. 1 to 256 of them, or 4096
+        on demand.
         """
 
     @_builtins.property
@@ -636,8 +636,8 @@ class LeaseResponse(_message.Message):
 
     @_builtins.property
     def ready(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReadyDestination]:
-        """On demand: destinations that have something to lease, and how much. A destination is told again
-        if there is more after its leases were asked for.
+        """On demand: destinations that have something to lease, and how much. A destination is announced
+        again if there is more after its leases were asked for.
         """
 
     @_builtins.property
@@ -681,7 +681,7 @@ class ReadyDestination(_message.Message):
     leases: _builtins.int
     """How many leases could be granted now."""
     etag: _builtins.str
-    """The destination's `etag`. A destination that changes while it is ready is told again."""
+    """The destination's `etag`. A destination that changes while it is ready is announced again."""
     def __init__(
         self,
         *,
@@ -733,7 +733,7 @@ class LeasedRun(_message.Message):
     """The queue's key."""
     lease_ms: _builtins.int
     """How long the lease lasts from its grant, in milliseconds. For clients whose clock differs from
-    the leader's. 0 if the node is of an older version.
+    the leader's. 0 if the node runs an older version.
     """
     lane: Global___Lane.ValueType
     """The queue's lane. Unspecified for LIVE."""
@@ -845,7 +845,7 @@ Global___Gap: _TypeAlias = Gap  # noqa: Y015
 
 @_typing.final
 class AckRequest(_message.Message):
-    """A batch of settlements."""
+    """Settlements of leased messages."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -890,8 +890,8 @@ class Settlement(_message.Message):
     outcome: Global___Outcome.ValueType
     """What became of the message."""
     reason: _builtins.str
-    """RETRY, THROTTLED, DOWN, REJECT: why, for people. Up to 1024 bytes; the rest is cut off. Control
-    characters become spaces.
+    """RETRY, THROTTLED, DOWN, REJECT: a human-readable reason. Up to 1024 bytes; the rest is cut off.
+    Control characters become spaces.
     """
     @_builtins.property
     def delay(self) -> _duration_pb2.Duration:
@@ -920,7 +920,7 @@ Global___Settlement: _TypeAlias = Settlement  # noqa: Y015
 
 @_typing.final
 class AckResponse(_message.Message):
-    """Answers one AckRequest."""
+    """The response to one AckRequest."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

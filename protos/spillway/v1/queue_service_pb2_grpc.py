@@ -27,8 +27,8 @@ if _version_not_supported:
 
 class QueueServiceStub:
     """Takes messages from producers and delivers them to consumers. Each request and response of a
-    stream is a batch. Any node serves any call, and passes on what other nodes lead. Keep requests
-    at or below 1 MiB; a node refuses more than 4 MiB.
+    stream carries many items. Any node serves any call, and forwards requests for shards that other
+    nodes lead. Keep requests at or below 1 MiB; a node refuses more than 4 MiB.
     """
 
     def __init__(self, channel):
@@ -56,8 +56,8 @@ class QueueServiceStub:
 
 class QueueServiceServicer:
     """Takes messages from producers and delivers them to consumers. Each request and response of a
-    stream is a batch. Any node serves any call, and passes on what other nodes lead. Keep requests
-    at or below 1 MiB; a node refuses more than 4 MiB.
+    stream carries many items. Any node serves any call, and forwards requests for shards that other
+    nodes lead. Keep requests at or below 1 MiB; a node refuses more than 4 MiB.
     """
 
     def Produce(self, request_iterator, context):
@@ -70,7 +70,7 @@ class QueueServiceServicer:
 
     def Lease(self, request_iterator, context):
         """Delivers messages under leases. The first request subscribes, and later ones add credit. The
-        server never sends more than the credit allows.
+        server never sends more than the credit allows (backpressure).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -112,8 +112,8 @@ def add_QueueServiceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class QueueService:
     """Takes messages from producers and delivers them to consumers. Each request and response of a
-    stream is a batch. Any node serves any call, and passes on what other nodes lead. Keep requests
-    at or below 1 MiB; a node refuses more than 4 MiB.
+    stream carries many items. Any node serves any call, and forwards requests for shards that other
+    nodes lead. Keep requests at or below 1 MiB; a node refuses more than 4 MiB.
     """
 
     @staticmethod

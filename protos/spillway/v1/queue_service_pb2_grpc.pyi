@@ -28,8 +28,8 @@ GRPC_VERSION: str
 
 class QueueServiceStub:
     """Takes messages from producers and delivers them to consumers. Each request and response of a
-    stream is a batch. Any node serves any call, and passes on what other nodes lead. Keep requests
-    at or below 1 MiB; a node refuses more than 4 MiB.
+    stream carries many items. Any node serves any call, and forwards requests for shards that other
+    nodes lead. Keep requests at or below 1 MiB; a node refuses more than 4 MiB.
     """
 
     @_typing.overload
@@ -42,7 +42,7 @@ class QueueServiceStub:
     """
     Lease: _grpc.StreamStreamMultiCallable[_queue_service_pb2.LeaseRequest, _queue_service_pb2.LeaseResponse]
     """Delivers messages under leases. The first request subscribes, and later ones add credit. The
-    server never sends more than the credit allows.
+    server never sends more than the credit allows (backpressure).
     """
     Ack: _grpc.StreamStreamMultiCallable[_queue_service_pb2.AckRequest, _queue_service_pb2.AckResponse]
     """Settles leased messages. Sends one response per request, in request order. A settlement may
@@ -52,8 +52,8 @@ class QueueServiceStub:
 @_typing.type_check_only
 class QueueServiceAsyncStub(QueueServiceStub):
     """Takes messages from producers and delivers them to consumers. Each request and response of a
-    stream is a batch. Any node serves any call, and passes on what other nodes lead. Keep requests
-    at or below 1 MiB; a node refuses more than 4 MiB.
+    stream carries many items. Any node serves any call, and forwards requests for shards that other
+    nodes lead. Keep requests at or below 1 MiB; a node refuses more than 4 MiB.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -63,7 +63,7 @@ class QueueServiceAsyncStub(QueueServiceStub):
     """
     Lease: _aio.StreamStreamMultiCallable[_queue_service_pb2.LeaseRequest, _queue_service_pb2.LeaseResponse]  # type: ignore[assignment]
     """Delivers messages under leases. The first request subscribes, and later ones add credit. The
-    server never sends more than the credit allows.
+    server never sends more than the credit allows (backpressure).
     """
     Ack: _aio.StreamStreamMultiCallable[_queue_service_pb2.AckRequest, _queue_service_pb2.AckResponse]  # type: ignore[assignment]
     """Settles leased messages. Sends one response per request, in request order. A settlement may
@@ -72,8 +72,8 @@ class QueueServiceAsyncStub(QueueServiceStub):
 
 class QueueServiceServicer(metaclass=_abc_1.ABCMeta):
     """Takes messages from producers and delivers them to consumers. Each request and response of a
-    stream is a batch. Any node serves any call, and passes on what other nodes lead. Keep requests
-    at or below 1 MiB; a node refuses more than 4 MiB.
+    stream carries many items. Any node serves any call, and forwards requests for shards that other
+    nodes lead. Keep requests at or below 1 MiB; a node refuses more than 4 MiB.
     """
 
     @_abc_1.abstractmethod
@@ -93,7 +93,7 @@ class QueueServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_queue_service_pb2.LeaseResponse], _abc.AsyncIterator[_queue_service_pb2.LeaseResponse]]:
         """Delivers messages under leases. The first request subscribes, and later ones add credit. The
-        server never sends more than the credit allows.
+        server never sends more than the credit allows (backpressure).
         """
 
     @_abc_1.abstractmethod

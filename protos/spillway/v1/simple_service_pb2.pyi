@@ -124,13 +124,15 @@ class ReceiveRequest(_message.Message):
     LEASE_DURATION_FIELD_NUMBER: _builtins.int
     WORKER_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
-    """A destination's name, or a pattern in which '*' stands for any run of characters."""
+    """A destination's name, or a pattern in which '*' matches any characters."""
     messages_max: _builtins.int
-    """Most messages to return; 1 to 1024, default 1. Fewer may come even if more are waiting."""
+    """Maximum number of messages to return; 1 to 1024, default 1. Fewer may come even if more are
+    waiting.
+    """
     worker: _builtins.str
     """A name of up to 255 bytes that only this loop of Receive and Settle uses, also after a restart.
-    Each call then gives back what the worker has not settled, so a crash or a lost answer does not
-    hold up a queue until its lease ends.
+    Each call then gives back what the worker has not settled, so a crash or a lost response does
+    not hold up a queue until its lease ends.
     """
     @_builtins.property
     def wait(self) -> _duration_pb2.Duration:
@@ -273,7 +275,7 @@ class SettleRequest(_message.Message):
     outcome: _queue_service_pb2.Outcome.ValueType
     """What became of them; default ACK."""
     reason: _builtins.str
-    """Why the messages failed, for people; up to 1024 bytes."""
+    """Why the messages failed, as human-readable text; up to 1024 bytes."""
     list_errors: _builtins.bool
     """Lists refused handles in the response. Otherwise the call fails with one of their errors.
     Either way, the others are settled.

@@ -59,7 +59,7 @@ class SimpleServiceServicer:
     """
 
     def Send(self, request, context):
-        """Stores messages, and answers when they are on the disks of a majority. Each is stored once and
+        """Stores messages, and responds when they are on the disks of a majority. Each is stored once and
         in order, even if leaders change meanwhile. To repeat the call safely, give each a `dedup_id`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -75,8 +75,8 @@ class SimpleServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Settle(self, request, context):
-        """Says what became of received messages. It is safe to repeat. FAILED_PRECONDITION if a lease
-        has ended: that message will come again.
+        """Says what became of received messages. It is idempotent. FAILED_PRECONDITION if a lease has
+        ended: that message will come again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

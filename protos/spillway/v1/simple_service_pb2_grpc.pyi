@@ -36,7 +36,7 @@ class SimpleServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> SimpleServiceAsyncStub: ...
     Send: _grpc.UnaryUnaryMultiCallable[_simple_service_pb2.SendRequest, _simple_service_pb2.SendResponse]
-    """Stores messages, and answers when they are on the disks of a majority. Each is stored once and
+    """Stores messages, and responds when they are on the disks of a majority. Each is stored once and
     in order, even if leaders change meanwhile. To repeat the call safely, give each a `dedup_id`.
     """
     Receive: _grpc.UnaryUnaryMultiCallable[_simple_service_pb2.ReceiveRequest, _simple_service_pb2.ReceiveResponse]
@@ -44,8 +44,8 @@ class SimpleServiceStub:
     can be handled and settled in any order.
     """
     Settle: _grpc.UnaryUnaryMultiCallable[_simple_service_pb2.SettleRequest, _simple_service_pb2.SettleResponse]
-    """Says what became of received messages. It is safe to repeat. FAILED_PRECONDITION if a lease
-    has ended: that message will come again.
+    """Says what became of received messages. It is idempotent. FAILED_PRECONDITION if a lease has
+    ended: that message will come again.
     """
 
 @_typing.type_check_only
@@ -56,7 +56,7 @@ class SimpleServiceAsyncStub(SimpleServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Send: _aio.UnaryUnaryMultiCallable[_simple_service_pb2.SendRequest, _simple_service_pb2.SendResponse]  # type: ignore[assignment]
-    """Stores messages, and answers when they are on the disks of a majority. Each is stored once and
+    """Stores messages, and responds when they are on the disks of a majority. Each is stored once and
     in order, even if leaders change meanwhile. To repeat the call safely, give each a `dedup_id`.
     """
     Receive: _aio.UnaryUnaryMultiCallable[_simple_service_pb2.ReceiveRequest, _simple_service_pb2.ReceiveResponse]  # type: ignore[assignment]
@@ -64,8 +64,8 @@ class SimpleServiceAsyncStub(SimpleServiceStub):
     can be handled and settled in any order.
     """
     Settle: _aio.UnaryUnaryMultiCallable[_simple_service_pb2.SettleRequest, _simple_service_pb2.SettleResponse]  # type: ignore[assignment]
-    """Says what became of received messages. It is safe to repeat. FAILED_PRECONDITION if a lease
-    has ended: that message will come again.
+    """Says what became of received messages. It is idempotent. FAILED_PRECONDITION if a lease has
+    ended: that message will come again.
     """
 
 class SimpleServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -79,7 +79,7 @@ class SimpleServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _simple_service_pb2.SendRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_simple_service_pb2.SendResponse, _abc.Awaitable[_simple_service_pb2.SendResponse]]:
-        """Stores messages, and answers when they are on the disks of a majority. Each is stored once and
+        """Stores messages, and responds when they are on the disks of a majority. Each is stored once and
         in order, even if leaders change meanwhile. To repeat the call safely, give each a `dedup_id`.
         """
 
@@ -99,8 +99,8 @@ class SimpleServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _simple_service_pb2.SettleRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_simple_service_pb2.SettleResponse, _abc.Awaitable[_simple_service_pb2.SettleResponse]]:
-        """Says what became of received messages. It is safe to repeat. FAILED_PRECONDITION if a lease
-        has ended: that message will come again.
+        """Says what became of received messages. It is idempotent. FAILED_PRECONDITION if a lease has
+        ended: that message will come again.
         """
 
 def add_SimpleServiceServicer_to_server(servicer: SimpleServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -65,8 +65,8 @@ class TokenScope(_message.Message):
     action: Global___TokenAction.ValueType
     """The action that is allowed."""
     destinations: _builtins.str
-    """The destinations that it covers: a name, or a pattern in which '*' stands for any run of
-    characters. If empty, all of them.
+    """The destinations that it covers: a name, or a pattern in which '*' matches any characters. If
+    empty, all of them.
     """
     tenants: _builtins.str
     """The tenants that it covers: a name, or such a pattern. If unset, all of them; if set and empty,
@@ -104,7 +104,7 @@ class Token(_message.Message):
     token_id: _builtins.str
     """The token's id, which is also a part of its secret."""
     name: _builtins.str
-    """What the token is for, for people."""
+    """A description of the token."""
     @_builtins.property
     def scopes(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenScope]:
         """Everything that the token allows."""
@@ -149,11 +149,11 @@ class TokenLimits(_message.Message):
     MESSAGES_PER_SECOND_FIELD_NUMBER: _builtins.int
     BYTES_IN_FLIGHT_MAX_FIELD_NUMBER: _builtins.int
     streams_max: _builtins.int
-    """Most streams open at a time. Further ones are refused with RESOURCE_EXHAUSTED."""
+    """Maximum number of streams open at a time. Further ones are refused with RESOURCE_EXHAUSTED."""
     messages_per_second: _builtins.int
-    """Most records produced per second. Requests beyond it wait."""
+    """Maximum number of records produced per second. Requests beyond it wait."""
     bytes_in_flight_max: _builtins.int
-    """Most bytes of produce requests without an answer. Requests beyond it wait."""
+    """Maximum bytes of produce requests in flight. Requests beyond it wait."""
     def __init__(
         self,
         *,
@@ -180,7 +180,7 @@ class CreateTokenRequest(_message.Message):
     TTL_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """What the token is for, for people; up to 255 bytes."""
+    """A description of the token; up to 255 bytes."""
     @_builtins.property
     def scopes(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenScope]:
         """What the token allows: 1 to 64 scopes."""
@@ -361,7 +361,7 @@ class GetCallerResponse(_message.Message):
     """Who the caller is, as the audit log says."""
     @_builtins.property
     def scopes(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenScope]:
-        """What it may do. Empty if the cluster asks for no tokens, so that it may do everything."""
+        """What it may do. Empty if the cluster has no authentication; the caller may then do everything."""
 
     def __init__(
         self,
