@@ -107,7 +107,7 @@ async def test_a_cluster_is_upgraded_node_by_node(previous: Release, cluster: Ma
                     newer = LEVELS[previous.level + 1].since
                     assert problem.remedy == f"run version {newer} or newer there, without a lower feature_level_max"
                     if previous.level < MEMBERS:
-                        with pytest.raises(Unavailable, match=r"first upgrade every node; it waits for n3 \((knows|supports) up to level 1\)"):
+                        with pytest.raises(Unavailable, match=r"upgrade every node; it waits for n3 \((knows|supports) up to level 1\)"):
                             await client.cluster.drain("n1", timeout=5)
                     async with Client(node.address) as upgraded:
                         assert (await upgraded.admin.get_destination("hook")).http == HOOK.http
@@ -153,7 +153,7 @@ async def test_a_cluster_is_upgraded_node_by_node(previous: Release, cluster: Ma
     node.env = {}
     node.argv += ["--feature-level-max", str(previous.level)]
     node.start()
-    too_low = (f"the cluster is at feature level {LEVEL_MAX}; this version supports up to {previous.level}, or its setting "
+    too_low = (f"the cluster is at feature level {LEVEL_MAX}; this version knows up to {previous.level}, or its setting "
                "feature_level_max is lower: run")
     await ends(node, 3, too_low)
     shutil.rmtree(node.data_dir)  # without anything in the directory that says so, the other nodes refuse it

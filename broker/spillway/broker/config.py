@@ -177,7 +177,7 @@ def given(flags: dict[str, Any], env: Mapping[str, str] | None = None) -> tuple[
 
     path, asked = flags.pop("config"), "flag --config"
     if path is None:
-        path, asked = env.get("SPILLWAY_CONFIG"), "variable SPILLWAY_CONFIG"
+        path, asked = env.get("SPILLWAY_CONFIG"), "environment variable SPILLWAY_CONFIG"
     if path:
         try:
             table = parse_toml(text_of(Path(path).read_bytes()))
@@ -190,7 +190,7 @@ def given(flags: dict[str, Any], env: Mapping[str, str] | None = None) -> tuple[
 
     for name, *_ in _fields():
         if (text := env.get("SPILLWAY_" + name.upper())) is not None:
-            take(f"variable SPILLWAY_{name.upper()}", name, text)
+            take(f"environment variable SPILLWAY_{name.upper()}", name, text)
     for name, value in flags.items():
         if value is not None:
             take(f"flag --{name.replace('_', '-')}", name, value)

@@ -34,7 +34,7 @@ class Client:
     `addresses` is one `host:port` or several. Any live node of the cluster will do; the client finds the others through it.
     `payload_bytes_max` is checked before a record is sent; set it to the nodes' setting if that is not the default.
 
-    `tls_ca` is a PEM file with the authority that signed the nodes' certificates, or "default" for public authorities; without it there
+    `tls_ca` is a PEM file with the CA that signed the nodes' certificates, or "default" for public CAs; without it there
     is no TLS. `tls_cert` and `tls_key` are PEM files with the client's own certificate, for nodes that demand one. `tls_server_name` is the
     name in the nodes' certificates, if it differs from their addresses. `token`, or the content of `token_file`, says who calls. The files
     are read again when they change, for new calls and streams. Raises InvalidArgument for options that do not go together, and for files

@@ -97,9 +97,9 @@ class Attempt:
 
     start_time: datetime
     seconds: float
-    status: int | None  # None: no answer came
+    status: int | None  # None: there was no response
     outcome: str  # "ack", "retry", "throttled", "down", "reject" or "release"
-    answer: str  # how the answer began, or why there was no answer
+    answer: str  # the start of the response, or why there was none
     key: str
     message_id: str  # the producer's id, or "shard-sequence"
     shard: int
@@ -381,7 +381,7 @@ class TopTenants(NamedTuple):
     """Lists the tenants with the most messages, largest first."""
 
     tenants: tuple[TenantStats, ...]
-    shards_missing: tuple[int, ...]  # shards that did not answer; empty: the counts are complete
+    shards_missing: tuple[int, ...]  # shards that did not respond; empty: the counts are complete
 
 
 @dataclass(frozen=True, slots=True)
@@ -400,7 +400,7 @@ class DestinationStats:
     oldest_enqueue_time: datetime | None
     parked_until_time: datetime | None
     parked_tenants: int
-    shards_missing: tuple[int, ...]  # shards that did not answer; empty: the counts are complete
+    shards_missing: tuple[int, ...]  # shards that did not respond; empty: the counts are complete
     message_bytes: int = 0  # size of `messages`
     ttl_expired_total: int = 0  # these also count in `dead_lettered_total` or `discarded_total`
     purged_total: int = 0
@@ -451,7 +451,7 @@ class DestinationsReport:
     dead_letters: int
     enqueued_total: int
     acked_total: int
-    shards_missing: tuple[int, ...]  # shards that did not answer; empty: the counts are complete
+    shards_missing: tuple[int, ...]  # shards that did not respond; empty: the counts are complete
 
 
 @dataclass(frozen=True, slots=True)
@@ -483,7 +483,7 @@ class NodeState(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class ProcessReport:
-    """Tells how one process of a node is doing. The numbers are 0 if it did not answer."""
+    """Tells how one process of a node is doing. The numbers are 0 if it did not respond."""
 
     id: str  # n1, n1/1, n1/2, ...
     address: str  # host:port for clients
@@ -504,19 +504,19 @@ class NodeReport:
     host: str
     state: NodeState
     reachable: bool
-    version: str  # "" if it did not answer
+    version: str  # "" if it did not respond
     replicas: int  # how many shards it has a replica of
     leads: int  # how many shards it leads
-    feature_max: int = 0  # the highest feature level at which it can work; 0 if it did not answer
-    disk_free_bytes: int = 0  # free space where its data is; 0 if it did not answer
+    feature_max: int = 0  # the highest feature level at which it can work; 0 if it did not respond
+    disk_free_bytes: int = 0  # free space where its data is; 0 if it did not respond
     streams: int = 0  # how many streams clients have open there
-    streams_max: int = 0  # how many it accepts; 0 if it did not answer
-    processes: tuple[ProcessReport, ...] = ()  # none if it did not answer, or is of a version before 0.4.0
+    streams_max: int = 0  # how many it accepts; 0 if it did not respond
+    processes: tuple[ProcessReport, ...] = ()  # none if it did not respond, or is of a version before 0.4.0
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaReport:
-    """Tells how far a replica is. Only replicas that answered have one."""
+    """Tells how far a replica is. Only replicas that responded have one."""
 
     node: str
     applied_index: int

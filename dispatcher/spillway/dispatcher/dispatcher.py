@@ -156,7 +156,7 @@ class Dispatcher:
         """Looks after everything now and then, until `stop` or until the broker refuses the subscription."""
         while not self.stopping:
             if leases.failed is not None:
-                log.error("the broker refuses leases: %s; trying again", leases.failed)
+                log.error("the broker refuses leases: %s; retrying", leases.failed)
                 await self._pause(SUBSCRIBE_SECONDS)
                 return
             self._use_fallback(leases.wants_stand_in)

@@ -130,7 +130,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     options = parser().parse_args(argv)
     logs.configure(options.log_level, options.log_format, text="%(asctime)s %(levelname)s %(name)s %(message)s")
     if options.secrets_dir is not None and not options.secrets_dir.is_dir():
-        log.error("--secrets-dir: %s is not a folder", options.secrets_dir)
+        log.error("--secrets-dir: %s is not a directory", options.secrets_dir)
         return EXIT_USAGE
     if (ca_file := os.environ.get("SSL_CERT_FILE")) and not os.access(ca_file, os.R_OK):
         log.warning("SSL_CERT_FILE: %s cannot be read, so its CAs are not trusted", ca_file)  # OpenSSL says nothing

@@ -123,7 +123,7 @@ def test_a_wrong_value_is_refused_with_its_setting_and_source(name: str, text: s
     value = text.split(",") if name in LISTS else int(text) if number else text
     file.write_text(f"{name} = {json.dumps(value)}\n")
     for source, said in ((f"flag {argument}: {name} ", wrong([f"{argument}={text}"])),
-                         (f"variable SPILLWAY_{name.upper()}: {name} ", wrong(env={"SPILLWAY_" + name.upper(): text})),
+                         (f"environment variable SPILLWAY_{name.upper()}: {name} ", wrong(env={"SPILLWAY_" + name.upper(): text})),
                          (f"file {file}: {name} ", wrong(["--config", str(file)]))):
         assert said.startswith(source) and says in said
 
@@ -187,14 +187,14 @@ def test_a_cluster_is_founded_with_as_many_nodes_as_it_may_have() -> None:
 def test_a_wrong_value_that_is_overridden_by_a_right_one_is_still_refused() -> None:
     """A wrong value in a variable is an error even if a flag overrides it. Otherwise it would take effect at the next start without the
     flag."""
-    assert wrong(["--shards", "4"], {"SPILLWAY_SHARDS": "x"}).startswith("variable SPILLWAY_SHARDS: shards is 'x'")
+    assert wrong(["--shards", "4"], {"SPILLWAY_SHARDS": "x"}).startswith("environment variable SPILLWAY_SHARDS: shards is 'x'")
 
 
 @pytest.mark.parametrize("text", ["maybe", "2", ""])
 def test_a_switch_is_true_or_false(text: str) -> None:
     """A switch can be set to true, false, yes, no, 1 or 0. The error for anything else says so."""
     assert wrong(env={"SPILLWAY_AUTO_CREATE": text}) == (
-        f"variable SPILLWAY_AUTO_CREATE: auto_create is {text!r}; it must be true or false")
+        f"environment variable SPILLWAY_AUTO_CREATE: auto_create is {text!r}; it must be true or false")
     for word, value in (("TRUE", True), ("yes", True), ("1", True), ("No", False), ("0", False)):
         assert load([], {"SPILLWAY_AUTO_CREATE": word}).auto_create is value
 
@@ -221,7 +221,7 @@ def test_a_file_that_cannot_be_read_names_who_asked_for_it(content: bytes | None
     if content is not None:
         file.write_bytes(content)
     assert wrong(["--config", str(file)]).startswith(f"flag --config: {file}{says}")
-    assert wrong(env={"SPILLWAY_CONFIG": str(file)}).startswith(f"variable SPILLWAY_CONFIG: {file}{says}")
+    assert wrong(env={"SPILLWAY_CONFIG": str(file)}).startswith(f"environment variable SPILLWAY_CONFIG: {file}{says}")
 
 
 def test_members_are_what_peers_name() -> None:

@@ -86,7 +86,7 @@ def test_the_format_is_the_feature_level(tmp_path: Path) -> None:
     assert json.loads((tmp_path / FILE).read_text()) == {**before, "format": 2}
     assert claim(config(tmp_path)) == tmp_path
     assert refused(config(tmp_path, feature_level_max=1)) == (
-        f"data_dir {tmp_path}: the cluster is at feature level 2; this version supports up to 1, or its setting feature_level_max is "
+        f"data_dir {tmp_path}: the cluster is at feature level 2; this version knows up to 1, or its setting feature_level_max is "
         "lower: run version 0.2.0 or newer, without a lower feature_level_max")
 
 

@@ -79,6 +79,6 @@ def refusal(level: int, node: Range) -> str:
                 "first run a version in between on every node")
     if node.high < level:
         newer = f"version {LEVELS[level].since} or newer" if level in LEVELS else "a newer version, as the other nodes do"
-        return (f"the cluster is at feature level {level}; this version supports up to {node.high}, or its setting feature_level_max is "
+        return (f"the cluster is at feature level {level}; this version knows up to {node.high}, or its setting feature_level_max is "
                 f"lower: run {newer}, without a lower feature_level_max")
     return ""

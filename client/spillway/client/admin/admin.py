@@ -87,7 +87,7 @@ T = TypeVar("T")
 class Admin(TenantCalls):
     """Makes the calls of AdminService.
 
-    All calls go to one node as long as it answers, so they see what this client has changed. That node may learn a moment later what was
+    All calls go to one node as long as it responds, so they see what this client has changed. That node may learn a moment later what was
     changed through others.
 
     Every method takes a `timeout` in seconds, for all attempts together, and raises Unavailable when it runs out. Methods that yield take
@@ -103,7 +103,7 @@ class Admin(TenantCalls):
 
     async def create_destination(self, destination: Destination | str, *, timeout: float = TIMEOUT_SECONDS) -> Destination:
         """Creates a destination. Returns it as stored, with the defaults filled in. Raises AlreadyExists; also if an earlier
-        attempt of this call created it but the answer was lost."""
+        attempt of this call created it but the response was lost."""
         request = pb.CreateDestinationRequest(destination=destination_to_pb(destination))
         response = await self._call(lambda stub, seconds: stub.CreateDestination(request, timeout=seconds), timeout)
         return destination_from_pb(response.destination, [*response.warnings, *ignored(request.destination, response.destination)])
@@ -119,7 +119,7 @@ class Admin(TenantCalls):
     async def delete_destination(self, name: str, *, etag: str = "", timeout: float = TIMEOUT_SECONDS) -> None:
         """Removes a destination that has neither messages nor dead letters. Raises InvalidArgument if it has some or a route leads to it,
         and Conflict if `etag` is given and outdated. Raises DestinationNotFound; also if an earlier attempt of this call removed it but
-        the answer was lost."""
+        the response was lost."""
         request = pb.DeleteDestinationRequest(name=name, etag=etag)
         await self._call(lambda stub, seconds: stub.DeleteDestination(request, timeout=seconds), timeout)
 
@@ -226,8 +226,8 @@ class Admin(TenantCalls):
 
     async def purge(self, destination: str, tenant: str | None = None, key: str | None = None, *, dry_run: bool = False,
                     timeout: float = PURGE_TIMEOUT_SECONDS) -> Purged:
-        """Removes all messages for good, and ends their leases. Dead letters stay. Returns how many messages there were, in how many
-        queues; `dry_run` only counts them. If the answer to an attempt is lost, what it removed is not counted. Raises
+        """Deletes all messages permanently, and ends their leases. Dead letters stay. Returns how many messages there were, in how many
+        queues; `dry_run` only counts them. If the response to an attempt is lost, what it removed is not counted. Raises
         DestinationNotFound."""
         request = pb.PurgeMessagesRequest(destination=destination, tenant=tenant, key=_key(tenant, key),
                                           validate_only=dry_run)
@@ -240,7 +240,7 @@ class Admin(TenantCalls):
     async def list_queues(self, destination: str, tenant: str | None = None, *, longest_waiting_first: bool = False,
                           timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[WaitingQueue]:
         """Yields the queues that have messages, in pages: by name, or in the order in which their first messages came. Raises
-        DestinationNotFound. If shards do not answer, raises Unavailable after the queues of the others."""
+        DestinationNotFound. If shards do not respond, raises Unavailable after the queues of the others."""
         request = pb.ListQueuesRequest(destination=destination, tenant=tenant, longest_waiting_first=longest_waiting_first,
                                        page_size=PAGE_SIZE if longest_waiting_first else STATS_PAGE_SIZE)
         attempt_seconds_max = timeout if longest_waiting_first else ATTEMPT_SECONDS_MAX  # another node would only begin the scan again
@@ -262,7 +262,7 @@ class Admin(TenantCalls):
     async def list_stuck_queues(self, destination: str, tenant: str | None = None, *,
                                 timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[StuckQueue]:
         """Yields the queues that are stuck because their first message fails, in pages of 100. Those that are stuck longest come first.
-        Raises DestinationNotFound. If shards do not answer, raises Unavailable after the queues of the others."""
+        Raises DestinationNotFound. If shards do not respond, raises Unavailable after the queues of the others."""
         request = pb.ListStuckQueuesRequest(destination=destination, tenant=tenant, page_size=PAGE_SIZE)
         async for one in self._queues(lambda stub: stub.ListStuckQueues, request, timeout):
             yield stuck_from_pb(one)
@@ -279,7 +279,7 @@ class Admin(TenantCalls):
     async def dead_letter_stuck_queues(self, destination: str, tenant: str | None = None, key: str | None = None, *,
                                        stuck_seconds: float | None = None, attempts: int | None = None, reason: str = "",
                                        dry_run: bool = False, timeout: float = PURGE_TIMEOUT_SECONDS) -> GivenUp:
-        """Moves the first message of stuck queues to the dead letters, even if the policy would keep trying, so that the queues go on.
+        """Moves the first message of stuck queues to the dead letters, even if the policy would keep trying, so that the queues continue.
 
         If they are given, only queues count that have been stuck for `stuck_seconds` at least, or whose message has failed `attempts` times
         at least. `reason` is for people, and has up to 1024 bytes. `dry_run` only counts. Raises DestinationNotFound.
@@ -305,7 +305,7 @@ class Admin(TenantCalls):
 
     async def purge_dead_letters(self, destination: str, tenant: str | None = None, *, dry_run: bool = False,
                                  timeout: float = PURGE_TIMEOUT_SECONDS) -> int:
-        """Removes dead letters for good. Returns how many there were; `dry_run` only counts them. If the answer to an attempt is lost, what
+        """Permanently deletes dead letters. Returns their number; `dry_run` only counts them. If the response to an attempt is lost, what
         it removed is not counted. Raises DestinationNotFound."""
         request = pb.PurgeDeadLettersRequest(destination=destination, tenant=tenant, validate_only=dry_run)
         response = await self._call(lambda stub, seconds: stub.PurgeDeadLetters(request, timeout=seconds), timeout,
@@ -317,8 +317,8 @@ class Admin(TenantCalls):
                                    timeout: float = REDRIVE_TIMEOUT_SECONDS) -> AsyncIterator[RedriveProgress]:
         """Puts dead letters back at the head of their queues, in order, and yields how far it is. `dry_run` only counts them.
 
-        It goes on as long as the caller iterates, and stops when the iterator is closed. A later call puts back the rest. If the node
-        fails, another one goes on. `messages_per_second` is 0.1 to 100,000, and `timeout` is for how long no node may answer. Raises
+        It runs as long as the caller iterates, and stops when the iterator is closed. A later call puts back the rest. If the node
+        fails, another one continues. `messages_per_second` is 0.1 to 100,000, and `timeout` is how long to wait for any node. Raises
         DestinationNotFound, even if only the dead letters are missing.
         """
         if not 0.1 <= messages_per_second <= 100_000:
@@ -409,7 +409,7 @@ class Admin(TenantCalls):
 
     async def create_route(self, route: Route, *, timeout: float = TIMEOUT_SECONDS) -> Route:
         """Creates a route. Returns it as stored. Raises InvalidArgument for a filter that does not parse, an unknown target, or a cycle.
-        Raises AlreadyExists; also if an earlier attempt of this call created it but the answer was lost."""
+        Raises AlreadyExists; also if an earlier attempt of this call created it but the response was lost."""
         request = pb.CreateRouteRequest(route=route_to_pb(route))
         response = await self._call(lambda stub, seconds: stub.CreateRoute(request, timeout=seconds), timeout)
         return route_from_pb(response.route)
@@ -452,7 +452,7 @@ class Admin(TenantCalls):
 
     async def delete_route(self, source: str, *, etag: str = "", timeout: float = TIMEOUT_SECONDS) -> None:
         """Removes a route. Messages that it has accepted are still copied. Raises Conflict if `etag` is given and outdated. Raises
-        RouteNotFound; also if an earlier attempt of this call removed it but the answer was lost."""
+        RouteNotFound; also if an earlier attempt of this call removed it but the response was lost."""
         request = pb.DeleteRouteRequest(source=source, etag=etag)
         await self._call_of_route(lambda stub, seconds: stub.DeleteRoute(request, timeout=seconds), timeout)
 
@@ -482,7 +482,7 @@ class Admin(TenantCalls):
                 yield token_from_pb(one)
 
     async def revoke_token(self, token_id: str, *, timeout: float = TIMEOUT_SECONDS) -> None:
-        """Revokes a token for good, and ends the streams that were opened with it. Raises NotFound."""
+        """Permanently revokes a token, and ends the streams that were opened with it. Raises NotFound."""
         request = token_pb2.RevokeTokenRequest(token_id=token_id)
         try:
             await self._call(lambda stub, seconds: stub.RevokeToken(request, timeout=seconds), timeout)

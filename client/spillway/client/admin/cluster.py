@@ -32,7 +32,7 @@ class Cluster(Calls):
         super().__init__(router, channels, rpc.ClusterServiceStub)
 
     async def status(self, *, timeout: float = TIMEOUT_SECONDS) -> ClusterStatus:
-        """Returns the nodes, the groups, what moves, what is wrong, and what to do about it. Nodes have two seconds to answer."""
+        """Returns the nodes, the groups, what moves, what is wrong, and what to do about it. Nodes have two seconds to respond."""
         response = await self._call(lambda stub, seconds: stub.GetClusterStatus(pb.GetClusterStatusRequest(), timeout=seconds), timeout)
         return status_from_pb(response)
 
@@ -50,7 +50,7 @@ class Cluster(Calls):
         await self._of_node(lambda stub, seconds: stub.RemoveNode(pb.RemoveNodeRequest(node_id=node_id), timeout=seconds), timeout)
 
     async def back_up(self, directory: str | Path, *, on_progress: Callable[[BackupProgress], None] = lambda progress: None) -> Manifest:
-        """Writes a backup into a new or empty directory while the cluster goes on serving. It has everything that was acknowledged before
+        """Writes a backup into a new or empty directory while the cluster keeps serving. It has everything that was acknowledged before
         the call. If a group's leader goes away, that group is begun again, up to BACKUP_ATTEMPTS times in all.
 
         Raises InvalidArgument if the directory is not empty, BackupError if it cannot be written, and Unavailable if a group's leader

@@ -146,7 +146,7 @@ class Consumer:
 
     async def next_run(self, timeout: float | None = None) -> LeasedRun | None:
         """Returns the next run, or None after `timeout` seconds without one. Raises Closed once the consumer is closed, and the
-        broker's error if it refused the subscription for good."""
+        broker's error if it permanently refused the subscription."""
         if timeout is None:
             return await self._take()
         try:
@@ -321,11 +321,11 @@ class Consumer:
 
     @property
     def failed(self) -> SpillwayError | None:
-        """Why the broker refused the subscription for good, or None."""
+        """Why the broker permanently refused the subscription, or None."""
         return self._fatal
 
     def fail(self, error: SpillwayError) -> None:
-        """Makes iterators raise the error with which the broker refused the subscription for good."""
+        """Makes iterators raise the error with which the broker permanently refused the subscription."""
         self._fatal = error
         self._wake(len(self._waiters))
 

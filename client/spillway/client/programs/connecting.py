@@ -30,7 +30,7 @@ class Connection:
     """Says how to reach a cluster. None: not given."""
 
     address: tuple[str, ...] = (ADDRESS,)  # host:port of some nodes
-    tls_ca: str | None = None  # path of a PEM file with the authorities that may sign nodes' certificates
+    tls_ca: str | None = None  # path of a PEM file with the CAs that may sign nodes' certificates
     tls_cert: str | None = None  # path of a PEM file: the client's own certificate
     tls_key: str | None = None  # path of a PEM file: its key
     tls_server_name: str | None = None  # name that nodes' certificates must have, instead of the address's host

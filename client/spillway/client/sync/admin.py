@@ -47,7 +47,7 @@ from spillway.contract.backup import Manifest
 class Admin:
     """Makes the calls of AdminService.
 
-    All calls go to one node as long as it answers, so they see what this client has changed. That node may learn a moment later what was
+    All calls go to one node as long as it responds, so they see what this client has changed. That node may learn a moment later what was
     changed through others.
 
     Every method takes a `timeout` in seconds, for all attempts together, and raises Unavailable when it runs out. Methods that yield take
@@ -64,7 +64,7 @@ class Admin:
 
     def create_destination(self, destination: Destination | str, *, timeout: float = TIMEOUT_SECONDS) -> Destination:
         """Creates a destination. Returns it as stored, with the defaults filled in. Raises AlreadyExists; also if an earlier attempt of
-        this call created it but the answer was lost."""
+        this call created it but the response was lost."""
         return self._loop.run(self._admin.create_destination(destination, timeout=timeout))
 
     def update_destination(self, destination: Destination | str, *, create: bool = False, timeout: float = TIMEOUT_SECONDS) -> Destination:
@@ -75,7 +75,7 @@ class Admin:
     def delete_destination(self, name: str, *, etag: str = "", timeout: float = TIMEOUT_SECONDS) -> None:
         """Removes a destination that has neither messages nor dead letters. Raises InvalidArgument if it has some or a route leads to it,
         and Conflict if `etag` is given and outdated. Raises DestinationNotFound; also if an earlier attempt of this call removed it but the
-        answer was lost."""
+        response was lost."""
         self._loop.run(self._admin.delete_destination(name, etag=etag, timeout=timeout))
 
     def get_destination(self, name: str, *, timeout: float = TIMEOUT_SECONDS) -> Destination:
@@ -133,21 +133,21 @@ class Admin:
 
     def purge(self, destination: str, tenant: str | None = None, key: str | None = None, *, dry_run: bool = False,
               timeout: float = PURGE_TIMEOUT_SECONDS) -> Purged:
-        """Removes all messages for good, and ends their leases. Dead letters stay. Returns how many messages there were, in how many
-        queues; `dry_run` only counts them. If the answer to an attempt is lost, what it removed is not counted. Raises
+        """Deletes all messages permanently, and ends their leases. Dead letters stay. Returns how many messages there were, in how many
+        queues; `dry_run` only counts them. If the response to an attempt is lost, what it removed is not counted. Raises
         DestinationNotFound."""
         return self._loop.run(self._admin.purge(destination, tenant, key, dry_run=dry_run, timeout=timeout))
 
     def list_queues(self, destination: str, tenant: str | None = None, *, longest_waiting_first: bool = False,
                     timeout: float = TIMEOUT_SECONDS) -> list[WaitingQueue]:
         """Returns the queues that have messages, in pages: by name, or in the order in which their first messages came. Raises
-        DestinationNotFound. If shards do not answer, raises Unavailable after the queues of the others."""
+        DestinationNotFound. If shards do not respond, raises Unavailable after the queues of the others."""
         return self._loop.collect(self._admin.list_queues(destination, tenant, longest_waiting_first=longest_waiting_first,
                                                           timeout=timeout))
 
     def list_stuck_queues(self, destination: str, tenant: str | None = None, *, timeout: float = TIMEOUT_SECONDS) -> list[StuckQueue]:
         """Returns the queues that are stuck because their first message fails, in pages of 100. Those that are stuck longest come first.
-        Raises DestinationNotFound. If shards do not answer, raises Unavailable after the queues of the others."""
+        Raises DestinationNotFound. If shards do not respond, raises Unavailable after the queues of the others."""
         return self._loop.collect(self._admin.list_stuck_queues(destination, tenant, timeout=timeout))
 
     def retry_stuck_queues(self, destination: str, tenant: str | None = None, key: str | None = None, *,
@@ -159,7 +159,7 @@ class Admin:
     def dead_letter_stuck_queues(self, destination: str, tenant: str | None = None, key: str | None = None, *,
                                  stuck_seconds: float | None = None, attempts: int | None = None, reason: str = "", dry_run: bool = False,
                                  timeout: float = PURGE_TIMEOUT_SECONDS) -> GivenUp:
-        """Moves the first message of stuck queues to the dead letters, even if the policy would keep trying, so that the queues go on.
+        """Moves the first message of stuck queues to the dead letters, even if the policy would keep trying, so that the queues continue.
 
         If they are given, only queues count that have been stuck for `stuck_seconds` at least, or whose message has failed `attempts` times
         at least. `reason` is for people, and has up to 1024 bytes. `dry_run` only counts. Raises DestinationNotFound."""
@@ -173,7 +173,7 @@ class Admin:
 
     def purge_dead_letters(self, destination: str, tenant: str | None = None, *, dry_run: bool = False,
                            timeout: float = PURGE_TIMEOUT_SECONDS) -> int:
-        """Removes dead letters for good. Returns how many there were; `dry_run` only counts them. If the answer to an attempt is lost, what
+        """Permanently deletes dead letters. Returns their number; `dry_run` only counts them. If the response to an attempt is lost, what
         it removed is not counted. Raises DestinationNotFound."""
         return self._loop.run(self._admin.purge_dead_letters(destination, tenant, dry_run=dry_run, timeout=timeout))
 
@@ -182,8 +182,8 @@ class Admin:
                              timeout: float = REDRIVE_TIMEOUT_SECONDS) -> Iterator[RedriveProgress]:
         """Puts dead letters back at the head of their queues, in order, and yields how far it is. `dry_run` only counts them.
 
-        It goes on as long as the caller iterates, and stops when the iterator is closed. A later call puts back the rest. If the node
-        fails, another one goes on. `messages_per_second` is 0.1 to 100,000, and `timeout` is for how long no node may answer. Raises
+        It runs as long as the caller iterates, and stops when the iterator is closed. A later call puts back the rest. If the node fails,
+        another one continues. `messages_per_second` is 0.1 to 100,000, and `timeout` is how long to wait for any node. Raises
         DestinationNotFound, even if only the dead letters are missing."""
         yield from self._loop.iterate(self._admin.redrive_dead_letters(destination, tenant, key, messages_per_second=messages_per_second,
                                                                        dry_run=dry_run, timeout=timeout))
@@ -214,7 +214,7 @@ class Admin:
 
     def create_route(self, route: Route, *, timeout: float = TIMEOUT_SECONDS) -> Route:
         """Creates a route. Returns it as stored. Raises InvalidArgument for a filter that does not parse, an unknown target, or a cycle.
-        Raises AlreadyExists; also if an earlier attempt of this call created it but the answer was lost."""
+        Raises AlreadyExists; also if an earlier attempt of this call created it but the response was lost."""
         return self._loop.run(self._admin.create_route(route, timeout=timeout))
 
     def update_route(self, route: Route, *, create: bool = False, timeout: float = TIMEOUT_SECONDS) -> Route:
@@ -239,7 +239,7 @@ class Admin:
 
     def delete_route(self, source: str, *, etag: str = "", timeout: float = TIMEOUT_SECONDS) -> None:
         """Removes a route. Messages that it has accepted are still copied. Raises Conflict if `etag` is given and outdated. Raises
-        RouteNotFound; also if an earlier attempt of this call removed it but the answer was lost."""
+        RouteNotFound; also if an earlier attempt of this call removed it but the response was lost."""
         self._loop.run(self._admin.delete_route(source, etag=etag, timeout=timeout))
 
     def create_token(self, name: str, scopes: Sequence[TokenScope], *, ttl: float | None = None, streams_max: int = 0,
@@ -257,7 +257,7 @@ class Admin:
         return self._loop.collect(self._admin.list_tokens(timeout=timeout))
 
     def revoke_token(self, token_id: str, *, timeout: float = TIMEOUT_SECONDS) -> None:
-        """Revokes a token for good, and ends the streams that were opened with it. Raises NotFound."""
+        """Permanently revokes a token, and ends the streams that were opened with it. Raises NotFound."""
         self._loop.run(self._admin.revoke_token(token_id, timeout=timeout))
 
     def update_tenants(self, destination: str, tenants: Iterable[Tenant], *, dry_run: bool = False,
@@ -307,7 +307,7 @@ class Cluster:
         self._loop = loop
 
     def status(self, *, timeout: float = TIMEOUT_SECONDS) -> ClusterStatus:
-        """Returns the nodes, the groups, what moves, what is wrong, and what to do about it. Nodes have two seconds to answer."""
+        """Returns the nodes, the groups, what moves, what is wrong, and what to do about it. Nodes have two seconds to respond."""
         return self._loop.run(self._cluster.status(timeout=timeout))
 
     def drain(self, node_id: str, *, timeout: float = TIMEOUT_SECONDS) -> None:
@@ -324,8 +324,8 @@ class Cluster:
         self._loop.run(self._cluster.remove(node_id, timeout=timeout))
 
     def back_up(self, directory: str | Path, *, on_progress: Callable[[BackupProgress], None] = lambda progress: None) -> Manifest:
-        """Writes a backup into a new or empty directory while the cluster goes on serving. It has everything that was acknowledged before
-        the call. If a group's leader goes away, that group is begun again, up to BACKUP_ATTEMPTS times in all.
+        """Writes a backup into a new or empty directory while the cluster keeps serving. It has everything that was acknowledged before the
+        call. If a group's leader goes away, that group is begun again, up to BACKUP_ATTEMPTS times in all.
 
         Raises InvalidArgument if the directory is not empty, BackupError if it cannot be written, and Unavailable if a group's leader
         cannot be reached; then what was written is no backup, and may be removed."""

@@ -62,7 +62,7 @@ class Client(ClientMethods):
             try:
                 self._loop.run(asyncio.wait_for(self._client.close(), EXIT_SECONDS))
             except TimeoutError:
-                log.warning("%r was not closed, and the program ends before everything that it was given is acknowledged", self._client)
+                log.warning("%r was not closed, and the program is exiting with unacknowledged records", self._client)
 
     def producer(self, **options: Any) -> Producer:
         """Makes a producer; the options are those of `spillway.client.Client.producer`."""

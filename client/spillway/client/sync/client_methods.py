@@ -129,7 +129,7 @@ class ConsumerMethods:
 
     def next_run(self, timeout: float | None = None) -> LeasedRun | None:
         """Returns the next run, or None after `timeout` seconds without one. Raises Closed once the consumer is closed, and the broker's
-        error if it refused the subscription for good."""
+        error if it permanently refused the subscription."""
         leased = self._loop.run(self._consumer.next_run(timeout))
         return None if leased is None else LeasedRun(leased, self._loop)
 

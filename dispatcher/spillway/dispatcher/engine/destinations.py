@@ -135,7 +135,7 @@ class Destinations:
                 except SpillwayError as error:
                     if not warned:
                         log.warning("destination=%s cannot be read: %s; %s", one.name, error,
-                                    "going on with what is known" if one.courier is not None else "it is not delivered yet")
+                                    "keeping its last known configuration" if one.courier is not None else "it is not delivered yet")
                     warned = True
                     await asyncio.sleep(pause)
                     pause = min(2 * pause, READ_SECONDS_MAX)

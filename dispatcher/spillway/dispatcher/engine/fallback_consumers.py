@@ -48,8 +48,8 @@ class FallbackConsumers:
 
     def start(self) -> None:
         """Begins to lease."""
-        log.warning("some nodes do not lease on demand (an older version), or cannot be reached from here: a consumer for each destination"
-                    " stands in")
+        log.warning("some nodes do not lease on demand (an older version), or cannot be reached from here; falling back to one consumer "
+                    "per destination")
         self._task = asyncio.create_task(self._run(), name="fallback")
 
     def stop_soon(self) -> None:
@@ -74,7 +74,7 @@ class FallbackConsumers:
                 try:
                     names = [name for name in await self._broker.destinations() if self._wanted(name)][:CONSUMERS_MAX]
                 except SpillwayError as error:
-                    log.warning("destinations cannot be listed: %s; going on with those known", error)
+                    log.warning("destinations cannot be listed: %s; keeping the known ones", error)
                 else:
                     for name in consumers.keys() - set(names):
                         consumers.pop(name).cancel()
@@ -98,7 +98,7 @@ class FallbackConsumers:
                     async with self._broker.consume(name, leases, LEASE_SECONDS) as runs:
                         await self._pass_on(runs)
                 except SpillwayError as error:
-                    log.warning("destination=%s subscription ended: %s; trying again", name, error)
+                    log.warning("destination=%s subscription ended: %s; retrying", name, error)
             await asyncio.sleep(AGAIN_SECONDS)
 
     async def _pass_on(self, runs: AsyncIterator[Run]) -> None:

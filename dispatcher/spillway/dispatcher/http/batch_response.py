@@ -41,11 +41,11 @@ def refusals_in(result: Result, settings: Batch, count: int, ids: Callable[[], l
     if result.status != MULTI_STATUS and (not expression or _says_nothing(result)):
         return {}
     if result.body.count(b",") + result.body.count(b"[") > VALUES_MAX:
-        raise Unreadable("the answer has too many values")
+        raise Unreadable("the response has too many values")
     try:
         body = msgspec.json.decode(result.body.removeprefix(b"\xef\xbb\xbf"))
     except (ValueError, RecursionError):
-        raise Unreadable(result.detail or "the answer is not JSON, or not complete") from None
+        raise Unreadable(result.detail or "the response is not JSON, or not complete") from None
 
     entries = _listed(settings, body, result.status, count) if expression else _results(body, count)
     places: dict[str, list[int]] = {}
@@ -62,7 +62,7 @@ def refusals_in(result: Result, settings: Batch, count: int, ids: Callable[[], l
 
         status = fields.get("status", 0)
         if type(status) is not int or not all(type(at) is int and 0 <= at < count for at in positions):
-            raise Unreadable(f"entry {i} of the answer names no message of the batch, or its status is not a number")
+            raise Unreadable(f"entry {i} of the response names no message of the batch, or its status is not a number")
         if not 200 <= status <= 299:
             text = fields.get("error") or fields.get("message") or ""
             found.update(dict.fromkeys(positions, Refusal(status if 300 <= status <= 999 else 0, str(text))))
@@ -112,8 +112,8 @@ def _evaluated(name: str, expression: str, variables: dict[str, Any]) -> Any:
     except (KeyboardInterrupt, SystemExit):
         raise
     except BaseException as error:  # a panic of the evaluator is no Exception
-        why = f"there is no {error}; if that may be missing, ask with has()" if isinstance(error, KeyError) else str(error)
-        raise Unreadable(f"batch.{name} fails on the answer: {why}") from None
+        why = f"there is no {error}; if that may be missing, test it with has()" if isinstance(error, KeyError) else str(error)
+        raise Unreadable(f"batch.{name} fails on the response: {why}") from None
 
 
 def _results(body: Any, count: int) -> list[Any]:
@@ -126,7 +126,7 @@ def _results(body: Any, count: int) -> list[Any]:
         if all(isinstance(one, dict) and "status" in one for one in entries) and (
                 len({repr(one.get("index", i)) for i, one in enumerate(entries)}) == count):
             return entries
-    raise Unreadable("the answer does not list a status for each message; set batch.failed to say how to read it")
+    raise Unreadable("the response does not list a status for each message; set batch.failed to say how to read it")
 
 
 def _fields(entry: Any) -> dict[str, Any]:

@@ -45,4 +45,4 @@ class Proxy:
                 break
         found = _STATUS.match(head)
         if found is None or not found[1].startswith(b"2"):
-            raise ProxyFailed(f"the proxy answers {found[1].decode() if found else 'with no HTTP'}")
+            raise ProxyFailed(f"the proxy responds {found[1].decode() if found else 'with no HTTP'}")

@@ -142,7 +142,7 @@ class Resolver:
                     await asyncio.shield(name.looking)
         except TimeoutError:
             if not name.addresses:
-                raise socket.gaierror(socket.EAI_AGAIN, "the name server does not answer") from None
+                raise socket.gaierror(socket.EAI_AGAIN, "the DNS server does not respond") from None
         except (OSError, UnicodeError):
             if not name.addresses:
                 raise

@@ -61,7 +61,7 @@ class Reporter:
             if reachable:
                 log.info("the broker can be reached again")
             else:
-                log.warning("no node of the broker can be reached; trying again")
+                log.warning("no node of the broker can be reached; retrying")
 
         unreported, self.unreported = self.unreported, set()
         for destination in unreported:

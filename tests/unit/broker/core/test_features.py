@@ -35,9 +35,9 @@ def test_an_operator_holds_a_node_back() -> None:
 
 @pytest.mark.parametrize(("level", "node", "says"), [
     (1, Range(1, 1), ""), (2, Range(1, 2), ""), (2, Range(2, 3), ""),
-    (2, Range(1, 1), "is at feature level 2; this version supports up to 1, or its setting feature_level_max is lower: run version 0.2.0 "
+    (2, Range(1, 1), "is at feature level 2; this version knows up to 1, or its setting feature_level_max is lower: run version 0.2.0 "
                      "or"),
-    (99, Range(1, 2), "is at feature level 99; this version supports up to 2, .*: run a newer version, as the other nodes do"),
+    (99, Range(1, 2), "is at feature level 99; this version knows up to 2, .*: run a newer version, as the other nodes do"),
     (1, Range(2, 3), "is at feature level 1, and this version works from 2 on: first run a version in between on every node")])
 def test_who_cannot_be_in_a_cluster_is_told_what_to_do(level: int, node: Range, says: str) -> None:
     """A node that is too old, too new or held back is told what to run."""

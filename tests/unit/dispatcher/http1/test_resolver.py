@@ -106,7 +106,7 @@ async def test_silent(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """The first look-up of a name has a time limit. If it ends later, its result is used by the next request."""
     monkeypatch.setattr(resolver, "LOOKUP_SECONDS_MAX", 0.01)
     world.server.open.clear()
-    with pytest.raises(socket.gaierror, match="does not answer"):
+    with pytest.raises(socket.gaierror, match="does not respond"):
         await world.where()
     monkeypatch.undo()
     world.server.open.set()

@@ -598,7 +598,7 @@ def _option(record: ProduceRecordView, i: int, now: int, dedup_ms: int) -> Optio
         deliver = now + duration_ms(f"records[{i}].delay", record.delay, 0, DELAY_MS_MAX)
     if record.HasField("deliver_at"):
         if deliver:
-            raise RequestError(f"records[{i}].deliver_at", "is given together with delay; give one of them")
+            raise RequestError(f"records[{i}].deliver_at", "cannot be combined with delay")
         deliver = record.deliver_at.seconds * 1000 + -(-record.deliver_at.nanos // 1_000_000)
         if deliver > now + DELAY_MS_MAX:
             raise RequestError(f"records[{i}].deliver_at", f"is more than {DELAY_MS_MAX // 86_400_000} days ahead")

@@ -99,7 +99,7 @@ def _in_doubt_if_repeated(error: tuple[int, int, str, str], repeated: bool) -> t
     """Turns a refusal for lack of room into UNAVAILABLE if the record was sent twice, because the previous leader may have stored it."""
     position, code, _, description = error
     if repeated and code in (ERROR_CODE_RESOURCE_EXHAUSTED, ERROR_CODE_OVER_BUDGET):
-        return position, ERROR_CODE_UNAVAILABLE, "", f"it may be stored, as its leader changed; the new one says: {description}"
+        return position, ERROR_CODE_UNAVAILABLE, "", f"it may be stored, as its leader changed; the new leader reports: {description}"
     return error
 
 

@@ -58,7 +58,7 @@ class SimpleService(SimpleServiceServicer):
         if (quota := current_quota()) is not None:
             await self._wait_for(quota, current().key or context.peer(), len(records), request.ByteSize())
         if self._load.ingress_bytes > 2 * self._context.config.ingress_bytes_max:  # streams stop at half of this, so they leave room
-            raise TooMuch("this node gets more than it can store (ingress_bytes_max); nothing was stored, so send it again")
+            raise TooMuch("this node is overloaded (ingress_bytes_max); nothing was stored, so retry")
         response = await self._sending.send(records, restricted(PRODUCE))
         if (meters := self._context.instruments.meters) is not None:
             for error in response.errors:
@@ -69,7 +69,7 @@ class SimpleService(SimpleServiceServicer):
     async def _wait_for(self, quota: Quota, caller: str, records: int, size: int) -> None:
         """Waits until the caller's limits allow a call. A stream is not read meanwhile, but a call is in memory. Raises TooMuch."""
         if self._waiting[caller] + size > WAITING_BYTES_MAX:
-            raise TooMuch("too many Send calls wait for the limits of this token or connection; nothing was stored, so send it again")
+            raise TooMuch("too many Send calls wait for the limits of this token or connection; nothing was stored, so retry")
         self._waiting[caller] += size
         try:
             await quota.wait_for_records(records)
@@ -95,7 +95,7 @@ class SimpleService(SimpleServiceServicer):
             if session:
                 self._unsettled.add(session, handle)
         if not response.messages and self._leaders.cut_off():
-            raise Unavailable("this node reaches no leader, so it cannot tell whether messages wait; ask again, or ask another node")
+            raise Unavailable("this node reaches no leader, so it cannot tell whether messages wait; retry, or try another node")
         return response
 
     def _subscription(self, request: pb.ReceiveRequest) -> streams.Subscribe:

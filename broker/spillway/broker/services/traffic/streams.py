@@ -120,7 +120,7 @@ class QueueService:
 
     async def _admit(self, context: Any) -> None:
         if self._open_streams >= self._context.config.streams_max:
-            await abort(context, TooMuch(f"this node has {self._open_streams} open streams, the most it takes (streams_max)"))
+            await abort(context, TooMuch(f"this node has {self._open_streams} open streams, its limit (streams_max)"))
         self._count_streams(1)
 
     def _count_streams(self, change: int) -> None:
