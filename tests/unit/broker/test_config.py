@@ -162,7 +162,7 @@ def test_a_node_protects_itself_or_stays_at_home(flags: list[str], says: str | N
 @pytest.mark.parametrize(("flags", "says"), [
     (["--join=a:1", "--peer-listen=0.0.0.0:7071"], "flag --peer-listen: peer_listen has 0.0.0.0:7071, which other nodes cannot reach"),
     (["--join=a:1", "--listen=[::]:7070"], "flag --listen: listen has [::]:7070, which other nodes cannot reach; set advertise"),
-    (["--join=a:1", "--listen=127.0.0.1:0"], "flag --listen: listen has 127.0.0.1:0, where"),
+    (["--join=a:1", "--listen=127.0.0.1:0"], "flag --listen: listen has 127.0.0.1:0, which"),
     (["--advertise=0.0.0.0:1/b:2"], "flag --advertise: advertise has 0.0.0.0:1, which other nodes cannot reach"),
     (["--join=a:1", "--peer-listen=0.0.0.0:7071", "--listen=0.0.0.0:7070", "--advertise=a:1/b:2", "--allow-insecure"], None),
     (["--listen=0.0.0.0:7070", "--allow-insecure"], None)])

@@ -253,7 +253,7 @@ async def test_an_answer_to_something_else_fails_the_settlement() -> None:
             run = await consumer.next_run(5)
             assert run is not None
             cluster.nodes["n1"].spoil_answers = 1
-            with pytest.raises(InternalError, match="answered 0 items"):
+            with pytest.raises(InternalError, match="returned 0 results"):
                 await run.ack()
 
 

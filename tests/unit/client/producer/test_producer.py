@@ -183,7 +183,7 @@ async def test_an_answer_to_something_else_fails_what_it_was_for() -> None:
     """If an answer does not fit its request, the send fails and does not wait for ever. The next record gets through."""
     async with serving() as (cluster, client), client.producer() as producer:
         cluster.nodes["n1"].spoil_answers = 1
-        with pytest.raises(InternalError, match="answered 0 items"):
+        with pytest.raises(InternalError, match="returned 0 results"):
             await producer.send("d", b"1", timeout=10)
         await producer.send("d", b"2", timeout=10)
 
