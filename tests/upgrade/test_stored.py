@@ -21,7 +21,7 @@ from tests.integration.traffic import until
 from tests.upgrade.conftest import PARAMETERS
 from tests.upgrade.release import Release
 
-SPILLWAY = (sys.executable, "-c", "import sys; from spillway.cli.main import main; sys.exit(main())")
+SPILLWAY = (sys.executable, "-c", "import sys; from spillway.client.cli import main; sys.exit(main())")  # the path in every release
 
 
 @asynccontextmanager
