@@ -348,7 +348,8 @@ class Channel(Protocol):
     def lag(self) -> float:
         """How many seconds responses have lately waited for this process to look at them."""
 
-    def delivery(self, run: Run) -> Delivery:
+    @property
+    def delivery(self) -> Callable[[Run], Delivery]:
         """Prepares the requests for a run."""
 
     def batch_delivery(self, first: Run) -> BatchDelivery:

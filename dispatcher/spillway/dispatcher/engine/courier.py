@@ -249,7 +249,8 @@ class Courier:
         """Notes that the receiver took events."""
         if sent.request is not None:
             self.blame.taken(sent.request, events, self._monotonic())
-            self._learn(sent.request.account.name, DELIVERED)
+            if self._parked or self._throttled:
+                self._learn(sent.request.account.name, DELIVERED)
 
     def judge(self, sent: Sent, guess: Outcome, event: Event | None) -> Outcome:
         """Returns what to do after a failure; see Blame.judge."""

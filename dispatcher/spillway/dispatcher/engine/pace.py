@@ -1,7 +1,7 @@
 """Decides how many requests a dispatcher may have under way at a time, by how busy it is itself. `Turns` measures that; `Pace` is pure.
 
-A receiver that responds at once is best served with few requests at a time. More of them would only wait for this process, which makes the
-receiver look slow and costs connections. Slow receivers need many.
+A receiver that responds at once is best served with few requests at a time. More of them would only wait for this process, which makes
+the receiver look slow and costs connections. Slow receivers need many.
 
 The work in a turn of the event loop tells which it is. While turns have little to do, there is time for more requests; when they have
 much to do, there are too many. So the window grows while it is used up and turns are short, and shrinks when they are long. It grows by a

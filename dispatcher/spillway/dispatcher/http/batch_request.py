@@ -30,12 +30,21 @@ class BatchFormat:
         self.frame_bytes = len(self._before) + len(self._after) - len(self._between)  # the last event needs no separator
 
     def encode(self, run: Run) -> tuple[list[bytes], Outcome | None]:
-        """See BatchDelivery."""
-        payloads = run.payloads
-        events = _as_json(payloads, self._settings.lines)
+        """See BatchDelivery. It stops at a payload that is not one JSON value, which could add events to a batch, or spoil all of it."""
+        events, unfit, lines = [], None, self._settings.lines
+        for payload in run.payloads:
+            try:
+                if not payload.isascii():
+                    payload = payload.removeprefix(_BOM)
+                    payload.decode()
+                _check_json(payload)
+            except (ValueError, RecursionError):
+                unfit = NOT_JSON
+                break
+            events.append(payload.translate(None, b"\r\n") if lines else payload)  # JSON has line ends only between its tokens
         if self._settings.envelope:
             events = [_envelope(run, i, payload) for i, payload in enumerate(events)]
-        return events, None if len(events) == len(payloads) else NOT_JSON
+        return events, unfit
 
     def request(self, items: Sequence[Item]) -> tuple[bytes, dict[str, str]]:
         """Returns the body and the headers for a batch. Its id is new with each lease, because a retry may have other messages."""
@@ -48,21 +57,6 @@ class BatchFormat:
 def id_of(run: Run, message: Message) -> str:
     """Returns the id by which a receiver knows a message."""
     return message.id or f"{run.shard}-{message.sequence}"
-
-
-def _as_json(payloads: list[bytes], on_one_line: bool) -> list[bytes]:
-    """Returns the payloads up to the first one that is not a JSON value. Such a one could add events to a batch, or spoil all of it."""
-    events = []
-    for payload in payloads:
-        try:
-            if not payload.isascii():
-                payload = payload.removeprefix(_BOM)
-                payload.decode()
-            _check_json(payload)
-        except (ValueError, RecursionError):
-            break
-        events.append(payload.translate(None, b"\r\n") if on_one_line else payload)  # JSON has line ends only between its tokens
-    return events
 
 
 def _envelope(run: Run, position: int, payload: bytes) -> bytes:

@@ -37,16 +37,13 @@ class HttpChannel:
         self.senders = TenantSenders(target, shared)
         self.tracing = tracing
         self.wall = shared.clocks.wall
+        self.delivery = partial(HttpDelivery, self)  # not a method, to save a call for each run
         self._network = shared.network
 
     @property
     def lag(self) -> float:
         """See Channel."""
         return self._network.lag
-
-    def delivery(self, run: Run) -> HttpDelivery:
-        """See Channel."""
-        return HttpDelivery(self, run)
 
     def batch_delivery(self, first: Run) -> HttpBatchDelivery:
         """See Channel."""

@@ -1,6 +1,6 @@
 """Sends messages to one HTTP endpoint, and returns its responses, or why there are none.
 
-All senders share `Connections`, but each has connections of its own, so nothing that one endpoint does (hang, response without end) can be
+All senders share `Connections`, but each has connections of its own, so nothing that one endpoint does (hang, respond without end) can be
 felt at another. A sender that has nothing to send holds nothing.
 
 A receiver may close an idle connection at the very moment when a request arrives over it. Then the request is sent again at once, over a

@@ -123,7 +123,7 @@ class Connection(asyncio.BufferedProtocol):
         if transport is None:
             return End.CLOSED
         self._until, self._own_seconds = until, OWN_SECONDS
-        answered = self._responded = asyncio.get_running_loop().create_future()
+        responded = self._responded = asyncio.get_running_loop().create_future()
 
         if len(payload) > JOINED_BYTES_MAX:
             self.send(response, head)
@@ -136,7 +136,7 @@ class Connection(asyncio.BufferedProtocol):
         self._ticks.watch(until, self)
         end = None
         try:
-            end = await answered
+            end = await responded
         finally:
             self._ticks.forget(self._until, self)
             self._responded = self._response = None

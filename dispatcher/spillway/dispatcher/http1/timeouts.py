@@ -1,6 +1,6 @@
 """Limits the time of others, in seconds that are rounded to ticks, so that thousands of limits need one timer.
 
-After a process was stopped, or had no processor for a while, all its time limits would have run out, although the responses wait in its
+After a process was stopped, or had no CPU for a while, all its time limits would have run out, although the responses wait in its
 sockets and nobody else was late. Two rules prevent that. A limit ends only after the event loop has looked at its sockets once more. And a
 single long stall does not count, because connecting and sending need this process, too. A loop that is slow all the time stretches nothing.
 """

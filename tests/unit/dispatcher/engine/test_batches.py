@@ -241,3 +241,19 @@ async def test_random_answers_lose_double_and_reorder_nothing(form, monkeypatch)
                     await batching.deliver(runs)
                     assert not broker.out("d") and not courier.counts.lost, seed
         assert (receiver.applied, sorted(broker.dead)) == (expected, sorted(receiver.poison)), seed
+
+
+@pytest.mark.parametrize(("result", "shown"), [
+    (Result(500, text="oops"), (500, "oops")), (Result(0, failure=Failure.TIMEOUT), (0, "timeout")),
+    (Result(200, body=b"fine"), (200, "fine")), (Result(207, body=b'[{"status": 422, "error": "why"}]'), (207, "HTTP 422: why"))])
+async def test_an_attempt_repeats_a_status_only_if_it_is_not_the_requests(monkeypatch, result, shown):
+    async def post(sender, body, headers):
+        return result
+
+    monkeypatch.setattr(Sender, "post", post)
+    run, = bundle_of([b"1"])
+    with connecting() as connections:
+        courier = courier_of(connections, Batch(), run.broker)
+        await BatchCourier(courier, Batch()).deliver([run])
+    await courier.attempts.report()
+    assert [(one.status, one.answer) for one in run.broker.reported.tenants[0].attempts] == [shown]
