@@ -15,9 +15,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
-from spillway.client import Certificates, OAuth2
+from spillway.client import Batch, Certificates, OAuth2
 from spillway.client.spans import Tracing
 from spillway.dispatcher.engine.attempts import AttemptLog
+from spillway.dispatcher.engine.batch_courier import BatchCourier
 from spillway.dispatcher.engine.courier import Courier
 from spillway.dispatcher.http.delivery import HttpChannel
 from spillway.dispatcher.http.network import HttpNetwork
@@ -179,6 +180,21 @@ async def test_a_traced_message_to_a_tenant_with_an_unusable_url_is_settled(api)
     tracing = Tracing(provider)
     await Courier(api.channel(tracing=tracing, method="PUT"), Clocks(), AttemptLog(broker), tracing).deliver(run)
     assert broker.parked == {("d", "t")} and spans.get_finished_spans()[0].name == "PUT"
+
+
+@pytest.mark.parametrize("sampled", [True, False])
+async def test_a_batch_goes_on_with_the_trace_of_its_messages(api, sampled):
+    broker, spans, provider = FakeBroker(), InMemorySpanExporter(), TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(spans))
+    tracing, parent = Tracing(provider), f"00-{'1' * 32}-{'2' * 16}-0{sampled:d}"
+    broker.put("d", b"1", b"2", headers={"traceparent": parent})
+    courier = Courier(api.channel(tracing=tracing, batch=Batch()), Clocks(), AttemptLog(broker), tracing)
+    await BatchCourier(courier, Batch()).deliver([broker._lease(*broker.queues.values(), 2, 30.0)])
+    if sampled:
+        request, processing = spans.get_finished_spans()
+        assert request.parent == processing.context and request.attributes["http.response.status_code"] == 204
+        parent = tracing.header_of(request)
+    assert api.seen("traceparent") == [parent] and len(spans.get_finished_spans()) == 2 * sampled
 
 
 @pytest.mark.parametrize(("url", "keys", "outcomes"), [
