@@ -34,7 +34,8 @@ from spillway.broker.services.rpc import pages
 from spillway.broker.services.rpc.pages import shard_position
 from spillway.broker.services.rpc.shard_leaders import SHARDS_METADATA, ShardLeaders
 from spillway.broker.services.traffic.produce import Intake
-from spillway.broker.services.traffic.streams import QueueService, _ack_response, _check_subscribe, _parse_lease, _produce_response
+from spillway.broker.services.traffic.streams import QueueService, _ack_response, _parse_lease, _produce_response
+from spillway.broker.services.traffic.subscriptions import _check_subscribe
 from spillway.broker.serving import queue_service
 from spillway.cluster.errors import WireInvalid
 from spillway.contract.limits import LEASE_MS_MAX, LEASE_MS_MIN
@@ -226,14 +227,14 @@ def _settle_samples() -> tuple[bytes, ...]:
 
 def _lease(data: bytes) -> None:
     """Reads the first request of a Lease stream, or a later one."""
-    request = _parse_lease(data)
-    kind = request.WhichOneof("request")
+    kind = "subscribe" if data.startswith(b"\x0a") else "credit"
+    request = _parse_lease(data, kind)
     if kind == "subscribe":
         _check_subscribe(request.subscribe)
         if request.subscribe.HasField("lease_duration"):
             names.duration_ms("lease_duration", request.subscribe.lease_duration, LEASE_MS_MIN, LEASE_MS_MAX)
         expect(len({(h.shard, h.fencing_token) for h in request.subscribe.held}) <= len(data), data)
-    elif kind == "credit":
+    else:
         expect(-(1 << 63) <= request.credit.messages < 1 << 63, data)
 
 

@@ -23,7 +23,7 @@ from packaging.utils import canonicalize_name
 from spillway.broker import native
 from spillway.broker.core.features import LEVELS
 from spillway.peer.v1 import queue_view_pb2
-from spillway.v1 import queue_service_pb2
+from spillway.v1 import simple_service_pb2
 
 from tests.checkout import ROOT, SOURCES
 
@@ -243,7 +243,7 @@ BETWEEN_NODES = 14  # numbers from here on
 def test_the_views_read_the_same_bytes(view: str) -> None:
     """Each of the broker's views of public messages has the fields of its original, by number and wire type. What only
     nodes tell each other has numbers that the original does not come near to."""
-    public = queue_service_pb2.DESCRIPTOR.message_types_by_name[ADDED.get(view, view.removesuffix("View"))]
+    public = simple_service_pb2.DESCRIPTOR.pool.FindMessageTypeByName("spillway.v1." + ADDED.get(view, view.removesuffix("View")))
     seen = queue_view_pb2.DESCRIPTOR.message_types_by_name[view]
     between_nodes = {f.number for f in seen.fields} - {f.number for f in public.fields}
     assert min(between_nodes, default=BETWEEN_NODES) >= BETWEEN_NODES > max(f.number for f in public.fields)

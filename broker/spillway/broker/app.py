@@ -58,7 +58,6 @@ from spillway.peer.v1.share_service_pb2_grpc import add_ShareServiceServicer_to_
 from spillway.v1 import admin_service_pb2, cluster_service_pb2, queue_service_pb2, simple_service_pb2
 from spillway.v1.admin_service_pb2 import ExplainRequest
 from spillway.v1.cluster_service_pb2_grpc import add_ClusterServiceServicer_to_server
-from spillway.v1.simple_service_pb2_grpc import add_SimpleServiceServicer_to_server
 
 log = logging.getLogger(__name__)
 
@@ -248,8 +247,7 @@ class App:
 
     async def start(self, clients: bool = True) -> None:
         """Binds the ports, then starts the groups. Raises ConfigError if a port is taken. `clients`: serve them, too."""
-        self.server.add_generic_rpc_handlers((self.queue.handler(),))
-        add_SimpleServiceServicer_to_server(self._simple, self.server)
+        self.server.add_generic_rpc_handlers((self.queue.handler(), self._simple.handler()))
         admin_service(self.node).add_to(self.server)
         add_ClusterServiceServicer_to_server(cluster_service(self.node), self.server)
         health_pb2_grpc.add_HealthServicer_to_server(self.health, self.server)

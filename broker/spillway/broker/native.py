@@ -24,7 +24,7 @@ _PACKAGES = {
     "broker.runtime.base": "calls lease_buffers lease_frames",
     "broker.runtime.leasing": "bundling granting pacing runs",
     "broker.runtime.replica": "arrivals bundle inbox leases settling shard side_rows",
-    "broker.services.traffic": "acks fast_parse",
+    "broker.services.traffic": "acks fast_parse record_checks rules sorting",
     "cluster.raft": "group guard journal outgoing progress wire",
 }
 MODULES = tuple(f"spillway.{package}.{name}" for package, names in _PACKAGES.items() for name in names.split())

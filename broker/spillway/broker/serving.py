@@ -33,7 +33,8 @@ from spillway.broker.services.traffic.produce import Intake
 from spillway.broker.services.traffic.receive import Receivers
 from spillway.broker.services.traffic.send import Sending
 from spillway.broker.services.traffic.simple import SimpleService
-from spillway.broker.services.traffic.streams import QueueService
+from spillway.broker.services.traffic.streams import QueueService, StreamCount
+from spillway.broker.services.traffic.subscriptions import Subscriptions
 
 
 def intake_of(node: Node, peer: bool = False) -> Intake:
@@ -48,15 +49,19 @@ def queue_service(node: Node, peer: bool = False, audit: Audit | None = None) ->
     intake = intake_of(node, peer)
     if peer:
         node.reroute.take_in = intake.ingest
-    return QueueService(intake, node.context, node.shards, node.granting, node.on_demand, node.network, node.load, audit or Audit())
+    context = node.context
+    subscriptions = Subscriptions(context, node.shards, node.granting, node.on_demand, node.network, peer)
+    streams_open = StreamCount(context.config.streams_max, None if peer else node.load)
+    return QueueService(intake, Acks(context, node.shards, node.reroute, peer), subscriptions, streams_open, context, node.load,
+                        audit or Audit())
 
 
 def simple_service(node: Node, queue: QueueService, audit: Audit | None = None) -> SimpleService:
     """Returns SimpleService, which is for clients only."""
     context = node.context
-    return SimpleService(context, node.leaders, Sending(intake_of(node), context.config.shards),
-                         Receivers(queue.lease, node.reroute.give_back), Acks(context, node.shards, node.reroute, False), node.load,
-                         audit or Audit())
+    receivers = Receivers(queue.subscriptions, queue.streams_open, node.reroute.give_back)
+    return SimpleService(context, node.leaders, Sending(intake_of(node), context.config.shards), receivers,
+                         Acks(context, node.shards, node.reroute, False), node.load, audit or Audit())
 
 
 def explain_of(node: Node, peer: bool = False) -> Explain:

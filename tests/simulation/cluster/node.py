@@ -28,8 +28,7 @@ from spillway.broker.services.auth.admission import Admission
 from spillway.broker.services.peer.process import ProcessService
 from spillway.broker.services.peer.reports import ShareService
 from spillway.broker.services.peer.tenant_settings import SettingsService
-from spillway.broker.services.traffic import produce
-from spillway.broker.services.traffic import streams as queue_module
+from spillway.broker.services.traffic import produce, subscriptions
 from spillway.broker.serving import admin_service, cluster_service, member_service, queue_service, simple_service
 from spillway.cluster import regroup, snapshots, state_store
 from spillway.cluster.errors import StorageFailed, StoreRefused
@@ -49,7 +48,6 @@ from spillway.peer.v1.process_service_pb2_grpc import add_ProcessServiceServicer
 from spillway.peer.v1.settings_service_pb2_grpc import add_SettingsServiceServicer_to_server
 from spillway.peer.v1.share_service_pb2_grpc import add_ShareServiceServicer_to_server
 from spillway.v1.cluster_service_pb2_grpc import add_ClusterServiceServicer_to_server
-from spillway.v1.simple_service_pb2_grpc import add_SimpleServiceServicer_to_server
 
 from tests.simulation.cluster import rocks
 from tests.simulation.cluster.loop import PROCESS, Process
@@ -330,7 +328,7 @@ class SimNode:
         server, peers = Server(world.rpc, self.process, address), Server(world.rpc, self.process, f"p-{address}")
         server.intercept = Admission(node.freshness, tokens=True).guarded
         server.add_generic_rpc_handlers((self.queue.handler(),))
-        add_SimpleServiceServicer_to_server(simple_service(node, self.queue), server)
+        server.add_generic_rpc_handlers([simple_service(node, self.queue).handler()])
         admin_service(node).add_to(server)
         add_ClusterServiceServicer_to_server(cluster_service(node), server)
         forwarded = queue_service(node, peer=True)
@@ -541,7 +539,7 @@ def underneath(world: World) -> Iterator[None]:
         stack.enter_context(patch.object(state_store, "_options", lambda size: None))
         stack.enter_context(patch.object(disk, "shutil", Shutil))
         stack.enter_context(patch.object(upkeep, "_malloc_trim", None))
-        stack.enter_context(patch.object(queue_module, "secrets", Secrets(world.rnd)))
+        stack.enter_context(patch.object(subscriptions, "secrets", Secrets(world.rnd)))
         for module in (links, lease_proxy):
             stack.enter_context(patch.object(module, "grpc", world.rpc.module()))
         stack.enter_context(patch.object(host_module, "INLINE_SYNC_BYTES", 0))

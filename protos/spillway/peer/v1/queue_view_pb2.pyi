@@ -73,6 +73,34 @@ class ProduceRequestView(_message.Message):
 Global___ProduceRequestView: _TypeAlias = ProduceRequestView  # noqa: Y015
 
 @_typing.final
+class SendRequestView(_message.Message):
+    """Reads a spillway.v1.SendRequest."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RECORDS_FIELD_NUMBER: _builtins.int
+    LIST_ERRORS_FIELD_NUMBER: _builtins.int
+    list_errors: _builtins.bool
+    """As in spillway.v1."""
+    @_builtins.property
+    def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProduceRecordView]:
+        """As in spillway.v1."""
+
+    def __init__(
+        self,
+        *,
+        records: _abc.Iterable[Global___ProduceRecordView] | None = ...,
+        list_errors: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["list_errors", b"list_errors", "records", b"records"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SendRequestView: _TypeAlias = SendRequestView  # noqa: Y015
+
+@_typing.final
 class RouteChoice(_message.Message):
     """Says where the copies of a message to a route's source go."""
 

@@ -3,9 +3,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from typing import Protocol
 
+from spillway.broker.core.message import Message
+from spillway.broker.core.queue import Queue
 from spillway.broker.core.scheduler import Consumer
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
+from spillway.v1.queue_service_pb2 import LeasedRun
 
 _STREAM = "\n"  # between a session and the number of its stream; no session has control characters
 
@@ -29,11 +33,24 @@ def is_over(number: int, stream: int, open_: set[int]) -> bool:
     return number < stream and number not in open_
 
 
+class Taker(Protocol):
+    """Takes runs of one message as they are, in the place of a stream's frames. Receive calls use it."""
+
+    def take_local(self, shard: int, queue: Queue, message: Message) -> None:
+        """Takes a run that this process has granted."""
+
+    def take_remote(self, runs: list[LeasedRun]) -> None:
+        """Takes runs that another process has sent."""
+
+    def close(self) -> None:
+        """Notes that no more will come."""
+
+
 class LeaseBuffer:
     """Holds encoded runs on their way to one consumer. The consumer's credit bounds them: the scheduler sends nothing without it, and the
     service caps it."""
 
-    __slots__ = ("_event", "_frames", "_parts", "_size", "admit", "closed", "consumer", "endpoints", "on_close")
+    __slots__ = ("_event", "_frames", "_parts", "_size", "admit", "closed", "consumer", "endpoints", "on_close", "taker")
 
     def __init__(self, consumer: Consumer) -> None:
         self.consumer = consumer
@@ -41,6 +58,7 @@ class LeaseBuffer:
         self.endpoints = False  # whether runs come with their tenant's endpoint
         self.on_close: Callable[[], None] = lambda: None
         self.admit: Callable[[int, int], bool] | None = None  # whether a run from this node (messages, bytes) may still be sent
+        self.taker: Taker | None = None
         self._parts: list[bytes] = []
         self._size = 0
         self._frames: list[bytes] = []

@@ -323,5 +323,7 @@ class LeaseProxy:
                 fits = self._admit(peer, len(run.messages), sum(m.message.ByteSize() for m in run.messages))
                 (admitted if fits else rejected).append(run)
         self._network.reroute.give_back(rejected)
-        if admitted:
+        if admitted and self._sink.taker is not None:
+            self._sink.taker.take_remote(admitted)
+        elif admitted:
             self._sink.push_frame(frame if len(admitted) == len(runs) and not hinted else LeaseResponse(runs=admitted).SerializeToString())

@@ -580,13 +580,16 @@ class ShardRuntime:
         if len(queue.front) < queue.lease_size:
             self.state.ensure(queue, queue.lease_size)
         messages = queue.front[:queue.lease_size]
-        parts, size = run_parts(self.number, queue, messages, self.state.now_ms)
-        if isinstance(pick.bundle, Bundle):
-            pick.bundle.add(self.number, queue.token, parts, size)
-        elif pick.endpoint and sink.endpoints:
-            sink.push(parts, size + extend_run(parts, size, pick.endpoint, 0))
+        if sink.taker is not None:
+            sink.taker.take_local(self.number, queue, messages[0])
         else:
-            sink.push(parts, size)
+            parts, size = run_parts(self.number, queue, messages, self.state.now_ms)
+            if isinstance(pick.bundle, Bundle):
+                pick.bundle.add(self.number, queue.token, parts, size)
+            elif pick.endpoint and sink.endpoints:
+                sink.push(parts, size + extend_run(parts, size, pick.endpoint, 0))
+            else:
+                sink.push(parts, size)
 
         instruments = self._instruments
         if instruments.meters is not None:

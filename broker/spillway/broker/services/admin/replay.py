@@ -25,7 +25,7 @@ from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders, is_exhausted, metadata_of
 from spillway.broker.services.rpc.subjects import gate_of, subject_of_request
-from spillway.broker.services.traffic.produce import DIGEST_BYTES
+from spillway.broker.services.traffic.record_checks import DIGEST_BYTES
 from spillway.contract.hashing import BULK, PART
 from spillway.v1 import history_pb2 as pb
 from spillway.v1.message_pb2 import Message

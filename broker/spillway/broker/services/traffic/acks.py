@@ -4,6 +4,7 @@ from __future__ import annotations
 import asyncio
 import re
 import struct
+from collections.abc import Sequence
 
 from google.protobuf.message import DecodeError
 from spillway.broker.core import entry as e
@@ -48,20 +49,29 @@ class Acks:
         count = len(settlements)
         if not 0 < count <= SETTLEMENTS_PER_REQUEST_MAX:
             raise RequestError("settlements", f"has {count} settlements; it must have 1 to {SETTLEMENTS_PER_REQUEST_MAX}")
+        if not _ONLY_ACKS.fullmatch(data):
+            return self.settle_parsed(settlements, grants, len(data))
 
         call = Call(count, len(data), self._loop, _done, self._peer, grants)
         here: dict[int, ShardRuntime] = {}
         remote: dict[int, dict[int, Settlement]] = {}
-        if _ONLY_ACKS.fullmatch(data):
-            for i, (shard, token, sequence) in enumerate(_ACK.iter_unpack(data)):
-                if (runtime := self._led(shard, here)) is not None:
-                    runtime.settling.add(call, i, token, sequence, e.ACK, -1, "")
-                else:
-                    self._elsewhere(call, i, settlements[i], remote)
-        else:
-            for i, settlement in enumerate(settlements):
-                self._settle_one(call, i, settlement, here, remote)
+        for i, (shard, token, sequence) in enumerate(_ACK.iter_unpack(data)):
+            if (runtime := self._led(shard, here)) is not None:
+                runtime.settling.add(call, i, token, sequence, e.ACK, -1, "")
+            else:
+                self._elsewhere(call, i, settlements[i], remote)
+        return self._submit(call, here, remote)
 
+    def settle_parsed(self, settlements: Sequence[Settlement], grants: Grants | None, size: int = 0) -> Call:
+        """Handles settlements, of an AckRequest of `size` bytes or of a Settle call."""
+        call = Call(len(settlements), size, self._loop, _done, self._peer, grants)
+        here: dict[int, ShardRuntime] = {}
+        remote: dict[int, dict[int, Settlement]] = {}
+        for i, settlement in enumerate(settlements):
+            self._settle_one(call, i, settlement, here, remote)
+        return self._submit(call, here, remote)
+
+    def _submit(self, call: Call, here: dict[int, ShardRuntime], remote: dict[int, dict[int, Settlement]]) -> Call:
         for number in here:
             self._context.wake(number)
         for number, chosen in remote.items():

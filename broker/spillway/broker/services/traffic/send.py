@@ -3,24 +3,49 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from spillway.broker.core.access import Grants
 from spillway.broker.runtime.base.calls import REPETITION, Call
-from spillway.broker.services.traffic.produce import Intake
+from spillway.broker.services.traffic.produce import Intake, call_of
+from spillway.broker.services.traffic.sorting import Request
 from spillway.contract.hashing import shards_of
 from spillway.contract.ids import unique_id
 from spillway.contract.item_errors import PASSING, behind, moved
+from spillway.contract.limits import RECORDS_PER_REQUEST_MAX
+from spillway.peer.v1.queue_view_pb2 import ProduceRecordView, SendRequestView
 from spillway.v1.message_pb2 import (
     ERROR_CODE_OUT_OF_SEQUENCE,
     ERROR_CODE_OVER_BUDGET,
     ERROR_CODE_RESOURCE_EXHAUSTED,
     ERROR_CODE_UNAVAILABLE,
 )
-from spillway.v1.queue_service_pb2 import LANE_BULK, ProduceRecord, ProduceRequest
-from spillway.v1.simple_service_pb2 import SendResponse
+from spillway.v1.queue_service_pb2 import LANE_BULK, ProduceRecord
+from spillway.v1.simple_service_pb2 import SendRequest, SendResponse
 
 ROUNDS_MAX = 8
 FIRST_STREAM = 1 << 48  # each call takes turns with the Produce streams as one more, above their numbers
+
+
+class Sent(NamedTuple):
+    """Is a SendRequest, in the two forms that `sorting.Request` needs."""
+
+    records: Sequence[ProduceRecord]
+    views: list[ProduceRecordView]
+    size: int
+    list_errors: bool
+
+    @staticmethod
+    def parse(data: bytes) -> Sent:
+        """Raises DecodeError."""
+        request = SendRequest.FromString(data)
+        views = SendRequestView.FromString(data).records if len(request.records) <= RECORDS_PER_REQUEST_MAX else ()  # else it is refused
+        return Sent(request.records, list(views), len(data), request.list_errors)
+
+    def only(self, indexes: list[int]) -> Sent:
+        """Returns some of the records."""
+        views = [self.views[i] for i in indexes]
+        return Sent([self.records[i] for i in indexes], views, sum(one.ByteSize() for one in views), self.list_errors)
 
 
 class _Producer:
@@ -40,16 +65,18 @@ class Sending:
         self._idle: list[_Producer] = []
         self._streams = itertools.count(FIRST_STREAM)
 
-    async def send(self, records: Sequence[ProduceRecord], grants: Grants | None) -> SendResponse:
+    async def send(self, sent: Sent, grants: Grants | None) -> SendResponse:
         """Returns receipts and errors. A shard stores nothing behind a refused record, so those go again with new numbers. Those of
         its own queue do not, if the refusal may pass: the caller will send it again, and they would have overtaken it."""
+        records = sent.views
         shards = shards_of([f"{one.destination}\0{one.tenant}\0{one.key}".encode() for one in records], self._shard_count)
         response = SendResponse()
         sequences, duplicates = [0] * len(records), set[int]()
         producer = self._idle.pop() if self._idle else _Producer()
         left = list(range(len(records)))
         for rounds_left in reversed(range(ROUNDS_MAX)):
-            call = await self._round(producer, [records[i] for i in left], [shards[i] for i in left], grants)
+            some = sent if len(left) == len(records) else sent.only(left)
+            call = await self._round(producer, some, [shards[i] for i in left], grants)
             if not _numbers_are_known(call):
                 producer = _Producer()
             for i, sequence in zip(left, call.results, strict=True):
@@ -82,13 +109,11 @@ class Sending:
                                   duplicate=i in duplicates)
         return response
 
-    async def _round(self, producer: _Producer, records: list[ProduceRecord], shards: list[int], grants: Grants | None) -> Call:
+    async def _round(self, producer: _Producer, sent: Sent, shards: list[int], grants: Grants | None) -> Call:
         last = producer.last
-        for record, shard in zip(records, shards, strict=True):
+        for record, shard in zip(sent.views, shards, strict=True):
             record.producer_sequence = last[shard] = last.get(shard, 0) + 1
-        data = ProduceRequest(producer_id=producer.id, records=records).SerializeToString()
-        taken = self._intake.ingest(next(self._streams), data, grants)
-        call: Call = taken if isinstance(taken, Call) else await taken
+        call = await call_of(self._intake.take(next(self._streams), Request(sent.records, sent.views, producer.id, sent.size, grants)))
         await call.done
         for position in {error[0] for error in call.errors}:
             last[shards[position]] -= 1

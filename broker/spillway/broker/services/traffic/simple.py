@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
+import grpc
 from spillway.broker.core.access import LEASE, PRODUCE
 from spillway.broker.errors import RequestError, TooMuch, Unavailable
 from spillway.broker.runtime.base.context import Context
@@ -21,14 +22,14 @@ from spillway.broker.services.rpc.redaction import tell
 from spillway.broker.services.rpc.status import error_of_item, guard
 from spillway.broker.services.traffic.acks import Acks
 from spillway.broker.services.traffic.receive import Receivers, Unsettled
-from spillway.broker.services.traffic.send import Sending
+from spillway.broker.services.traffic.received import response_of
+from spillway.broker.services.traffic.send import Sending, Sent
 from spillway.contract import limits
 from spillway.contract.item_errors import deciding
 from spillway.contract.text import cut
 from spillway.v1 import queue_service_pb2 as streams
 from spillway.v1 import simple_service_pb2 as pb
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_PERMISSION_DENIED, ItemError
-from spillway.v1.simple_service_pb2_grpc import SimpleServiceServicer
 
 WAIT_MS_MIN = 500
 WAITING_BYTES_MAX = 32 << 20  # of the Send calls of one token that wait for its limits: eight of the largest
@@ -36,7 +37,7 @@ WORKER_LEASE_MS = 300_000  # a call cannot show that its caller still works, so 
 _HANDLE = re.compile(r"([0-9a-f]{1,8})-([0-9a-f]{1,16})-([0-9a-f]{1,16})")  # shard, fencing token, sequence
 
 
-class SimpleService(SimpleServiceServicer):
+class SimpleService:
     """Handles the calls of clients."""
 
     def __init__(self, context: Context, leaders: Leaders, sending: Sending, receivers: Receivers, acks: Acks, load: Load,
@@ -52,14 +53,22 @@ class SimpleService(SimpleServiceServicer):
         self._waiting: Counter[str] = Counter()  # bytes of the Send calls that wait for their limits, by token or connection
         guard(self, "Send", "Receive", "Settle")
 
-    async def Send(self, request: pb.SendRequest, context: Any) -> pb.SendResponse:
+    def handler(self) -> grpc.GenericRpcHandler:
+        """Returns the service for `server.add_generic_rpc_handlers`. Messages stay the bytes that they are, in Send and in Receive."""
+        unary: Any = grpc.unary_unary_rpc_method_handler
+        return grpc.method_handlers_generic_handler("spillway.v1.SimpleService", {
+            "Send": unary(self.Send, Sent.parse, pb.SendResponse.SerializeToString),
+            "Receive": unary(self.Receive, pb.ReceiveRequest.FromString),
+            "Settle": unary(self.Settle, pb.SettleRequest.FromString, pb.SettleResponse.SerializeToString)})
+
+    async def Send(self, request: Sent, context: Any) -> pb.SendResponse:
         """See simple_service.proto."""
-        records = list(_some("records", request.records, limits.RECORDS_PER_REQUEST_MAX))
+        records = _some("records", request.records, limits.RECORDS_PER_REQUEST_MAX)
         if (quota := current_quota()) is not None:
-            await self._wait_for(quota, current().key or context.peer(), len(records), request.ByteSize())
+            await self._wait_for(quota, current().key or context.peer(), len(records), request.size)
         if self._load.ingress_bytes > 2 * self._context.config.ingress_bytes_max:  # streams stop at half of this, so they leave room
             raise TooMuch("this node is overloaded (ingress_bytes_max); nothing was stored, so retry")
-        response = await self._sending.send(records, restricted(PRODUCE))
+        response = await self._sending.send(request, restricted(PRODUCE))
         if (meters := self._context.instruments.meters) is not None:
             for error in response.errors:
                 meters.refused[error.code] = meters.refused.get(error.code, 0) + 1
@@ -80,7 +89,7 @@ class SimpleService(SimpleServiceServicer):
                 del self._waiting[caller]
         quota.hold(size)
 
-    async def Receive(self, request: pb.ReceiveRequest, context: Any) -> pb.ReceiveResponse:
+    async def Receive(self, request: pb.ReceiveRequest, context: Any) -> bytes:
         """See simple_service.proto."""
         most = count("messages_max", request.messages_max or 1, limits.RUN_MESSAGES_MAX)
         wait_ms = duration_ms("wait", request.wait, 0, limits.RECEIVE_WAIT_MS_MAX) if request.HasField("wait") else limits.RECEIVE_WAIT_MS
@@ -89,14 +98,12 @@ class SimpleService(SimpleServiceServicer):
         if unsettled := self._unsettled.of(session):  # this counts an attempt, so a message that crashes its worker backs off
             await self._settle(pb.SettleRequest(handles=unsettled, outcome=streams.OUTCOME_RETRY,
                                                 reason="its worker asked for more without settling it"))
-        response = pb.ReceiveResponse()
-        for run in await self._receivers.of(subscribe).take(most, max(wait_ms, WAIT_MS_MIN) / 1000):
-            handle = _add_received(response, run)
-            if session:
-                self._unsettled.add(session, handle)
-        if not response.messages and self._leaders.cut_off():
+        received = await self._receivers.of(subscribe).take(most, max(wait_ms, WAIT_MS_MIN) / 1000)
+        for one in received if session else ():
+            self._unsettled.add(session, one.fields.handle)
+        if not received and self._leaders.cut_off():
             raise Unavailable("this node reaches no leader, so it cannot tell whether messages wait; retry, or try another node")
-        return response
+        return response_of(received)
 
     def _subscription(self, request: pb.ReceiveRequest) -> streams.Subscribe:
         """Raises RequestError, PermissionDenied."""
@@ -125,19 +132,19 @@ class SimpleService(SimpleServiceServicer):
         return response
 
     async def _settle(self, request: pb.SettleRequest) -> list[ItemError]:
-        acks, positions, errors = streams.AckRequest(), [], []
+        settlements, positions, errors = [], [], []
         delay, reason = request.delay if request.HasField("delay") else None, cut(request.reason, limits.REASON_BYTES_MAX)
         for i, handle in enumerate(request.handles):
             if (found := _HANDLE.fullmatch(handle)) is None:
                 errors.append((i, int(ERROR_CODE_INVALID_ARGUMENT), "is not the handle of a received message"))
                 continue
             positions.append(i)
-            acks.settlements.add(shard=int(found[1], 16), fencing_token=int(found[2], 16), sequence=int(found[3], 16),
-                                 outcome=request.outcome or streams.OUTCOME_ACK, delay=delay, reason=reason)
+            settlements.append(streams.Settlement(shard=int(found[1], 16), fencing_token=int(found[2], 16), sequence=int(found[3], 16),
+                                                  outcome=request.outcome or streams.OUTCOME_ACK, delay=delay, reason=reason))
             if request.outcome != streams.OUTCOME_EXTEND:
                 self._unsettled.remove(handle)
         if positions:
-            call = self._acks.settle(acks.SerializeToString(), restricted(LEASE))
+            call = self._acks.settle_parsed(settlements, restricted(LEASE))
             await call.done
             errors += [(positions[position], code, why) for position, code, _, why in call.errors]
         return [ItemError(index=i, code=code, field=f"handles[{i}]", description=why)  # type: ignore[arg-type]
@@ -157,15 +164,3 @@ def _some(field: str, items: Sequence[Any], most: int) -> Sequence[Any]:
     if not 0 < len(items) <= most:
         raise RequestError(field, f"has {len(items)} entries; it must have 1 to {most}")
     return items
-
-
-def _add_received(response: pb.ReceiveResponse, run: streams.LeasedRun) -> str:
-    """Adds the message of a run, and returns its handle."""
-    leased = run.messages[0]
-    one = response.messages.add(
-        handle=f"{run.shard:x}-{run.fencing_token:x}-{leased.sequence:x}", destination=run.destination, tenant=run.tenant, key=run.key,
-        lane=run.lane or streams.LANE_LIVE, message=leased.message, attempt=leased.attempt, sequence=leased.sequence,
-        fencing_token=run.fencing_token, gap=run.gap if run.HasField("gap") else None)
-    one.enqueue_time.FromMilliseconds(leased.enqueue_unix_ms)
-    one.lease_end_time.FromMilliseconds(run.expire_unix_ms)
-    return one.handle

@@ -74,13 +74,11 @@ async def test_filters_hold_up_no_other_producer(tmp_path: Path) -> None:
             clock.now += AT_ONCE_SECONDS
             return self.real.matches(*message)  # type: ignore[attr-defined,no-any-return]
 
-    rule = world.service._intake._rule("route")
+    world.service._intake._rules.refresh()
+    rule = world.service._intake._rules.of("route")
     assert rule.fanout is not None
     for targets in rule.fanout._routes.values():
         targets[:] = [(target, Slow(test)) for target, test in targets]  # type: ignore[misc]
-    world.service._intake._known["route"] = rule
-    world.service._intake._known_revision = (world.node.meta.revision, world.node.crowding.changes)
-    world.service._intake._filtered = {"route"}
     request = ProduceRequest(records=[ProduceRecord(destination="route", tenant="t", key=str(i), message=Message(
         payload=str(i).encode(), headers={"kind": kind(i)})) for i in range(20)])
     task = asyncio.ensure_future(world.service._intake.ingest(1, request.SerializeToString()))

@@ -8,6 +8,7 @@ import pytest
 from spillway.broker.core.directory import Target
 from spillway.broker.core.policy import Policy, Retention
 from spillway.broker.runtime.limits.budgets import USAGE_MS
+from spillway.broker.services.traffic.send import Sent
 from spillway.broker.serving import simple_service
 from spillway.cluster.machine import Role
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_OVER_BUDGET, ERROR_CODE_UNAVAILABLE
@@ -117,7 +118,8 @@ async def test_a_request_that_is_repeated_until_it_succeeds_arrives_once_and_in_
     consumer = world.consumer(1000, 1 << 20, "tight")
     for _ in range(2 * len(records)):
         if seed % 2:
-            answer = await until_done(world, service.Send(SendRequest(records=records, list_errors=True), Context()))
+            sent = SendRequest(records=records, list_errors=True).SerializeToString()
+            answer = await until_done(world, service.Send(Sent.parse(sent), Context()))
             told = {error.code for error in answer.errors}
         else:
             told = set(await codes(world, world.ingest(*records)))

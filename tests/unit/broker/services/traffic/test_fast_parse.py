@@ -67,7 +67,7 @@ async def test_a_plain_request_is_stored_as_any_other(world: World) -> None:
                 assert data is not whole and not any(shard.inbox for shard in world.node.shards.values())
             else:
                 short += data != whole
-                assert taken(world, call) == taken(world, intake._ingest_any(1, data, None, None, None)), data
+                assert taken(world, call) == taken(world, intake._ingest_any(1, data, None, None)), data
     assert short > 100
 
 

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -28,8 +29,14 @@ async def call(leader):
             leader.host.turn()
             await asyncio.sleep(0)
 
+    async def call(name, **fields):
+        handler = service.handler().service(SimpleNamespace(method=f"/spillway.v1.SimpleService/{name}"))
+        request = handler.request_deserializer(getattr(pb, f"{name}Request")(**fields).SerializeToString())
+        response = await handler.unary_unary(request, Context())
+        return getattr(pb, f"{name}Response").FromString((handler.response_serializer or bytes)(response))
+
     turning = asyncio.create_task(take_turns())
-    yield lambda name, **fields: getattr(service, name)(getattr(pb, f"{name}Request")(**fields), Context())
+    yield call
     turning.cancel()
 
 

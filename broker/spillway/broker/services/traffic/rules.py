@@ -1,0 +1,87 @@
+"""Knows what has to be checked for the records of each destination or route, as of the present revision of the directory."""
+from __future__ import annotations
+
+from spillway.broker.core.policy import UNBOUNDED, Policy
+from spillway.broker.core.tenant_settings import BUDGETS
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.limits.disk_share import Crowding
+from spillway.broker.services.traffic.fanout import Fanout, dedup_ms_of, filtered_sources
+
+
+class Rule:
+    """Says what to check for records of a destination with special rules, or of a route's source."""
+
+    __slots__ = ("bytes_max", "fanout", "policy")
+
+    def __init__(self, policy: Policy, fanout: Fanout | None = None) -> None:
+        self.policy = policy
+        self.bytes_max = policy.message_bytes_max or 1 << 62
+        self.fanout = fanout
+
+
+PLAIN = Rule(Policy())  # every record is stored as it is
+UNKNOWN = Rule(Policy())  # there is no such destination
+
+
+class Rules:
+    """Remembers rules by name, until a destination or route changes."""
+
+    def __init__(self, context: Context, meta: MetaRuntime, crowding: Crowding) -> None:
+        self._context = context
+        self._meta = meta
+        self._crowding = crowding
+        self.known: dict[str, Rule] = {}  # destinations and routes' sources that exist
+        self.plain: set[bytes] = set()  # those of them without special rules
+        self.filtered: set[str] = set()  # sources whose messages go through filters
+        self._targets: dict[str, tuple[Policy, bool]] = {}
+        self._revision = (-1, 0)
+        self._routes_revision = -1
+
+    def refresh(self) -> None:
+        """Forgets what has changed. Call it before each request."""
+        revision = (self._meta.revision, self._crowding.changes)
+        if self._revision != revision:
+            self.known.clear()
+            self.plain.clear()
+            self._targets.clear()
+            self._revision = revision
+            directory = self._meta.directory
+            if self._routes_revision != directory.routes_revision:
+                self._routes_revision = directory.routes_revision
+                self.filtered = filtered_sources(directory)
+
+    def of(self, name: str) -> Rule:
+        """Returns the rule of a destination, or of a route's source."""
+        if (rule := self.known.get(name)) is not None:
+            return rule
+        directory = self._meta.directory
+        if (destination := self._meta.get(name)) is not None:
+            rule = PLAIN if self._takes_all(name.encode(), destination.policy) else Rule(destination.policy)
+        elif name in directory.routes:
+            rule = Rule(Policy(dedup_ms=dedup_ms_of(directory, name)), Fanout(directory, name))
+        else:
+            return UNKNOWN
+        self.known[name] = rule
+        if rule is PLAIN:
+            self.plain.add(name.encode())
+        return rule
+
+    def of_target(self, name: str) -> tuple[Policy, bool]:
+        """Returns the policy of a route's target, and whether it stores every copy."""
+        if (known := self._targets.get(name)) is None:
+            policy = self._context.policy(name.encode())
+            known = self._targets[name] = policy, self._takes_all(name.encode(), policy)
+        return known
+
+    def is_http(self, name: str) -> bool:
+        """Returns whether a destination has an HTTP target."""
+        return (destination := self._meta.get(name)) is not None and destination.http is not None
+
+    def _takes_all(self, name: bytes, policy: Policy) -> bool:
+        return _is_plain(policy) and name not in self._crowding.sizes and not self._meta.tenancy(name).traits & BUDGETS
+
+
+def _is_plain(policy: Policy) -> bool:
+    return (policy.ordered and not policy.message_bytes_max and policy.retention == UNBOUNDED
+            and policy.tenant_retention == UNBOUNDED and not any(t.retention for t in policy.tenants.values()))

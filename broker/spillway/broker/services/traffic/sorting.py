@@ -1,0 +1,238 @@
+"""Sorts the records of one request into a batch for each shard, and applies budgets and routes on the way.
+
+A record that is refused fails in its call, and the others go on.
+"""
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from spillway.broker.core.access import PRODUCE, Grants
+from spillway.broker.core.entry import Option
+from spillway.broker.core.outbox import OUTBOX, Choice, CopyTo, Promise, encode_promise
+from spillway.broker.core.policy import Policy
+from spillway.broker.core.redaction import named
+from spillway.broker.errors import RequestError
+from spillway.broker.runtime.base.calls import Call, RecordBatch
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.lease_frames import LENGTHS
+from spillway.broker.runtime.limits.budgets import Budgets
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.runtime.replica.shards import Shards
+from spillway.broker.services.auth.origins import Origins
+from spillway.broker.services.traffic.budget_check import Charges, Refused
+from spillway.broker.services.traffic.fanout import Fanout
+from spillway.broker.services.traffic.record_checks import check_message, check_names, headers_bytes, option_of, passed_option
+from spillway.broker.services.traffic.rules import PLAIN, UNKNOWN, Rule, Rules
+from spillway.contract.hashing import BULK, PART, queue_key, shard_of
+from spillway.contract.limits import (
+    HTTP_HEADERS_BYTES_MAX,
+)
+from spillway.contract.telemetry.context import sampled
+from spillway.peer.v1.queue_view_pb2 import ProduceRecordView
+from spillway.v1.message_pb2 import (
+    ERROR_CODE_INVALID_ARGUMENT,
+    ERROR_CODE_PERMISSION_DENIED,
+)
+from spillway.v1.queue_service_pb2 import LANE_BULK, LANE_LIVE, ProduceRecord
+
+
+class Request:
+    """Has the records of a Produce request or a Send call twice: parsed, to check them, and with each message as it came, to store it."""
+
+    def __init__(self, records: Sequence[ProduceRecord], views: Sequence[ProduceRecordView], producer: str, size: int,
+                 grants: Grants | None) -> None:
+        self.records = records
+        self.views = views
+        self.producer = producer
+        self.size = size
+        self.grants = grants  # where the caller may produce; None: everywhere
+        self.origins: Origins | None = None  # names the producer, if its id may also be another's
+        self.choices: dict[int, Choice] = {}  # by record: what the filters of routes have decided
+
+
+class Sorter:
+    """Works for one request."""
+
+    def __init__(self, request: Request, call: Call, context: Context, rules: Rules, shards: Shards, budgets: Budgets, lanes: bool,
+                 batch_bytes_max: int) -> None:
+        self._request = request
+        self._call = call
+        self._context = context
+        self._rules = rules
+        self._shards = shards
+        self._budgets = budgets
+        self._lanes = lanes
+        self._batch_bytes_max = batch_bytes_max
+        self._shard_count = context.config.shards
+        self._payload_max = context.config.payload_bytes_max
+        self._charges: Charges | None = None
+        self._open: dict[int, RecordBatch] = {}
+        self._closed: list[tuple[int, RecordBatch]] = []
+        self.unknown: set[str] = set()  # destinations that have records in the batches, and do not exist
+
+    def batches(self) -> list[tuple[int, RecordBatch]]:
+        """Returns (shard, batch), in the order of the records for each shard."""
+        for i, record in enumerate(self._request.views):
+            try:
+                self._sort(i, record)
+            except RequestError as error:
+                self._call.fail(i, ERROR_CODE_INVALID_ARGUMENT, error.field, error.description)
+        return self._closed + list(self._open.items())
+
+    def _sort(self, i: int, record: ProduceRecordView) -> None:
+        destination, tenant, key, body = record.destination, record.tenant, record.key, record.message
+        grants = self._request.grants
+        if grants is not None and not grants.allows(PRODUCE, destination, tenant):
+            self._call.fail(i, ERROR_CODE_PERMISSION_DENIED, f"records[{i}].destination",
+                            f"no produce scope for destination {destination[:300]!r}, tenant {tenant[:300]!r}")
+            return
+
+        rule = self._rule(i, destination, tenant, key)
+        if body and not self._is_only_a_payload(body):
+            self._check_message(i, destination, body)
+        option = self._option(i, record, rule)
+        name = queue_key(destination, tenant, key)
+        shard = shard_of(name, self._shard_count)
+        if record.lane and self._is_bulk(i, record.lane):
+            name += BULK
+
+        if len(body) > rule.bytes_max:
+            raise RequestError(f"records[{i}].message",
+                               f"has {len(body)} bytes; {destination!r} takes at most {rule.bytes_max} (message_bytes_max)")
+        runtime = None if rule is PLAIN else self._shards.get(shard)
+        if runtime is None or not runtime.leading:  # budgets and routes are up to the shard's leader
+            self._add(i, record, shard, name, body, option, None)
+        elif rule.fanout is not None:
+            self._add_promise(i, record, runtime, rule.fanout, name, body, option)
+        elif self._charge(i, record, runtime, name, len(body), option, [(CopyTo(destination, False), rule.policy)], "") is not None:
+            self._add(i, record, shard, name if rule.policy.ordered else name + PART, body, option, None)
+
+    # Checks; each raises RequestError
+
+    def _rule(self, i: int, destination: str, tenant: str, key: str) -> Rule:
+        rule = self._rules.known.get(destination)
+        if rule is not None and len(tenant) < 64 and len(key) < 64 and (tenant + key).isprintable():
+            return rule
+        check_names(destination, tenant, key, i)
+        rule = self._rules.of(destination)
+        if rule is not UNKNOWN:
+            return rule
+        self.unknown.add(destination)
+        return PLAIN
+
+    def _is_only_a_payload(self, body: bytes) -> bool:
+        """Such a message begins with the payload's tag and length. Large ones do not count, as their size has to be checked."""
+        size = len(body)
+        return (size <= self._payload_max and size <= len(LENGTHS) + 2 and body[0] == 0x1A
+                and body.startswith(LENGTHS[size - 2 if size < 130 else size - 3], 1))
+
+    def _check_message(self, i: int, destination: str, body: bytes) -> None:
+        check_message(self._request.records[i].message, i, self._payload_max, body)
+        if len(body) > HTTP_HEADERS_BYTES_MAX:
+            self._check_http_headers(i, destination)
+        if self._context.instruments.tracing is not None and (traceparent := sampled(body)) is not None:
+            traced = self._call.traced = self._call.traced or {}
+            traced[i] = traceparent
+
+    def _check_http_headers(self, i: int, destination: str) -> None:
+        size = headers_bytes(self._request.records[i].message)
+        if size > HTTP_HEADERS_BYTES_MAX and self._rules.is_http(destination):
+            raise RequestError(f"records[{i}].message.headers", f"have {size} bytes; {named(destination)} is an HTTP endpoint, and web "
+                               f"servers take {HTTP_HEADERS_BYTES_MAX}: send the rest in the payload")
+
+    def _option(self, i: int, record: ProduceRecordView, rule: Rule) -> Option | None:
+        if self._call.peer:
+            return passed_option(record, i) if record.dedup_digest or record.deliver_unix_ms or record.expire_unix_ms else None
+        if not (record.dedup_id or record.HasField("delay") or record.HasField("ttl") or record.HasField("deliver_at")):
+            return None
+        policy = rule.policy if rule is not PLAIN else self._context.policy(record.destination.encode())
+        return option_of(record, i, self._context.now_ms(), policy.dedup_ms)
+
+    def _is_bulk(self, i: int, lane: int) -> bool:
+        if lane not in (LANE_LIVE, LANE_BULK):
+            raise RequestError(f"records[{i}].lane", f"{lane} is not a lane; use LIVE or BULK")
+        return lane == LANE_BULK and self._lanes
+
+    # Routes and budgets
+
+    def _add_promise(self, i: int, record: ProduceRecordView, runtime: ShardRuntime, fanout: Fanout, name: bytes, body: bytes,
+                     option: Option | None) -> None:
+        """Puts a message to a route's source into the outbox of its shard, with the names of those who get a copy."""
+        if fanout.broken:
+            raise RequestError(f"records[{i}].destination", fanout.broken)
+        chosen, failed = self._request.choices.get(i) or fanout.targets(self._request.records[i].message, record.tenant, record.key)
+        limited = self._limited(i, record.destination, len(body), chosen)
+        skipped = self._charge(i, record, runtime, name, len(body), option, limited, f"route {record.destination!r}: ")
+        if skipped is None:
+            return
+
+        copied = [copy.destination for copy in chosen if copy.destination not in skipped]
+        deliver, expire = (option.deliver_ms, option.expire_ms) if option is not None else (0, 0)
+        promise = encode_promise(Promise(copied, failed + skipped, name[name.index(b"\0") + 1:], body, deliver, expire))
+        dedup = None if option is None else Option(0, 0, option.digest, option.remember_ms)  # the times are those of the copies
+        self._add(i, record, runtime.number, OUTBOX, promise, dedup, (name, body))
+
+    def _limited(self, i: int, source: str, size: int, chosen: list[CopyTo]) -> list[tuple[CopyTo, Policy]]:
+        """Returns the targets that may have no room. Raises RequestError if one takes no such message."""
+        limited = []
+        for copy in chosen:
+            policy, takes_all = self._rules.of_target(copy.destination)
+            if size > HTTP_HEADERS_BYTES_MAX:
+                self._check_http_headers(i, copy.destination)
+            if takes_all:
+                continue
+            if policy.message_bytes_max and size > policy.message_bytes_max:
+                raise RequestError(f"records[{i}].message", f"has {size} bytes; {named(copy.destination)}, a target of the route "
+                                   f"{source!r}, takes at most {policy.message_bytes_max} (message_bytes_max)")
+            limited.append((copy, policy))
+        return limited
+
+    def _charge(self, i: int, record: ProduceRecordView, runtime: ShardRuntime, name: bytes, size: int, option: Option | None,
+                limited: list[tuple[CopyTo, Policy]], prefix: str) -> list[str] | None:
+        """Charges a record to budgets. Returns the targets that are skipped for lack of room, or None if the record is refused."""
+        charges = self._charges = self._charges or Charges(self._budgets, self._call, self._context.now_ms())
+        if not limited and name not in charges.held:
+            return []
+        digest = option.digest if option is not None else b""
+        if charges.repeats(runtime.state, self._producer(runtime.number, record), record.producer_sequence, digest):
+            return []
+        admitted = charges.admit(i, name, size, digest, limited)
+        if isinstance(admitted, Refused):
+            self._call.fail(i, admitted.code, f"records[{i}].{admitted.field}", prefix + admitted.why)
+            return None
+        return admitted
+
+    # Batches
+
+    def _add(self, i: int, record: ProduceRecordView, shard: int, name: bytes, body: bytes, option: Option | None,
+             promised: tuple[bytes, bytes] | None) -> None:
+        batch = self._batch(i, record, shard)
+        at = len(batch.names)
+        if option is not None:
+            options = batch.options = batch.options or {}
+            options[at] = option
+        if promised is not None:
+            promises = batch.promised = batch.promised or {}
+            promises[at] = promised
+        elif i in self._request.choices:
+            choices = batch.choices = batch.choices or {}
+            choices[at] = self._request.choices[i]
+        batch.add(i, name, body)
+
+    def _batch(self, i: int, record: ProduceRecordView, shard: int) -> RecordBatch:
+        """Returns the batch that a record continues. A batch ends once it is full, and where the producer's numbers have a gap."""
+        numbered = bool(self._request.producer)
+        number = record.producer_sequence if numbered else 0
+        last = self._open.get(shard)
+        if last is not None and last.size <= self._batch_bytes_max and (not numbered or number == last.first + len(last.names)):
+            return last
+        if numbered and not number:  # the shard would take it for a duplicate
+            raise RequestError(f"records[{i}].producer_sequence", "is 0; with a producer id it counts from 1, per shard")
+        if last is not None:
+            self._closed.append((shard, last))
+        batch = self._open[shard] = RecordBatch(self._call, self._producer(shard, record), number)
+        return batch
+
+    def _producer(self, shard: int, record: ProduceRecordView) -> str:
+        request = self._request
+        return request.producer if request.origins is None else request.origins.name(request.producer, shard, record)

@@ -1,0 +1,256 @@
+"""Subscribes consumers, for Lease streams and for Receive calls: checks what they ask for, gives their credit, and ends them."""
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Literal
+
+from spillway.broker.core.access import ADMIN, LEASE, Grants
+from spillway.broker.core.directory import Destination
+from spillway.broker.core.scheduler import Consumer
+from spillway.broker.core.scheduler.flows import Subscription
+from spillway.broker.core.tenant_settings import LOGINS
+from spillway.broker.errors import RequestError
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.lease_buffers import LeaseBuffer, Taker, session_of
+from spillway.broker.runtime.leasing.granting import Granting
+from spillway.broker.runtime.leasing.on_demand import DemandStream, OnDemand
+from spillway.broker.runtime.peers.lease_proxy import LeaseProxy, Network
+from spillway.broker.runtime.replica.shards import Shards
+from spillway.broker.services.auth.access import denied, restricted
+from spillway.broker.services.auth.origins import session_from
+from spillway.broker.services.rpc.fields import check_name, count, duration_ms
+from spillway.broker.services.rpc.principal import current
+from spillway.contract.limits import (
+    BATCH_BYTES_MAX,
+    BATCH_MESSAGES_MAX,
+    BATCH_WAIT_MS_MAX,
+    BUNDLE_BATCHES_MAX,
+    CREDIT_BYTES_MAX,
+    CREDIT_MESSAGES_MAX,
+    DEMAND_DESTINATIONS_MAX,
+    LEASE_MS_MAX,
+    LEASE_MS_MIN,
+    PRODUCER_ID_BYTES_MAX,
+    RELEASE_AFTER_MS_MAX,
+    RELEASE_AFTER_MS_MIN,
+    RUN_MESSAGES_MAX,
+    SUBSCRIBE_DESTINATIONS_MAX,
+)
+from spillway.v1.queue_service_pb2 import (
+    Demand,
+    LeaseResponse,
+    Subscribe,
+)
+
+RUNS_PER_TURN = 256  # leased runs that are given back before others get a turn
+_DRAINING = LeaseResponse(draining=True).SerializeToString()
+_ON_DEMAND = LeaseResponse(on_demand=True).SerializeToString()
+
+
+class Subscriber:
+    """Is one consumer at this process."""
+
+    def __init__(self, subscribe: Subscribe, buffer: LeaseBuffer, release_after_ms: int) -> None:
+        self.subscribe = subscribe
+        self.buffer = buffer
+        self.release_after_ms = release_after_ms  # of its session's leases, once it has no stream; 0: they expire
+        self.proxy: LeaseProxy | None = None  # if it gets the leases of other nodes through this one
+
+
+class Subscriptions:
+    """Knows the subscribers among clients, or among other nodes."""
+
+    def __init__(self, context: Context, shards: Shards, granting: Granting, on_demand: OnDemand, network: Network, peer: bool) -> None:
+        self._context = context
+        self._shards = shards
+        self._granting = granting
+        self._on_demand = on_demand
+        self._network = network
+        self._scheduler = network.scheduler
+        self._peer = peer
+        self._buffers: dict[LeaseBuffer, None] = {}  # ordered, so that a simulation can be replayed
+
+    def open(self, subscribe: Subscribe, taker: Taker | None = None) -> Subscriber:
+        """Subscribes the caller. Its leases go to the subscriber's buffer, or else to `taker`. Raises RequestError, PermissionDenied."""
+        patterns = _check_subscribe(subscribe)
+        grants, admin = _authorize(subscribe, patterns)
+        lease_ms = _duration_ms(subscribe, "lease_duration", LEASE_MS_MIN, LEASE_MS_MAX)
+        release_after_ms = _duration_ms(subscribe, "release_after", RELEASE_AFTER_MS_MIN, RELEASE_AFTER_MS_MAX)
+
+        numbered = bool(subscribe.stream)
+        consumer = Consumer(subscribe.consumer, subscribe.run_messages_max, lease_ms, self._name_session(subscribe, patterns))
+        consumer.sink = buffer = LeaseBuffer(consumer)
+        buffer.endpoints, buffer.taker = subscribe.endpoints, taker
+        subscriber = Subscriber(subscribe, buffer, release_after_ms)
+        if not subscribe.local_only and not self._peer:
+            subscriber.proxy = LeaseProxy(self._network, subscribe, numbered, consumer, buffer, self._credit)
+        buffer.on_close = partial(self._unsubscribe, buffer, subscriber.proxy)
+        self._buffers[buffer] = None
+
+        if subscribe.session:
+            self._resume_session(subscribe, buffer)
+        self._start(subscriber, patterns, grants, admin)
+        if self._shards.stopping:
+            _drain(buffer)
+        return subscriber
+
+    def credit(self, subscriber: Subscriber, messages: int, size: int) -> None:
+        """Gives credit, or takes it back."""
+        subscriber.buffer.consumer.silent_until = 0
+        if subscriber.proxy is not None:
+            subscriber.proxy.credit(messages, size)
+        else:
+            self._credit(subscriber.buffer.consumer, messages, size)
+
+    def ask(self, subscriber: Subscriber, demand: Demand) -> None:
+        """Asks for leases on demand. Raises RequestError."""
+        subscriber.buffer.consumer.silent_until = 0
+        _check_demand(demand)
+        self._on_demand.ask(subscriber.buffer, demand)
+
+    def close(self, subscriber: Subscriber, unsent: Iterable[bytes] = ()) -> None:
+        """Ends a subscription, and gives back the leases of frames that were not sent."""
+        buffer, session, streams = subscriber.buffer, subscriber.subscribe.session, self._granting.lease_streams
+        buffer.close()
+        self._buffers.pop(buffer, None)
+        streams.ended(session, subscriber.subscribe.stream, buffer)
+        if session and subscriber.release_after_ms:
+            streams.call_if_absent(session, subscriber.release_after_ms / 1000, self._granting.release_all)
+        if frames := deque([*unsent, *buffer.rest()]):
+            self._network.links.start(self._give_back(frames))
+
+    def drain(self) -> None:
+        """Tells consumers to go to other nodes, as this one is stopping."""
+        for buffer in list(self._buffers):
+            _drain(buffer)
+
+    def _name_session(self, subscribe: Subscribe, patterns: list[str]) -> str:
+        """Completes the session and the stream's number in the request. Returns the name under which leases remember them."""
+        if not self._peer:
+            subscribe.session = session_from(subscribe.session, current(), patterns)
+        if not subscribe.session:
+            return "~" + secrets.token_hex(8)
+        subscribe.stream = subscribe.stream or self._context.now_ms()
+        return session_of(subscribe.session, subscribe.stream)
+
+    def _resume_session(self, subscribe: Subscribe, buffer: LeaseBuffer) -> None:
+        """Ends the session's earlier streams, and gives back the leases that did not reach the consumer over them."""
+        open_ = set(subscribe.streams_open)
+        self._granting.lease_streams.begun(subscribe.session, subscribe.stream, open_, buffer)
+        if not subscribe.reopened:
+            held = {(h.shard, h.fencing_token) for h in subscribe.held}
+            self._granting.release_lost(subscribe.session, subscribe.stream, open_, held)
+
+    def _start(self, subscriber: Subscriber, patterns: list[str], grants: Grants | None, admin: Grants | None) -> None:
+        subscribe, buffer, proxy, consumer = subscriber.subscribe, subscriber.buffer, subscriber.proxy, subscriber.buffer.consumer
+        if proxy is not None:
+            proxy.start()
+            if proxy.wants_hints:
+                self._granting.hints.add(consumer, proxy.dry_here, self._context.now_ms())
+        elif subscribe.on_demand:
+            buffer.push_frame(_ON_DEMAND)
+            self._on_demand.add(DemandStream(buffer, subscribe.session, _wanted(patterns, subscribe.http_only, grants, admin)))
+        else:
+            self._scheduler.subscribe(consumer, patterns)
+            self._credit(consumer, subscribe.credit.messages, subscribe.credit.bytes)
+            if subscribe.hints:
+                self._granting.hints.add(consumer, partial(_hint, buffer), self._context.now_ms())
+
+    def _unsubscribe(self, buffer: LeaseBuffer, proxy: LeaseProxy | None) -> None:
+        if proxy is not None:
+            proxy.stop()
+        self._on_demand.remove(buffer)
+        self._granting.hints.remove(buffer.consumer)
+        self._scheduler.unsubscribe(buffer.consumer)
+        if buffer.taker is not None:
+            buffer.taker.close()
+
+    async def _give_back(self, unsent: deque[bytes]) -> None:
+        """Gives back the leases that a consumer was not sent before it left. There may be many, so others get their turns meanwhile."""
+        while unsent:
+            runs = LeaseResponse.FromString(unsent.popleft()).runs
+            for i in range(0, len(runs), RUNS_PER_TURN):
+                self._network.reroute.give_back(runs[i:i + RUNS_PER_TURN])
+                await asyncio.sleep(0)
+
+    def _credit(self, consumer: Consumer, messages: int, size: int) -> None:
+        self._scheduler.credit(consumer, min(messages, CREDIT_MESSAGES_MAX - consumer.messages),
+                               min(size, CREDIT_BYTES_MAX - consumer.bytes))
+        if messages > 0 and consumer.subscription is not None and consumer.subscription.heap:
+            self._shards.take_turn()
+
+
+def _hint(buffer: LeaseBuffer, dry: bool) -> None:
+    data = LeaseResponse(dry=dry).SerializeToString()
+    buffer.push([data], len(data))
+
+
+def _drain(buffer: LeaseBuffer) -> None:
+    if buffer.taker is None:
+        buffer.push_frame(_DRAINING)
+    else:
+        buffer.close()
+
+
+def _authorize(subscribe: Subscribe, patterns: list[str]) -> tuple[Grants | None, Grants | None]:
+    """Returns what the caller may lease, and whose endpoints it may get; None: all. Raises PermissionDenied."""
+    grants, admin = restricted(LEASE), restricted(ADMIN) if subscribe.endpoints else None
+    if not subscribe.on_demand:  # on demand it is told only of what it may lease
+        for action, name, given in (LEASE, "lease", grants), (ADMIN, "admin", admin):
+            for pattern in patterns:
+                if given is not None and not given.allows(action, pattern):
+                    raise denied(current(), name, pattern)
+    return grants, admin
+
+
+def _duration_ms(subscribe: Subscribe, field: Literal["lease_duration", "release_after"], least: int, most: int) -> int:
+    return duration_ms(f"subscribe.{field}", getattr(subscribe, field), least, most) if subscribe.HasField(field) else 0
+
+
+def _check_subscribe(subscribe: Subscribe) -> list[str]:
+    patterns = list(subscribe.destinations)
+    patterns_max = DEMAND_DESTINATIONS_MAX if subscribe.on_demand else SUBSCRIBE_DESTINATIONS_MAX
+    if not 0 < len(patterns) <= patterns_max:
+        raise RequestError("subscribe.destinations", f"has {len(patterns)} entries; it must have 1 to {patterns_max}")
+    for i, pattern in enumerate(patterns):
+        check_name(f"subscribe.destinations[{i}]", pattern)
+    check_name("subscribe.consumer", subscribe.consumer, empty=True)
+    check_name("subscribe.session", subscribe.session, empty=True)
+    if len(subscribe.session.encode()) > PRODUCER_ID_BYTES_MAX:
+        raise RequestError("subscribe.session", f"has more than {PRODUCER_ID_BYTES_MAX} bytes")
+    if subscribe.run_messages_max > RUN_MESSAGES_MAX:
+        raise RequestError("subscribe.run_messages_max", f"is {subscribe.run_messages_max}; at most {RUN_MESSAGES_MAX}")
+    if subscribe.credit.messages < 0 or subscribe.credit.bytes < 0:
+        raise RequestError("subscribe.credit", "must not be negative")
+    if subscribe.on_demand and not subscribe.local_only:
+        raise RequestError("subscribe.local_only", "must be set with on_demand: subscribe at every node")
+    return patterns
+
+
+def _wanted(patterns: list[str], http_only: bool, grants: Grants | None, admin: Grants | None) -> Callable[[Destination], bool]:
+    """Returns a function that says whether to tell a subscription on demand of a destination. `admin` limits whose endpoints it gets."""
+    matches = Subscription(frozenset(patterns)).matches
+
+    def wants(destination: Destination) -> bool:
+        return ((destination.http is not None or not http_only) and matches(destination.name.encode())
+                and (grants is None or grants.allows(LEASE, destination.name))
+                and (admin is None or not destination.traits & LOGINS or admin.allows(ADMIN, destination.name)))
+
+    return wants
+
+
+def _check_demand(demand: Demand) -> None:
+    if not 0 < len(demand.destinations) <= DEMAND_DESTINATIONS_MAX:
+        raise RequestError("demand.destinations",
+                           f"has {len(demand.destinations)} entries; it must have 1 to {DEMAND_DESTINATIONS_MAX}")
+    for i, one in enumerate(demand.destinations):
+        if one.run_messages_max > RUN_MESSAGES_MAX:
+            raise RequestError(f"demand.destinations[{i}].run_messages_max", f"is {one.run_messages_max}; at most {RUN_MESSAGES_MAX}")
+        if one.HasField("bundle"):
+            for name, least, most in (("messages", 1, BATCH_MESSAGES_MAX), ("bytes", 1, BATCH_BYTES_MAX), ("wait_ms", 0, BATCH_WAIT_MS_MAX),
+                                      ("batches", 1, BUNDLE_BATCHES_MAX)):
+                count(f"demand.destinations[{i}].bundle.{name}", getattr(one.bundle, name), most, least)
