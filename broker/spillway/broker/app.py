@@ -20,7 +20,7 @@ from spillway.broker.metrics.collect import Collector
 from spillway.broker.metrics.exporters import Telemetry
 from spillway.broker.ports import check_free
 from spillway.broker.probes import unready_of
-from spillway.broker.runtime.jobs.incident_events import Events
+from spillway.broker.runtime.jobs.incident_events import IncidentEvents
 from spillway.broker.runtime.node import Node
 from spillway.broker.security import clients_tls, peers_tls, protection
 from spillway.broker.services.auth.access import Authenticate, Authorize, Sessions
@@ -146,7 +146,7 @@ class App:
         self.queue = queue_service(node, audit=audit)
         self._simple = simple_service(node, self.queue, audit)
         explain = explain_of(node)
-        self.events = Events(node.context, node.meta, node.shards, node.gates, node.members, node.links, intake_of(node).ingest,
+        self.events = IncidentEvents(node.context, node.meta, node.shards, node.gates, node.members, node.links, intake_of(node).ingest,
                              lambda destination, tenant: explain.explained(ExplainRequest(destination=destination, tenant=tenant)))
 
         authenticator = self._authenticator = Authenticator(
@@ -326,7 +326,7 @@ class App:
     async def _follow_files(self) -> None:
         """Reads certificates, the admin token and the keys of JWTs again when their files change."""
         while True:
-            await self.node.context.lull.pause(POLL_SECONDS)
+            await self.node.context.idle_timer.pause(POLL_SECONDS)
             news = [source.poll() for source in (self._admin_file, self._keys) if source is not None]
             if any(news):
                 self._sessions.recheck()

@@ -6,10 +6,10 @@ from spillway.broker.runtime.node import Node
 from spillway.broker.services.admin.attempts import Attempts
 from spillway.broker.services.admin.cluster import ClusterService, View
 from spillway.broker.services.admin.dead_letters import DeadLetters
-from spillway.broker.services.admin.destination_list import Overview
+from spillway.broker.services.admin.destination_list import DestinationList
 from spillway.broker.services.admin.destination_stats import Stats
-from spillway.broker.services.admin.destinations import Catalogue
-from spillway.broker.services.admin.dry_run import Validation
+from spillway.broker.services.admin.destinations import Destinations
+from spillway.broker.services.admin.dry_run import DryRun
 from spillway.broker.services.admin.gates import OperatedGates
 from spillway.broker.services.admin.messages import Messages
 from spillway.broker.services.admin.queues import Queues
@@ -40,7 +40,7 @@ from spillway.broker.services.traffic.subscriptions import Subscriptions
 def intake_of(node: Node, peer: bool = False) -> Intake:
     """Returns the part that takes in Produce requests."""
     return Intake(node.context, node.shards, node.reroute, MetaLeader(node.meta, node.leaders, node.links, peer), node.budgets,
-                  node.crowding, node.disk, node.load, node.spare_time)
+                  node.disk_share, node.disk, node.load, node.spare_time)
 
 
 def queue_service(node: Node, peer: bool = False, audit: Audit | None = None) -> QueueService:
@@ -77,16 +77,16 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
     leader, shards = _leaders(node, peer)
     scheduler, gates, now_ms = node.scheduler, node.gates, node.context.now_ms
     stats = Stats(leader, shards, scheduler, gates, now_ms)
-    overview = Overview(node.meta, shards, stats, scheduler, gates, now_ms)
+    destination_list = DestinationList(node.meta, shards, stats, scheduler, gates, now_ms)
     explain = explain_of(node, peer)
     tenants = Tenants(leader, shards, node.settings)
     return AdminService(
-        Catalogue(leader, node.context.config.payload_bytes_max, overview.report, tenants.exist), stats, overview, explain,
-        Find(leader, shards, explain, node.spare_time, now_ms), Messages(leader, shards), Queues(leader, shards),
+        Destinations(leader, node.context.config.payload_bytes_max, destination_list.report, tenants.exist), stats, destination_list,
+        explain, Find(leader, shards, explain, node.spare_time, now_ms), Messages(leader, shards), Queues(leader, shards),
         StuckQueues(leader, shards, gates, node.levels, now_ms), DeadLetters(node.context, leader, shards, node.budgets),
         TopTenants(leader, shards),
         OperatedGates(leader, shards, gates, now_ms), Routes(leader), Tokens(leader, now_ms), tenants, Attempts(leader, shards, now_ms),
-        Replay(node.context, leader, shards, node.disk, node.budgets), Validation(leader, node.context.config.payload_bytes_max))
+        Replay(node.context, leader, shards, node.disk, node.budgets), DryRun(leader, node.context.config.payload_bytes_max))
 
 
 def cluster_service(node: Node, peer: bool = False) -> ClusterService:

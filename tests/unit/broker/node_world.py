@@ -258,7 +258,7 @@ class World:
             if runtime.leading:
                 runtime.leases.expire_due(self.now)
                 runtime.chores.sweep(self.now)
-                runtime.noting.sweep(self.now, runtime.led_since_ms)
+                runtime.side_rows.sweep(self.now, runtime.led_since_ms)
         self.host.turn()
         self.host.turn()
 

@@ -40,7 +40,7 @@ class Walk:
         """Walks until cancelled."""
         while True:
             await self.once()
-            await self._context.lull.pause(PAUSE_SECONDS)
+            await self._context.idle_timer.pause(PAUSE_SECONDS)
 
     async def once(self) -> None:
         """Makes one walk."""

@@ -85,7 +85,7 @@ class Collector:
         clock = self._context.clock
         last = clock.monotonic()
         while True:
-            await self._context.lull.pause(TICK_SECONDS)
+            await self._context.idle_timer.pause(TICK_SECONDS)
             now = clock.monotonic()
             self.ticked(int((now - last) * 1000))
             last = now
@@ -101,8 +101,8 @@ class Collector:
         """Measures how late the event loop is, until cancelled."""
         monotonic = self._context.clock.monotonic
         while True:
-            while self._context.lull.idle():
-                await self._context.lull.pause(LAG_SECONDS)
+            while self._context.idle_timer.idle():
+                await self._context.idle_timer.pause(LAG_SECONDS)
             begin = monotonic()
             await asyncio.sleep(LAG_SECONDS)
             self.meters.loop_lag.add(int((monotonic() - begin - LAG_SECONDS) * 1e6))

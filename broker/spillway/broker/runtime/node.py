@@ -16,7 +16,7 @@ from spillway.broker.core.directory.directory import NODES_MAX_BEFORE
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.disk import Disk
-from spillway.broker.runtime.base.idle_timer import Lull
+from spillway.broker.runtime.base.idle_timer import IdleTimer
 from spillway.broker.runtime.base.load import Load
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.base.spare_time import SpareTime
@@ -25,11 +25,11 @@ from spillway.broker.runtime.jobs.backup import Backups
 from spillway.broker.runtime.jobs.upkeep import Upkeep
 from spillway.broker.runtime.leasing.granting import Granting
 from spillway.broker.runtime.leasing.on_demand import OnDemand
-from spillway.broker.runtime.limits.backlog_sizes import Holdings
+from spillway.broker.runtime.limits.backlog_sizes import BacklogSizes
 from spillway.broker.runtime.limits.budgets import Budgets
-from spillway.broker.runtime.limits.disk_share import Crowding
+from spillway.broker.runtime.limits.disk_share import DiskShare
 from spillway.broker.runtime.limits.peer_reports import PeerReports
-from spillway.broker.runtime.limits.report_tree import Pool
+from spillway.broker.runtime.limits.report_tree import ReportTree
 from spillway.broker.runtime.membership.balance import Balance
 from spillway.broker.runtime.membership.feature_levels import Levels
 from spillway.broker.runtime.membership.freshness import Freshness
@@ -86,7 +86,7 @@ class Node:
 
         # What shards share
         self.context = context = Context(config, clock or SystemClock(), chance, meta.policy, host.wake, host.fatal,
-                                         lull=Lull(lambda: host.idle), tenancy=meta.tenancy, feature=meta.feature,
+                                         idle_timer=IdleTimer(lambda: host.idle), tenancy=meta.tenancy, feature=meta.feature,
                                          searches=SpareTime(lambda: self.context.clock.monotonic()))
         news = asyncio.Event()  # set when other nodes should hear something soon
         self.scheduler = scheduler = Scheduler(context.policy)
@@ -100,7 +100,7 @@ class Node:
                                    lambda: meta.feature(features.PARCELS), tls)
         self.reroute = Reroute(context, shards, leaders, links, members)
         unscheduled: list[ShardRuntime] = []
-        self._around = Surroundings(context, scheduler, self.timers, shards.deliveries, gates, self.checkpoints, self.topology,
+        self._shared = Surroundings(context, scheduler, self.timers, shards.deliveries, gates, self.checkpoints, self.topology,
                                     self.reroute, meta.ttl_destinations, unscheduled)
 
         # Leases, budgets, and what nodes tell each other of them
@@ -108,11 +108,11 @@ class Node:
         self.on_demand = OnDemand(scheduler, meta.get, shards.take_turn)
         self.granting = Granting(context, scheduler, shards, unscheduled, self.timers, gates, self.on_demand)
         self.network = Network(members, links, self.reroute, scheduler)
-        self.holdings = Holdings(shards, meta, context.searches)
-        self.reports = PeerReports(context, self.holdings, scheduler, gates, members, links, news,
-                                   Pool(context, members, leaders, links, news), self._pooled)
-        self.crowding = Crowding(context, shards, host.process.of)
-        self.budgets = Budgets(context, self.holdings, self.reports, self.crowding, self.settings)
+        self.backlog_sizes = BacklogSizes(shards, meta, context.searches)
+        self.reports = PeerReports(context, self.backlog_sizes, scheduler, gates, members, links, news,
+                                   ReportTree(context, members, leaders, links, news), self._pooled)
+        self.disk_share = DiskShare(context, shards, host.process.of)
+        self.budgets = Budgets(context, self.backlog_sizes, self.reports, self.disk_share, self.settings)
         self.disk = Disk(config)
         self.load = Load()
         self.spare_time = SpareTime(context.clock.monotonic)
@@ -120,7 +120,7 @@ class Node:
         # The cluster
         self.status = NodeStatus(config, own_levels, meta, host, self.disk, self.load, links, members)
         self.freshness = Freshness(context, host, members, shards, self.levels)
-        self.siblings = Siblings(config.shards, meta, host, members, leaders, links, self.topology, self.crowding, self.freshness)
+        self.siblings = Siblings(config.shards, meta, host, members, leaders, links, self.topology, self.disk_share, self.freshness)
         presence = Presence(config.node_id, host, config.replace_after_seconds)
         self.placement = Placement(context, founded, meta, host, members, presence, shards, self.status,
                                    lambda shard, founders: self.add_replica(shard, founders))
@@ -128,7 +128,7 @@ class Node:
         self.balance = Balance(context, meta, members, presence, self.levels, self.placement, self.joining, shards)
         self.backups = Backups(context, store, meta, shards)
         self.upkeep = Upkeep(context, store, host, meta, shards, scheduler, self.timers, self.granting, self.on_demand, self.checkpoints,
-                             self.disk, self.crowding, gates)
+                             self.disk, self.disk_share, gates)
 
         if host.process.first:
             host.add_group(META_GROUP, meta_founders(config), meta)
@@ -138,7 +138,7 @@ class Node:
             nodes = founded.get(number, [])
             if host.process.has(number) and host.has_replica(number, nodes):
                 self.add_replica(number, nodes if config.node_id in nodes else [])
-        host.ticked = context.lull.tick
+        host.ticked = context.idle_timer.tick
         host.peers_changed = members.count_processes
         host.removed = self._removed
         host.on_leadership(lambda group, leader, term: self.topology.changed())  # also of groups without a replica here
@@ -148,7 +148,7 @@ class Node:
 
     def add_replica(self, shard: int, founders: list[str]) -> ShardRuntime:
         """Makes a replica of a shard on this node; see RaftHost.add_group."""
-        runtime = self.shards[shard] = ShardRuntime(shard, self._store.group(shard), self._around)
+        runtime = self.shards[shard] = ShardRuntime(shard, self._store.group(shard), self._shared)
         self._host.add_group(shard, founders, runtime)
         return runtime
 
@@ -181,7 +181,7 @@ class Node:
         """Starts everything but the host, which runs by itself."""
         self.disk.look()
         self.freshness.start()
-        for one in (self.upkeep.tick(), self.upkeep.run(), self.holdings.watch_ages(self.context.lull), self.reports.run(),
+        for one in (self.upkeep.tick(), self.upkeep.run(), self.backlog_sizes.watch_ages(self.context.idle_timer), self.reports.run(),
                     self.balance.run(), self.settings.run(), self.freshness.run()):
             self._go(one)
 

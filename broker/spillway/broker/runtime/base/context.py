@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from spillway.broker.config import NodeConfig
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.tenant_settings import NO_SETTINGS, Tenancy
-from spillway.broker.runtime.base.idle_timer import Lull
+from spillway.broker.runtime.base.idle_timer import IdleTimer
 from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.runtime.base.tracing import Tracing
 from spillway.broker.telemetry.meters import Meters
@@ -41,7 +41,7 @@ class Context:
     fatal: Callable[[BaseException], None]
     """Ends the node because of an error."""
     instruments: Instruments = field(default_factory=Instruments)
-    lull: Lull = field(default_factory=Lull)
+    idle_timer: IdleTimer = field(default_factory=IdleTimer)
     searches: SpareTime = field(default_factory=lambda: SpareTime(lambda: 0.0))
     """Paces all scans of backlogs: for ages, lists and dry runs."""
     tenancy: Callable[[bytes], Tenancy] = NO_SETTINGS.tenancy

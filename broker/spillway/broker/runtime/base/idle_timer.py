@@ -5,7 +5,7 @@ import asyncio
 from collections.abc import Callable
 
 
-class Lull:
+class IdleTimer:
     """Times the pauses of regular jobs."""
 
     def __init__(self, idle: Callable[[], bool] = lambda: False) -> None:

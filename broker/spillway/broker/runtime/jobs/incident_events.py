@@ -50,7 +50,7 @@ DESTINATIONS_AT_ONCE = 8  # destinations whose failing queues are looked at befo
 STREAM = 0  # the number under which events are produced; clients' streams are numbered from 1
 
 
-class Events:
+class IncidentEvents:
     """Looks at how destinations stand, and sends events if this node leads the meta group."""
 
     def __init__(self, context: Context, meta: MetaRuntime, shards: Shards, gates: Gates, members: Members, links: Links,

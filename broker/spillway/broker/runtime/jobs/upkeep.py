@@ -12,8 +12,8 @@ from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.base.timers import Timers
 from spillway.broker.runtime.leasing.granting import Granting
 from spillway.broker.runtime.leasing.on_demand import OnDemand
-from spillway.broker.runtime.leasing.work_stealing import Spread
-from spillway.broker.runtime.limits.disk_share import Crowding
+from spillway.broker.runtime.leasing.work_stealing import WorkStealing
+from spillway.broker.runtime.limits.disk_share import DiskShare
 from spillway.broker.runtime.replica.checkpoints import Checkpoints
 from spillway.broker.runtime.replica.gates import Gates
 from spillway.broker.runtime.replica.shard import ShardRuntime
@@ -37,7 +37,7 @@ class Upkeep:
     """Does the regular work of one node."""
 
     def __init__(self, context: Context, store: StateStore, host: RaftHost, meta: MetaRuntime, shards: Shards, scheduler: Scheduler,
-                 timers: Timers, granting: Granting, on_demand: OnDemand, checkpoints: Checkpoints, disk: Disk, crowding: Crowding,
+                 timers: Timers, granting: Granting, on_demand: OnDemand, checkpoints: Checkpoints, disk: Disk, disk_share: DiskShare,
                  gates: Gates) -> None:
         self._context = context
         self._store = store
@@ -50,9 +50,9 @@ class Upkeep:
         self._on_demand = on_demand
         self._checkpoints = checkpoints
         self._disk = disk
-        self._crowding = crowding
+        self._disk_share = disk_share
         self._gates = gates
-        self._spread = Spread()
+        self._work_stealing = WorkStealing()
         self._expiring: list[ShardRuntime] = []
         self._looked_at = -1.0
         self._sync_due = asyncio.Event()
@@ -66,7 +66,7 @@ class Upkeep:
             if self._checkpoints or (self._timers.next_due() or soon) < soon or (self._scheduler.next_wake_ms() or soon) < soon:
                 await asyncio.sleep(TICK_SECONDS)
             else:
-                await self._context.lull.pause(TICK_SECONDS if self._timers else TICK_SECONDS * 10)
+                await self._context.idle_timer.pause(TICK_SECONDS if self._timers else TICK_SECONDS * 10)
             now = self._context.now_ms()
             self._granting.fire_timers(now)
             self._on_demand.tick(now)
@@ -79,7 +79,7 @@ class Upkeep:
                     self._sync_due.set()
             if now // 1000 != last_second:
                 last_second = now // 1000
-                self._spread.look(self._scheduler.subscriptions.values())
+                self._work_stealing.look(self._scheduler.subscriptions.values())
                 self._expire(now)
 
     def _expire(self, now: int) -> None:
@@ -90,22 +90,22 @@ class Upkeep:
             self._expiring = [shard for shard in self._shards.led()
                               if has_ttl or shard.leases.watched or shard.chores.expiring or shard.state.kept.destinations()]
         for shard in self._expiring:
-            if shard.leases.expire_due(now) | shard.chores.sweep(now) | shard.noting.sweep(now, shard.led_since_ms):
+            if shard.leases.expire_due(now) | shard.chores.sweep(now) | shard.side_rows.sweep(now, shard.led_since_ms):
                 self._context.wake(shard.number)
 
     async def run(self) -> None:
         """Saves and syncs what has changed, watches the disk, and tidies up."""
-        clock, lull = self._context.clock, self._context.lull
+        clock, idle_timer = self._context.clock, self._context.idle_timer
         last_checkpoint = last_sample = busy_at = clock.monotonic()
         rested = True
         sweep_at = 0.0
         committed = {n: shard.rows.applied_index for n, shard in self._shards.items()}
         while True:
             self._sync_due.clear()
-            while rested and lull.idle() and clock.monotonic() - last_sample <= SAMPLE_SECONDS:
-                await lull.pause(SYNC_SECONDS)
+            while rested and idle_timer.idle() and clock.monotonic() - last_sample <= SAMPLE_SECONDS:
+                await idle_timer.pause(SYNC_SECONDS)
                 self._disk.look()
-            if not (rested and lull.idle()):
+            if not (rested and idle_timer.idle()):
                 with suppress(TimeoutError):
                     async with asyncio.timeout(SYNC_SECONDS):
                         await self._sync_due.wait()
@@ -135,7 +135,7 @@ class Upkeep:
                 self._on_demand.sweep()
                 end = clock.monotonic()
                 sweep_at = end + SWEEP_REST * (end - begin)
-            await self._crowding.look(*self._disk.look())
+            await self._disk_share.look(*self._disk.look())
             await self._trim_memory()
 
     async def _save_all(self) -> None:

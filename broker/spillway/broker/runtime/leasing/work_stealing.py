@@ -12,7 +12,7 @@ from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.v1.queue_service_pb2 import LeaseResponse
 
 
-class Spread:
+class WorkStealing:
     """Moves leases from busy consumers to idle ones, among those that one node grants."""
 
     def __init__(self) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from spillway.broker.core.policy import UNBOUNDED, UNLIMITED, Policy
 from spillway.broker.core.tenant_settings import AGES, BUDGETS, LIMITS
-from spillway.broker.runtime.base.idle_timer import Lull
+from spillway.broker.runtime.base.idle_timer import IdleTimer
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.base.spare_time import SCAN_PAGE, SpareTime
 from spillway.broker.runtime.replica.shards import Shards
@@ -24,7 +24,7 @@ def has_age(policy: Policy) -> bool:
                 or any(t.retention is not None and t.retention.age_ms_max for t in policy.tenants.values()))
 
 
-class Holdings:
+class BacklogSizes:
     """Looks at the shards that this node leads. Subjects are `destination` and `destination NUL tenant`."""
 
     def __init__(self, shards: Shards, meta: MetaRuntime, spare_time: SpareTime) -> None:
@@ -51,10 +51,10 @@ class Holdings:
             return sum(state.tenant(subject)[1] for state in states)
         return sum(state.counters[subject].size for state in states if subject in state.counters)
 
-    async def watch_ages(self, lull: Lull) -> None:
+    async def watch_ages(self, idle_timer: IdleTimer) -> None:
         """Keeps `oldest` up to date."""
         while True:
-            await lull.pause(AGES_SECONDS)
+            await idle_timer.pause(AGES_SECONDS)
             await self.look_at_ages()
 
     async def look_at_ages(self) -> None:

@@ -6,8 +6,8 @@ from spillway.broker.core.policy import UNBOUNDED, Policy, Retention, tenant_ret
 from spillway.broker.core.redaction import named, only_for
 from spillway.broker.core.tenant_settings import BUDGETS, SettingsSource
 from spillway.broker.runtime.base.context import Context
-from spillway.broker.runtime.limits.backlog_sizes import Holdings
-from spillway.broker.runtime.limits.disk_share import Crowding
+from spillway.broker.runtime.limits.backlog_sizes import BacklogSizes
+from spillway.broker.runtime.limits.disk_share import DiskShare
 from spillway.broker.runtime.limits.peer_reports import PeerReports
 
 USAGE_MAX = 65_536  # subjects remembered
@@ -27,19 +27,20 @@ class Usage:
 class Budgets:
     """Judges messages on the node that leads their shard."""
 
-    def __init__(self, context: Context, holdings: Holdings, reports: PeerReports, crowding: Crowding, settings: SettingsSource) -> None:
+    def __init__(self, context: Context, backlog_sizes: BacklogSizes, reports: PeerReports, disk_share: DiskShare,
+                 settings: SettingsSource) -> None:
         self._settings = settings
         self._context = context
-        self._holdings = holdings
+        self._backlog_sizes = backlog_sizes
         self._reports = reports
-        self._crowding = crowding
+        self._disk_share = disk_share
         self._usage: dict[bytes, Usage] = {}
 
     def refusal(self, policy: Policy, destination: bytes, subject: bytes, size: int, now: int = 0,
                 charged: list[Usage] | None = None) -> str | None:
         """Returns why a destination takes no more of a tenant (`subject`: `destination NUL tenant`), in words. Returns None if it takes
         `size` bytes more. They then count, and `charged` is told where. What is judged with the same `now` adds up."""
-        if (why := self._crowding.refusal(destination)) is not None:
+        if (why := self._disk_share.refusal(destination)) is not None:
             return why
         return self._charge(self._of(policy, destination, subject), size, now or self._context.now_ms(), charged)
 
@@ -81,7 +82,7 @@ class Budgets:
             # An empty destination takes one of any size, or a large one would never fit.
             if self._exceeded(destination, Retention(max(1, most // 2)), size, now) is not None and self._usage[destination].size:
                 return f"{_words(destination)} keeps half of its retention budget for new messages"
-        elif not self._crowding.takes_copy(destination, size):
+        elif not self._disk_share.takes_copy(destination, size):
             return f"{_words(destination)} keeps half of its disk share for new messages"
 
         budgets = [(name, Retention(budget.bytes_max)) for name, budget in self._of(policy, destination, subject)]
@@ -90,12 +91,12 @@ class Budgets:
     def _exceeded(self, subject: bytes, budget: Retention, size: int, now: int) -> str | None:
         usage = self._usage.get(subject)
         if usage is None or now - usage.at_ms > USAGE_MS:
-            usage = self._usage[subject] = Usage(now, self._holdings.size(subject) + self._reports.size(subject, now))
+            usage = self._usage[subject] = Usage(now, self._backlog_sizes.size(subject) + self._reports.size(subject, now))
         if budget.bytes_max and usage.size + size > budget.bytes_max:
             return _numbers(subject, f"{usage.size} bytes wait there and {size} more do not fit into {budget.bytes_max} "
                             "(retention.bytes_max)")
         if budget.age_ms_max:
-            ages = [age for age in (self._holdings.oldest.get(subject, 0), self._reports.oldest(subject, now)) if age]
+            ages = [age for age in (self._backlog_sizes.oldest.get(subject, 0), self._reports.oldest(subject, now)) if age]
             if ages and now - min(ages) > budget.age_ms_max:
                 return _numbers(subject, f"its oldest message has waited for {(now - min(ages)) // 1000} s, longer than "
                                 f"{budget.age_ms_max / 1000:g} s (retention.age_max)")

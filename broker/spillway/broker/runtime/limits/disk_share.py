@@ -21,7 +21,7 @@ TOLD_PART = 16  # processes report only large sizes to each other; the rest adds
 TOLD_MAX = 256  # destinations in one such report
 
 
-class Crowding:
+class DiskShare:
     """Looks at all replicas of a node, as they share its disk."""
 
     def __init__(self, context: Context, shards: Shards, processes: int = 1) -> None:

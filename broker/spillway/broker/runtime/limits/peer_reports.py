@@ -22,8 +22,8 @@ from spillway.broker.core.tallies import Tallies, Tally
 from spillway.broker.core.tenant_settings import LIMITS
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.base.context import Context
-from spillway.broker.runtime.limits.backlog_sizes import Holdings
-from spillway.broker.runtime.limits.report_tree import Pool
+from spillway.broker.runtime.limits.backlog_sizes import BacklogSizes
+from spillway.broker.runtime.limits.report_tree import ReportTree
 from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.replica.gates import Gates
@@ -60,15 +60,15 @@ class _Question:
 class PeerReports:
     """Makes the reports of this process, and acts on those of the others."""
 
-    def __init__(self, context: Context, holdings: Holdings, scheduler: Scheduler, gates: Gates, members: Members, links: Links,
-                 news: asyncio.Event, pool: Pool, pooled: Callable[[], bool]) -> None:
+    def __init__(self, context: Context, backlog_sizes: BacklogSizes, scheduler: Scheduler, gates: Gates, members: Members, links: Links,
+                 news: asyncio.Event, pool: ReportTree, pooled: Callable[[], bool]) -> None:
         """`news`: is set when the others should hear something soon. `pooled`: returns whether all nodes use the pool."""
         self.pool = pool
         self._pooled = pooled
         self._tenants = TenantParts()
         self._others: Tallies = {}  # all other processes together, by the pool
         self._context = context
-        self._holdings = holdings
+        self._backlog_sizes = backlog_sizes
         self._scheduler = scheduler
         self._gates = gates
         self._members = members
@@ -117,10 +117,10 @@ class PeerReports:
         own: Tallies = {}
         demands: dict[bytes, dict[bytes, int]] = {}
         processes = len(self._members.processes)
-        for i, (name, policy) in enumerate(self._holdings.shared()):
+        for i, (name, policy) in enumerate(self._backlog_sizes.shared()):
             if i % PAGE == PAGE - 1:
                 await asyncio.sleep(0)
-            size, demand = self._holdings.size(name) if policy.retention.bytes_max else 0, math.ceil(self._scheduler.demand(name))
+            size, demand = self._backlog_sizes.size(name) if policy.retention.bytes_max else 0, math.ceil(self._scheduler.demand(name))
             if size or demand:
                 weight = demand and weight_of(demand, self._others.get(name, NOBODY), processes)
                 own[name] = Tally(size, 0, demand, weight)
@@ -132,14 +132,14 @@ class PeerReports:
         for i, subject in enumerate([subject for subject, told in self._others.items() if told.asked and subject.count(b"\0") == 1]):
             if i % PAGE == PAGE - 1:
                 await asyncio.sleep(0)
-            if size := self._holdings.size(subject):
+            if size := self._backlog_sizes.size(subject):
                 own[subject] = Tally(size)
 
         now = self._context.now_ms()
         self._questions = {subject: question for subject, question in self._questions.items() if now - question.wanted_ms < FORGET_MS}
         tallies.add(own, self._tenants.tell(demands, processes, now))
         tallies.add(own, dict.fromkeys(self._questions, Tally(asked=1)))
-        tallies.add(own, {subject: Tally(oldest_ms=oldest) for subject, oldest in self._holdings.oldest.items()})
+        tallies.add(own, {subject: Tally(oldest_ms=oldest) for subject, oldest in self._backlog_sizes.oldest.items()})
         tallies.add(own, {subject: Tally(closed=1, until_ms=until) for subject, until in self._gates.closed_for_others()})
         tallies.add(own, dict.fromkeys(self._gates.opened_lately(), Tally(opened=1)))
         return own
@@ -168,7 +168,7 @@ class PeerReports:
                 self._follow_gates()
         response = ShareResponse()
         for asked in request.asked[:ASKED_MAX]:
-            if asked.count(b"\0") == 1 and (size := self._holdings.size(asked)):
+            if asked.count(b"\0") == 1 and (size := self._backlog_sizes.size(asked)):
                 response.subjects.append(SharedSubject(subject=asked, message_bytes=size))
         return response
 
@@ -187,7 +187,7 @@ class PeerReports:
     async def divide_limits(self) -> None:
         """Takes this node's part of every limit. Lets others have a turn now and then."""
         now = self._context.now_ms()
-        for i, (name, policy) in enumerate(self._holdings.shared()):
+        for i, (name, policy) in enumerate(self._backlog_sizes.shared()):
             if i % PAGE == PAGE - 1:
                 await asyncio.sleep(0)
             if policy.limit == UNLIMITED and policy.adaptive == Adaptive() and not self._limits_tenants(name, policy):
@@ -233,11 +233,11 @@ class PeerReports:
 
     async def _await_round(self) -> None:
         """Waits for news, or until a regular round is due. An idle process with nothing to report or forget skips regular rounds."""
-        lull = self._context.lull
-        while lull.idle() and self._pooled() and self.pool.silent and not self._news.is_set() and not self._gates.closed_elsewhere:
-            await lull.pause(SHARE_SECONDS)
+        idle_timer = self._context.idle_timer
+        while idle_timer.idle() and self._pooled() and self.pool.silent and not self._news.is_set() and not self._gates.closed_elsewhere:
+            await idle_timer.pause(SHARE_SECONDS)
         with suppress(TimeoutError):
-            async with asyncio.timeout(SHARE_SECONDS_MAX if lull.idle() else SHARE_SECONDS):
+            async with asyncio.timeout(SHARE_SECONDS_MAX if idle_timer.idle() else SHARE_SECONDS):
                 await self._news.wait()
         self._news.clear()
 

@@ -45,7 +45,7 @@ class _Sent(NamedTuple):
 _NOTHING = _Sent(0.0, (b"", b""))
 
 
-class Pool:
+class ReportTree:
     """Plays one process's part in the tree."""
 
     def __init__(self, context: Context, members: Members, leaders: Leaders, links: Links, news: asyncio.Event) -> None:

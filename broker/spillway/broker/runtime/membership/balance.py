@@ -30,7 +30,7 @@ class Balance:
     def __init__(self, context: Context, meta: MetaRuntime, members: Members, presence: Presence, levels: Levels, placement: Placement,
                  joining: Joining, shards: Shards) -> None:
         self._clock = context.clock
-        self._lull = context.lull
+        self._idle_timer = context.idle_timer
         self._meta = meta
         self._members = members
         self._presence = presence
@@ -49,7 +49,7 @@ class Balance:
         try:
             while True:
                 hurried = self._placement.admitting or (self._shards.outdated and self._levels.rising())  # clients wait for that
-                await self._lull.pause(STEP_SECONDS / 5 if hurried else STEP_SECONDS)
+                await self._idle_timer.pause(STEP_SECONDS / 5 if hurried else STEP_SECONDS)
                 await self.step()
                 if asking is not None and asking.done():
                     asking.result()  # an unexpected error is a bug, and ends the node
@@ -72,7 +72,7 @@ class Balance:
         if self._shards.stopping or self._shards.outdated:
             return
         revision, looked_at = self._looked
-        if not self._lull.idle() or revision != self._meta.directory.nodes_revision or now - looked_at >= IDLE_SECONDS:
+        if not self._idle_timer.idle() or revision != self._meta.directory.nodes_revision or now - looked_at >= IDLE_SECONDS:
             self._looked = self._meta.directory.nodes_revision, now
             self._placement.make_replicas()
             self._placement.lead_groups(now)

@@ -96,7 +96,7 @@ class Freshness:
         """Looks again and again."""
         while True:
             if self.led and self._caught_up and self._silent_seconds <= IDLE_SECONDS + LOOK_SECONDS:
-                await self._context.lull.pause(LOOK_SECONDS)
+                await self._context.idle_timer.pause(LOOK_SECONDS)
             else:
                 await asyncio.sleep(LOOK_SECONDS if self._caught_up or self.doubt.hands_over else START_LOOK_SECONDS)
             self._look()
@@ -111,7 +111,7 @@ class Freshness:
         host, now = self._host, self._context.clock.monotonic()
         # Time in which this process stood still does not count: what the others said meanwhile waits in its sockets.
         # So a machine that is short of CPU time gives them longer.
-        passed = min(now - self._looked_at, IDLE_SECONDS if self._context.lull.idle() else 2 * LOOK_SECONDS)
+        passed = min(now - self._looked_at, IDLE_SECONDS if self._context.idle_timer.idle() else 2 * LOOK_SECONDS)
         self._looked_at = now
         if host.process.first:
             turns = host.turned is not None and now - host.turned < SILENT_SECONDS  # a disk that hangs stops turns, and not the loop

@@ -17,7 +17,7 @@ from spillway.broker.config import Peer
 from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.base.meta_group import DIRECTORY_ROWS, MetaRuntime
 from spillway.broker.runtime.base.topology import Topology
-from spillway.broker.runtime.limits.disk_share import Crowding
+from spillway.broker.runtime.limits.disk_share import DiskShare
 from spillway.broker.runtime.membership.freshness import Freshness
 from spillway.broker.runtime.peers.leaders import Leaders, Seen
 from spillway.broker.runtime.peers.links import Links, raise_own_cancellation
@@ -86,14 +86,14 @@ class Siblings:
     """Serves the streams in the first process, and follows in any other."""
 
     def __init__(self, shards: int, meta: MetaRuntime, host: RaftHost, members: Members, leaders: Leaders, links: Links,
-                 topology: Topology, crowding: Crowding, freshness: Freshness) -> None:
+                 topology: Topology, disk_share: DiskShare, freshness: Freshness) -> None:
         self._meta = meta
         self._host = host
         self._members = members
         self._leaders = leaders
         self._links = links
         self._topology = topology
-        self._crowding = crowding
+        self._disk_share = disk_share
         self._freshness = freshness
         self._process = members.process
         self._groups = [group for group in range(shards + 1) if self._process.first or self._process.has(group)]
@@ -104,7 +104,7 @@ class Siblings:
         self.informed = asyncio.Event()
         """Is set once a following process has the directory and knows the nodes."""
 
-        topology.on_change = crowding.on_change = self._stir
+        topology.on_change = disk_share.on_change = self._stir
         meta.applied = self._applied
         if self._process.first:
             freshness.on_look = self._beat
@@ -189,7 +189,7 @@ class Siblings:
             for node_id, node in members.items():
                 message.nodes.add(node_id=node_id, peer_address=node.peer_address, client_address=node.client_address,
                                   processes=members.counts.get(node_id, 0))
-        self._sizes[0] = self._crowding.largest
+        self._sizes[0] = self._disk_share.largest
         stream.add_news(message, self._known_leaders(), self._sizes_without(number))
         return message
 
@@ -199,7 +199,7 @@ class Siblings:
                 self._learn(request.leaders)
             if request.HasField("sizes"):
                 self._sizes[number] = _sizes_in(request.sizes)
-                self._crowding.elsewhere = self._sizes_without(0)
+                self._disk_share.elsewhere = self._sizes_without(0)
                 self._stir()
 
     def _sizes_without(self, number: int) -> dict[bytes, int]:
@@ -229,7 +229,7 @@ class Siblings:
         def request() -> pb.FollowRequest:
             message = pb.FollowRequest()
             if self._host.turned is not None:  # until then, what other nodes claim is the better guess
-                stream.add_news(message, self._known_leaders(), self._crowding.largest)
+                stream.add_news(message, self._known_leaders(), self._disk_share.largest)
             return message
 
         call: Any = self._links.to(self._members.own.node_id).process.Follow()
@@ -257,7 +257,7 @@ class Siblings:
             if response.leaders:
                 self._learn(response.leaders)
             if response.HasField("sizes"):
-                self._crowding.elsewhere = _sizes_in(response.sizes)
+                self._disk_share.elsewhere = _sizes_in(response.sizes)
             if response.HasField("led"):
                 self._freshness.heard(response.led)
 

@@ -40,7 +40,7 @@ from spillway.broker.runtime.replica.leases import Leases
 from spillway.broker.runtime.replica.message_ages import Ages
 from spillway.broker.runtime.replica.outbox_copier import Copier
 from spillway.broker.runtime.replica.settling import STALE, Asked, Settling
-from spillway.broker.runtime.replica.side_rows import Noting
+from spillway.broker.runtime.replica.side_rows import SideRows
 from spillway.broker.runtime.replica.stuck_queues import Stuck
 from spillway.cluster.errors import StorageFailed
 from spillway.cluster.machine import Role
@@ -111,7 +111,7 @@ class Granted:
 class ShardRuntime:
     """Owns one `Shard`. It is a GroupMachine, see spillway.cluster.machine."""
 
-    def __init__(self, number: int, rows: GroupRows, around: Surroundings) -> None:
+    def __init__(self, number: int, rows: GroupRows, shared: Surroundings) -> None:
         self.number = number
         self.rows = rows
         self.state = Shard(rows)
@@ -124,17 +124,17 @@ class ShardRuntime:
         self.rebuild: Iterator[tuple[bytes, int]] | None = None  # queues that the scheduler does not know yet
         self.traced: TracedLeases = {}  # leases of sampled messages, if anybody makes spans
 
-        self._around = around
-        self._context = context = around.context
+        self._shared = shared
+        self._context = context = shared.context
         self._instruments = context.instruments
         self.stuck = Stuck(lambda: self.state.failures, context.now_ms)
         self.ages = Ages(self.state, self.leads, context.now_ms, context.searches)
-        self.chores = Chores(self.state, self.leads, context.policy, around.ttl_destinations)
-        self.noting = Noting(self.state, context)
-        self.copier = Copier(number, self.state, self.chores, context, around.reroute)
+        self.chores = Chores(self.state, self.leads, context.policy, shared.ttl_destinations)
+        self.side_rows = SideRows(self.state, context)
+        self.copier = Copier(number, self.state, self.chores, context, shared.reroute)
         self.leases = Leases(self.state, context)
         self.picks = self.leases.picks
-        self.settling = Settling(self.state, self.leases, context, around.gates, self.traced, lambda: self.led_since_ms)
+        self.settling = Settling(self.state, self.leases, context, shared.gates, self.traced, lambda: self.led_since_ms)
         self.release_lease = self.settling.release
 
         self._samples: deque[tuple[int, dict[bytes, int]]] = deque(maxlen=SAMPLES)
@@ -182,7 +182,7 @@ class ShardRuntime:
         """Tells the scheduler now of the queues that the staged messages will create, so that their entry can lease them."""
         if not self.chores.waiting:  # they may change the same queues
             self.arrivals = foresee(self.state, self.staged)
-            scheduler = self._around.scheduler
+            scheduler = self._shared.scheduler
             for name in self.arrivals:
                 scheduler.add(name)
 
@@ -222,7 +222,7 @@ class ShardRuntime:
     def waiting(self) -> bool:
         """Whether anything is ready for the next entry."""
         return bool(self.staged or self.settling or self._grants or self.leases.expired or self._gate_changes or self._barriers
-                    or self.chores.waiting or self.noting.waiting)
+                    or self.chores.waiting or self.side_rows.waiting)
 
     # GroupMachine
 
@@ -241,7 +241,7 @@ class ShardRuntime:
         grants, picks, consumers = self._take_grants()
         enqueues = [Enqueue(b.producer, b.first, b.names, b.bodies, None, b.options, b.copies, b.epoch) for b in batches]
         expired = self.leases.expired
-        notes = self.noting.take(settles, self._barriers)
+        notes = self.side_rows.take(settles, self._barriers)
 
         kind, version = (HeadsEntry, e.VERSION_OF_HEADS) if self.chores.heads_wait or notes is not None else (Entry, e.VERSION)
         made = kind(version, now, enqueues, settles, expired[:EXPIRES_PER_ENTRY_MAX], self._gate_changes, grants, consumers)
@@ -284,7 +284,7 @@ class ShardRuntime:
             self.state.apply(index, decode_entry(command))
         if (self.state.unsaved_bytes > UNSAVED_BYTES_MAX or self.log_bytes > LOG_BYTES_MAX
                 or self.state.unsaved > UNSAVED_QUEUES_MAX):
-            self._around.checkpoints.add(self)
+            self._shared.checkpoints.add(self)
 
     def _apply_own(self, index: int, proposed: InFlight) -> None:
         """Applies an entry of this leader, and tells those who wait for it."""
@@ -307,7 +307,7 @@ class ShardRuntime:
             self.copier.trimmed()
         self._schedule(effects, proposed.picks)
         if effects.acked:
-            self._around.deliveries.note(effects.acked, effects.now_ms)
+            self._shared.deliveries.note(effects.acked, effects.now_ms)
         if made.trims or flight:
             self._follow_chores(made, effects)
         for passed in self._barriers_in_flight:
@@ -318,7 +318,7 @@ class ShardRuntime:
         """See GroupMachine."""
         self.applied, self.applied_term = index, term
         self.rows.configure(index, configuration)
-        self._around.checkpoints.add(self)
+        self._shared.checkpoints.add(self)
 
     def role_changed(self, role: Role, term: int, leader: str | None) -> None:
         """See GroupMachine."""
@@ -329,7 +329,7 @@ class ShardRuntime:
         self.term = term
         if self.leading and (not was or self.rebuild is None):
             self._take_over()
-        self._around.topology.changed()
+        self._shared.topology.changed()
 
     def ended(self) -> None:
         """Ends everything, as this node no longer has a replica."""
@@ -352,9 +352,9 @@ class ShardRuntime:
         for queue in self.state.queues.values():
             queue.granting = False
         for subject, (until, step) in self.state.gates.items():
-            self._around.gates.close(subject, until, step)
+            self._shared.gates.close(subject, until, step)
         self.rebuild = self.state.ready_queues(self.stuck.failed)
-        self._around.unscheduled.append(self)
+        self._shared.unscheduled.append(self)
 
         self.led_since_ms = context.now_ms()
         self._samples.clear()
@@ -365,7 +365,7 @@ class ShardRuntime:
 
     def _resign(self) -> None:
         """Stops leading. What was proposed may still commit. The rest never will: callers repeat it, or the new leader gets it."""
-        around, context = self._around, self._context
+        shared, context = self._shared, self._context
         if self._instruments.meters is not None:
             self._instruments.meters.resigned(self.number, self.state)
         self.traced.clear()  # another node will see how they end
@@ -376,15 +376,15 @@ class ShardRuntime:
             self.chores.lost(proposed.flight)
             for batch in proposed.batches:
                 if batch.producer:  # a repetition is recognised
-                    around.reroute.pass_on(self.number, batch)
+                    shared.reroute.pass_on(self.number, batch)
                 else:
                     unknown.add(batch.call)
                     self._fail(batch, "the leader changed; the outcome is unknown")
-            settling.pass_on(self.number, proposed.entry.settles, proposed.settlers, around.reroute, context.now_ms())
+            settling.pass_on(self.number, proposed.entry.settles, proposed.settlers, shared.reroute, context.now_ms())
             for pick in proposed.picks:
                 self._return_credit(pick)
         self._in_flight.clear()
-        for passed in (*self._barriers_in_flight, *self._barriers, *self.noting.clear()):
+        for passed in (*self._barriers_in_flight, *self._barriers, *self.side_rows.clear()):
             if not passed.done():
                 passed.set_exception(Unavailable(f"shard {self.number}: the leader changed"))
         self._barriers, self._barriers_in_flight = [], []
@@ -399,12 +399,12 @@ class ShardRuntime:
             if batch.call in unknown:
                 self._fail(batch, "the leader changed; resend this record after the earlier ones, to keep their order")
             else:
-                around.reroute.pass_on(self.number, batch)
-        settling.pass_on(self.number, *self.settling.waiting(), around.reroute, context.now_ms())
+                shared.reroute.pass_on(self.number, batch)
+        settling.pass_on(self.number, *self.settling.waiting(), shared.reroute, context.now_ms())
         for granted in self._grants:
             self._return_credit(granted.pick)
         for pick in self.picks.values():
-            around.scheduler.settled(pick, context.now_ms(), None)
+            shared.scheduler.settled(pick, context.now_ms(), None)
         self.picks.clear()
         self._clear_pending()
 
@@ -414,10 +414,10 @@ class ShardRuntime:
         self.copier.stop()
         for queue in self.state.queues.values():
             queue.granting = False
-        around.scheduler.remove_shard({self.number}, context.shard_of)
+        shared.scheduler.remove_shard({self.number}, context.shard_of)
         if not self.leading:
-            around.gates.hand_over(self.state.gates)
-        around.timers.remove_shard(self.number)
+            shared.gates.hand_over(self.state.gates)
+        shared.timers.remove_shard(self.number)
 
     def _fail(self, batch: RecordBatch, why: str) -> None:
         call = batch.call
@@ -427,8 +427,8 @@ class ShardRuntime:
 
     def _return_credit(self, pick: Pick) -> None:
         """Undoes the charge of a pick that came to nothing."""
-        self._around.scheduler.settled(pick, self._context.now_ms(), None)
-        self._around.scheduler.credit(pick.consumer, pick.credit, pick.bytes)
+        self._shared.scheduler.settled(pick, self._context.now_ms(), None)
+        self._shared.scheduler.credit(pick.consumer, pick.credit, pick.bytes)
         if isinstance(pick.bundle, Bundle):
             pick.bundle.count_one()
 
@@ -493,8 +493,8 @@ class ShardRuntime:
 
     def _schedule(self, effects: Effects, picks: list[Pick]) -> None:
         """Delivers what was granted, and tells the scheduler what became of leases and queues."""
-        around = self._around
-        scheduler, gates = around.scheduler, around.gates
+        shared = self._shared
+        scheduler, gates = shared.scheduler, shared.gates
         now = self._context.now_ms()
 
         if picks:
@@ -536,7 +536,7 @@ class ShardRuntime:
                 gates.close(subject, until, step)
         self._schedule_ready(effects.ready, parked)
         for due, name in effects.delayed:
-            around.timers.add(due, self.number, name)
+            shared.timers.add(due, self.number, name)
 
     def _follow_chores(self, made: Entry, effects: Effects) -> None:
         """Stops counting queues as stuck, delayed or parked whose head was removed or replaced without a lease."""
@@ -550,16 +550,16 @@ class ShardRuntime:
                 continue
             queue = self.state.queues.get(name)
             if queue is None:
-                self._around.gates.queue_removed(name)
+                self._shared.gates.queue_removed(name)
             if queue is None or not queue.attempts:
                 self.stuck.well(name)
             if queue is None or max(queue.not_before, queue.front[0].deliver_ms if queue.front else 0) <= effects.now_ms:
-                self._around.timers.forget(name)
+                self._shared.timers.forget(name)
 
     def _schedule_ready(self, ready: list[bytes], parked: set[bytes]) -> None:
         """Tells the scheduler of queues that have become ready, unless they were foreseen. Those that have `parked` their tenant or
         destination keep their turn: probes try others, and these come first when the gate opens."""
-        scheduler = self._around.scheduler
+        scheduler = self._shared.scheduler
         arrivals, self.arrivals = self.arrivals, {}
         for name in ready:
             if name == OUTBOX:

@@ -16,7 +16,7 @@ TRIMS_MAX = 8  # destinations of which one entry drops old messages
 UNSURE_MS = 60_000  # for this long, a new leader may not have heard that a destination keeps messages
 
 
-class Noting:
+class SideRows:
     """Collects the notes of one shard until an entry takes them."""
 
     def __init__(self, state: Shard, context: Context) -> None:

@@ -43,7 +43,7 @@ class Attempts:
         for one, attempted in known if meta.feature(features.NOTES) else ():
             number = shard_of_tenant(attempted.subject, shards.count)
             if (shard := shards.shards.leading(number)) is not None:
-                shard.noting.add_attempts(attempted)
+                shard.side_rows.add_attempts(attempted)
                 shards.wake(number)
             elif not shards.peer and (leader := shards.of(number)) is not None:
                 elsewhere[leader].tenants.append(one)

@@ -44,7 +44,7 @@ class _Levels:
         self.led: list[ShardRuntime] = []
 
 
-class Overview:
+class DestinationList:
     """Handles the call."""
 
     def __init__(self, meta: MetaRuntime, shards: ShardLeaders, stats: Stats, scheduler: Scheduler, gates: Gates,

@@ -16,7 +16,7 @@ from spillway.broker.services.admin.convert.destination import destination_proto
 from spillway.broker.services.admin.convert.differences import differences
 from spillway.broker.services.admin.convert.http_target import warnings
 from spillway.broker.services.auth.access import visible
-from spillway.broker.services.auth.audit import note, note_one, noting
+from spillway.broker.services.auth.audit import note, note_one, side_rows
 from spillway.broker.services.rpc.fields import check_destination, parse_etag
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import PAGE_BYTES_MAX, page_size, take_page, token, token_name
@@ -30,13 +30,14 @@ from spillway.v1 import admin_service_pb2 as pb
 UPDATES_MAX = 100  # destinations that one call may change
 
 
-class Catalogue:
+class Destinations:
     """Handles the calls about destinations."""
 
     def __init__(self, leader: MetaLeader, payload_bytes_max: int,
                  report: Callable[[list[str], pb.ListDestinationStatsResponse], Awaitable[None]],
                  has_tenants: Callable[[str], Awaitable[bool]]) -> None:
-        """`report` adds all counts of some destinations to a response; see `overview`. `has_tenants` tells whether any has settings."""
+        """`report` adds all counts of some destinations to a response; see `destination_list`. `has_tenants` tells whether any has
+        settings."""
         self._leader = leader
         self._meta = leader.meta
         self._payload_bytes_max = payload_bytes_max
@@ -201,7 +202,7 @@ def _updated(before: d.Destination | None, stored: d.Destination, several: bool 
 
 def _note_change(before: d.Destination | None, after: pb.Destination, several: bool = False) -> None:
     """Notes in the audit log what has changed. A new destination is compared with the defaults."""
-    if noting():
+    if side_rows():
         changed = differences(_plain() if before is None else destination_proto(before), after)
         if several:
             note_one(f"name={after.name}", changed=changed)
@@ -216,7 +217,7 @@ def _plain() -> pb.Destination:
 
 def _note_secrets(shown: Iterable[pb.Destination]) -> None:
     """Notes in the audit log whose headers and secrets the caller got."""
-    if noting() and (names := [one.name for one in shown if has_secrets(one.http)]):
+    if side_rows() and (names := [one.name for one in shown if has_secrets(one.http)]):
         note(secrets_of=names)
 
 

@@ -19,7 +19,7 @@ from spillway.v1 import admin_service_pb2 as pb
 AT_ONCE = 16  # definitions that are checked before others get a turn
 
 
-class Validation:
+class DryRun:
     """Handles the call."""
 
     def __init__(self, leader: MetaLeader, payload_bytes_max: int) -> None:

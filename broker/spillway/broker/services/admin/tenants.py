@@ -117,7 +117,7 @@ class Tenants:
         olds = [shard.state.settings.get(put.subject) for put in puts]
         changed = [put for put, old in zip(puts, olds, strict=True) if put.row != old]
         if changed and not validate_only:
-            stored = shard.noting.put_settings(changed)
+            stored = shard.side_rows.put_settings(changed)
             self._shards.wake(number)
             await stored
             self._known.changed(number)

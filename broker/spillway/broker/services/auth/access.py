@@ -19,8 +19,8 @@ from spillway.broker.errors import PermissionDenied, TooMuch, Unauthenticated
 from spillway.broker.services.auth.audit import Audit, asked, gather, target_of
 from spillway.broker.services.auth.quotas import Quotas, enter_quota
 from spillway.broker.services.auth.rules import SERVICES, rule_of
-from spillway.broker.services.auth.scan_limit import Lookups
-from spillway.broker.services.rpc.intercept import around
+from spillway.broker.services.auth.scan_limit import ScanLimit
+from spillway.broker.services.rpc.intercept import intercept
 from spillway.broker.services.rpc.principal import Authenticator, Principal, current, enter
 from spillway.broker.services.rpc.redaction import ClientContext
 from spillway.broker.services.rpc.status import abort
@@ -145,7 +145,7 @@ class Authenticate(grpc.aio.ServerInterceptor):
                 self._sessions.close(session)
                 if quota is not None:
                     quota.end()
-        return around(handler, guard)
+        return intercept(handler, guard)
 
 
 class Authorize(grpc.aio.ServerInterceptor):
@@ -153,7 +153,7 @@ class Authorize(grpc.aio.ServerInterceptor):
 
     def __init__(self, audit: Audit) -> None:
         self._audit = audit
-        self._lookups = Lookups()
+        self._scan_limit = ScanLimit()
 
     async def intercept_service(self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: Any) -> Any:
         """See grpc.aio.ServerInterceptor."""
@@ -179,7 +179,7 @@ class Authorize(grpc.aio.ServerInterceptor):
                 async with AsyncExitStack() as turn:
                     if (rule.scans or (audited and getattr(request, "validate_only", False))) and restricted(ADMIN) is not None:
                         try:
-                            await turn.enter_async_context(self._lookups.turn(current()))
+                            await turn.enter_async_context(self._scan_limit.turn(current()))
                         except TooMuch as error:
                             await abort(context, error)
                     yield ClientContext(context)
@@ -196,7 +196,7 @@ class Authorize(grpc.aio.ServerInterceptor):
                     self._audit.done(current().name, context, method, target, result, asked(request) | facts)
                 elif facts:
                     self._audit.read(current().name, context, method, target, facts)
-        return around(handler, guard)
+        return intercept(handler, guard)
 
 
 def check(method: str, request: Any, principal: Principal) -> None:

@@ -14,7 +14,7 @@ from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.membership.freshness import STARTING, Freshness
 from spillway.broker.runtime.peers.leaders import WAIT_SECONDS
 from spillway.broker.services.auth.access import HEALTH, only_reads
-from spillway.broker.services.rpc.intercept import around
+from spillway.broker.services.rpc.intercept import intercept
 from spillway.broker.services.rpc.principal import bears_stored_token
 from spillway.broker.services.rpc.status import abort
 
@@ -66,7 +66,7 @@ class Admission(grpc.aio.ServerInterceptor):
             finally:
                 self._open.pop(task, None)
                 self._ended.pop(task, None)
-        return around(handler, guard)
+        return intercept(handler, guard)
 
     async def _hold(self, method: str, metadata: Any) -> str:
         """Waits while the doubt may still pass. Returns why the call is refused; "" if it is not."""

@@ -13,7 +13,7 @@ RUNNING_MAX = 4  # of one token in one process
 OPEN_MAX = 256  # that run or wait
 
 
-class Lookups:
+class ScanLimit:
     """Counts the lookups of all tokens."""
 
     def __init__(self) -> None:

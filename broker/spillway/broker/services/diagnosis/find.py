@@ -1,7 +1,7 @@
 """Serves AdminService.FindMessage: says what became of a message, by the receipt that its producer has.
 
 The leader of the receipt's shard says what it finds there. The node that was asked leaves out what the caller may not see, and puts the
-rest into words (`fates`).
+rest into words (`find_text`).
 """
 from __future__ import annotations
 

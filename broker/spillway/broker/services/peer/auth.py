@@ -11,7 +11,7 @@ import grpc
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.services.auth.refusal_log import Refusals
 from spillway.broker.services.peer.member import PASSED_ON
-from spillway.broker.services.rpc.intercept import around
+from spillway.broker.services.rpc.intercept import intercept
 from spillway.cluster.transport.tls import certified_names
 from spillway.contract.processes import node_of
 from spillway.peer.v1 import member_service_pb2, share_service_pb2
@@ -42,7 +42,7 @@ class PeerNames(grpc.aio.ServerInterceptor):
                 self._refusals.note(f"{context.peer()}: {method}: {why}", f"{method}: {why}")
                 await context.abort(grpc.StatusCode.PERMISSION_DENIED, why)
             yield context
-        return around(handler, guard)
+        return intercept(handler, guard)
 
     def _stranger(self, method: str, request: Any, context: Any) -> str:
         """Returns why the caller may not make this request; "" if it may."""

@@ -11,7 +11,7 @@ Guard = Callable[[Any, Any], AbstractAsyncContextManager[Any]]
 """Takes (request, context); a streaming call's request is the stream. Entered before the handler and left after it. Gives its context."""
 
 
-def around(handler: Any, guard: Guard) -> Any:
+def intercept(handler: Any, guard: Guard) -> Any:
     """Returns a handler that runs the given one within the guard."""
     if handler.request_streaming:
         inner, make = handler.stream_stream, grpc.stream_stream_rpc_method_handler

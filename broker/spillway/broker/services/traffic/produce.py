@@ -21,7 +21,7 @@ from spillway.broker.runtime.base.disk import Disk
 from spillway.broker.runtime.base.load import Load
 from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.runtime.limits.budgets import Budgets
-from spillway.broker.runtime.limits.disk_share import Crowding
+from spillway.broker.runtime.limits.disk_share import DiskShare
 from spillway.broker.runtime.peers.reroute import NOT_LEADER, Reroute
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.services.auth.origins import IDENTITY_BYTES_MAX, Origins
@@ -55,7 +55,7 @@ Taken = Call | Coroutine[None, None, Call]  # the latter if a destination has to
 class Intake:
     """Takes in records, from clients or from other nodes."""
 
-    def __init__(self, context: Context, shards: Shards, reroute: Reroute, leader: MetaLeader, budgets: Budgets, crowding: Crowding,
+    def __init__(self, context: Context, shards: Shards, reroute: Reroute, leader: MetaLeader, budgets: Budgets, disk_share: DiskShare,
                  disk: Disk, load: Load, spare_time: SpareTime) -> None:
         self._context = context
         self._shards = shards
@@ -64,7 +64,7 @@ class Intake:
         self._meta = leader.meta
         self.peer = leader.peer
         self._budgets = budgets
-        self._rules = Rules(context, leader.meta, crowding)
+        self._rules = Rules(context, leader.meta, disk_share)
         self._disk = disk
         self._load = load
         self._spare_time = spare_time

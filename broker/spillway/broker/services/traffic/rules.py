@@ -5,7 +5,7 @@ from spillway.broker.core.policy import UNBOUNDED, Policy
 from spillway.broker.core.tenant_settings import BUDGETS
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.meta_group import MetaRuntime
-from spillway.broker.runtime.limits.disk_share import Crowding
+from spillway.broker.runtime.limits.disk_share import DiskShare
 from spillway.broker.services.traffic.fanout import Fanout, dedup_ms_of, filtered_sources
 
 
@@ -27,10 +27,10 @@ UNKNOWN = Rule(Policy())  # there is no such destination
 class Rules:
     """Remembers rules by name, until a destination or route changes."""
 
-    def __init__(self, context: Context, meta: MetaRuntime, crowding: Crowding) -> None:
+    def __init__(self, context: Context, meta: MetaRuntime, disk_share: DiskShare) -> None:
         self._context = context
         self._meta = meta
-        self._crowding = crowding
+        self._disk_share = disk_share
         self.known: dict[str, Rule] = {}  # destinations and routes' sources that exist
         self.plain: set[bytes] = set()  # those of them without special rules
         self.filtered: set[str] = set()  # sources whose messages go through filters
@@ -40,7 +40,7 @@ class Rules:
 
     def refresh(self) -> None:
         """Forgets what has changed. Call it before each request."""
-        revision = (self._meta.revision, self._crowding.changes)
+        revision = (self._meta.revision, self._disk_share.changes)
         if self._revision != revision:
             self.known.clear()
             self.plain.clear()
@@ -79,7 +79,7 @@ class Rules:
         return (destination := self._meta.get(name)) is not None and destination.http is not None
 
     def _takes_all(self, name: bytes, policy: Policy) -> bool:
-        return _is_plain(policy) and name not in self._crowding.sizes and not self._meta.tenancy(name).traits & BUDGETS
+        return _is_plain(policy) and name not in self._disk_share.sizes and not self._meta.tenancy(name).traits & BUDGETS
 
 
 def _is_plain(policy: Policy) -> bool:

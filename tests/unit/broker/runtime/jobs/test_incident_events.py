@@ -13,7 +13,7 @@ from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core.diagnosis.incidents import Kind, Notice
 from spillway.broker.errors import NotFound
 from spillway.broker.runtime.jobs import incident_events as module
-from spillway.broker.runtime.jobs.incident_events import EVENTS, Events, event
+from spillway.broker.runtime.jobs.incident_events import EVENTS, IncidentEvents, event
 from spillway.peer.v1 import incident_service_pb2 as pb
 from spillway.v1.admin_service_pb2 import ExplainResponse, Failure
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_DOWN, OUTCOME_REJECT, OUTCOME_RETRY, OUTCOME_THROTTLED
@@ -30,8 +30,8 @@ class Watched(World):
         super().__init__(path)
         self.explained: list[tuple[str, str | None]] = []
         self.deleted = False
-        self.events = Events(self.node.context, self.node.meta, self.node.shards, self.node.gates, self.node.members, self.node.links,
-                             self.service._intake.ingest, self.explain)
+        self.events = IncidentEvents(self.node.context, self.node.meta, self.node.shards, self.node.gates, self.node.members,
+                                     self.node.links, self.service._intake.ingest, self.explain)
         self.seen: dict[str, int] = {}
 
     async def explain(self, destination: str, tenant: str | None) -> ExplainResponse:

@@ -29,7 +29,7 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
 async def look(world: World) -> int:
     """Looks at the disk, and returns what is free."""
     free = DISK - sum(counters.size for runtime in world.node.shards.values() for counters in runtime.state.counters.values())
-    await world.node.crowding.look(DISK, free)
+    await world.node.disk_share.look(DISK, free)
     return free
 
 

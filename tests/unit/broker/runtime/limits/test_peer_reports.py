@@ -154,13 +154,13 @@ async def test_an_old_message_stops_producers_of_its_destination_or_tenant(world
     world.know("d", policy=Policy(retention=Retention(age_ms_max=60 * SECOND), tenant_retention=Retention(age_ms_max=10 * SECOND)))
     await world.put("d", b"x")
     world.now += 11 * SECOND
-    await world.node.holdings.look_at_ages()
+    await world.node.backlog_sizes.look_at_ages()
     with pytest.raises(Problem) as refused:
         await world.put("d", b"y")
     assert "tenant 't'" in refused.value.description and "longer than 10 s (retention.age_max)" in refused.value.description
     await world.put("d", b"y", tenant="other")
     world.now += 50 * SECOND
-    await world.node.holdings.look_at_ages()
+    await world.node.backlog_sizes.look_at_ages()
     with pytest.raises(Problem) as refused:
         await world.put("d", b"y", tenant="third")
     assert "destination 'd'" in refused.value.description

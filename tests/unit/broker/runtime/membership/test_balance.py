@@ -13,7 +13,7 @@ import pytest
 from spillway.broker.core import directory as d
 from spillway.broker.core import features
 from spillway.broker.errors import NotFound, RequestError, Unavailable
-from spillway.broker.runtime.base.idle_timer import Lull
+from spillway.broker.runtime.base.idle_timer import IdleTimer
 from spillway.broker.runtime.membership import balance, placement
 from spillway.broker.runtime.membership.balance import ASK_SECONDS, Balance
 from spillway.broker.runtime.membership.joining import Joining, check_addresses, check_departure, check_newcomer
@@ -439,7 +439,7 @@ def asking(monkeypatch: pytest.MonkeyPatch, **parts: Any) -> tuple[Balance, list
             if name in parts:
                 await parts[name]()
         return part
-    context: Any = SimpleNamespace(clock=SimpleNamespace(monotonic=lambda: float(next(times))), lull=Lull())
+    context: Any = SimpleNamespace(clock=SimpleNamespace(monotonic=lambda: float(next(times))), idle_timer=IdleTimer())
     joining: Any = SimpleNamespace(introduce=asks("introduce"), let_go=asks("let_go"))
     placed: Any = SimpleNamespace(end_replicas=asks("end_replicas"), admitting=False)
     meta: Any = SimpleNamespace(leading=True, feature=lambda level: True)

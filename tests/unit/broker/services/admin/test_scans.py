@@ -66,7 +66,7 @@ async def test_scans_of_queues_pause(backlog, monkeypatch, method, asked):
 
 async def test_scans_at_the_same_time_share_their_time(backlog, monkeypatch):
     work = Work(backlog, monkeypatch)
-    await asyncio.gather(*(backlog.node.holdings.look_at_ages() for _ in range(3)))
+    await asyncio.gather(*(backlog.node.backlog_sizes.look_at_ages() for _ in range(3)))
     work.check(3 * QUEUES)
 
 

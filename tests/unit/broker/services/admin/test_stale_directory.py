@@ -10,7 +10,7 @@ import pytest
 from spillway.broker.core.directory import destination
 from spillway.broker.core.policy import Policy
 from spillway.broker.errors import NotFound, RequestError
-from spillway.broker.services.admin.destinations import Catalogue
+from spillway.broker.services.admin.destinations import Destinations
 from spillway.broker.services.admin.routes import Routes
 from spillway.broker.services.rpc import meta_leader
 from spillway.broker.services.rpc.meta_leader import MetaLeader
@@ -95,13 +95,13 @@ async def test_several_destinations_are_read_at_once() -> None:
     """One request can read several destinations. Names that this node does not know are left out; only a request for that one name says
     whether it exists."""
     known = {name: destination(name, Policy()) for name in ("a", "b", "c")}
-    admin = Catalogue(follower(known, Leader(set(known), lambda name: None)), 1 << 20, no_report, None)
+    admin = Destinations(follower(known, Leader(set(known), lambda name: None)), 1 << 20, no_report, None)
     found = await admin.GetDestination(GetDestinationRequest(name="a", other_names=["c", "new", "b"]), None)
     assert (found.destination.name, [one.name for one in found.others]) == ("a", ["c", "b"])
 
 
 async def test_too_many_destinations_at_once_are_refused() -> None:
     """A request for too many destinations is refused, and the error names the field."""
-    admin = Catalogue(follower({"a": destination("a", Policy())}, Leader(set(), lambda name: None)), 1 << 20, no_report, None)
+    admin = Destinations(follower({"a": destination("a", Policy())}, Leader(set(), lambda name: None)), 1 << 20, no_report, None)
     with pytest.raises(RequestError, match="other_names: has 101 names; at most 100"):
         await admin.GetDestination(GetDestinationRequest(name="a", other_names=["a"] * 101), None)

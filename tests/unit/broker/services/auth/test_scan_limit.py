@@ -5,13 +5,13 @@ import asyncio
 
 import pytest
 from spillway.broker.errors import TooMuch
-from spillway.broker.services.auth.scan_limit import OPEN_MAX, RUNNING_MAX, Lookups
+from spillway.broker.services.auth.scan_limit import OPEN_MAX, RUNNING_MAX, ScanLimit
 from spillway.broker.services.rpc.principal import Principal
 
 
 async def test_a_token_waits_for_its_own_lookups_only() -> None:
     """Beyond its part a token's lookups wait, and then are refused. Those of another token run at once."""
-    lookups, running, end = Lookups(), [], asyncio.Event()
+    lookups, running, end = ScanLimit(), [], asyncio.Event()
 
     async def look(key: str) -> None:
         async with lookups.turn(Principal(key, key=key)):
