@@ -76,7 +76,8 @@ def test_commands_and_the_audit_log_hide_secrets(node, run, written, name, http,
              ("tenant", "show", name, "acme"), ("tenant", "list", name))
     for words in (*((*one, *more) for one in changes for more in (["--dry-run"], ["--dry-run", "-o", "json"], [])),
                   *((*one, "-o", form) for one in reads for form in ("table", "json"))):
-        assert MARKER not in run(*words), words
+        printed = run(*words)
+        assert MARKER not in (printed.replace(MARKED["url"], "") if words[-1] == "json" else printed), words
     assert MARKER in run("destination", "show", name, "--secrets") and MARKER in run("tenant", "export", name)
     assert "keep the file as a secret" in run("export", name)
 
@@ -96,8 +97,14 @@ def test_lists_leave_out_keys(node, run, written):
                 for one in owners] == [has_keys] * 2
 
 
+def test_a_url_with_a_query_can_be_shown_as_json_and_applied_again(run, written, tmp_path):
+    run("destination", "apply", "-f", written("query", {"url": MARKED["url"]}))
+    (path := tmp_path / "shown.json").write_text(run("destination", "show", "query", "-o", "json"))
+    assert "unchanged" in run("destination", "apply", "-f", path)
+
+
 def test_what_was_shown_without_secrets_cannot_replace_them(run, written, tmp_path):
-    run("destination", "apply", "-f", written("shown", {"url": MARKED["url"]}))
+    run("destination", "apply", "-f", written("shown", WITH_PASSWORD))
     (path := tmp_path / "shown.json").write_text(run("destination", "show", "shown", "-o", "json"))
     assert "http.url: has … in place of a secret" in run("destination", "apply", "-f", path, code=2)
     path.write_text(run("destination", "show", "shown", "--secrets", "-o", "json"))

@@ -46,7 +46,7 @@ def list_all(
                 break
             count += 1
             if output is Output.JSON:
-                printed.add(masked(one))
+                printed.add(masked(one, for_programs=True))
             else:
                 found.append(one)
         if output is Output.JSON:
@@ -75,7 +75,7 @@ def show_one(
     """Shows a destination's policy and HTTP target."""
 
     async def show(admin: Admin) -> int:
-        print_one(masked(await admin.get_destination(name), secrets), output)
+        print_one(masked(await admin.get_destination(name), secrets, output is Output.JSON), output)
         return 0
 
     run_admin(connection, show)
@@ -156,7 +156,7 @@ def _apply_options(name: str, policy: Given, http: Given, dry_run: bool, output:
         done = (dataclasses.replace(new, warnings=await Trial(admin).check(new)) if dry_run else
                 await admin.update_destination(new, create=True))
 
-        print_one(masked(done), output, empty=False)
+        print_one(masked(done, for_programs=output is Output.JSON), output, empty=False)
         if output is Output.TABLE:
             result, changes = compared(old, done, created)
             remark("\n".join(told(name, result, changes, dry_run)))

@@ -131,7 +131,7 @@ def show_one(destination: DestinationName, tenant: Tenant, output: Format = Outp
         told: Explanation = await admin.explain(destination, tenant)
         print_one({"destination": destination, "tenant": tenant, "messages": told.messages, "cause": plain(told.cause),
                    "explanation": told.sentence, "drain_time": plain(told.drain_time), "gate": plain(gate),
-                   "policy": plain(policy), "settings": settings and masked(settings)}, output)
+                   "policy": plain(policy), "settings": settings and masked(settings, for_programs=output is Output.JSON)}, output)
         return 0
 
     run_admin(connection, show)
@@ -247,7 +247,7 @@ def _row(name: str, counts: TenantStats | None, gate: Gate | None, policy: Tenan
     """Returns a tenant for JSON."""
     return {"tenant": name, "messages": counts.messages if counts else 0, "message_bytes": counts.message_bytes if counts else 0,
             "gate": None if gate is None else {key: value for key, value in plain(gate).items() if key != "tenant"},
-            "policy": plain(policy), "settings": own and masked(own)}
+            "policy": plain(policy), "settings": own and masked(own, for_programs=True)}
 
 
 def _stopped(destination: Destination, own: Settings | None) -> str:

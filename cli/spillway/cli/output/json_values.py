@@ -44,8 +44,9 @@ def now() -> str:
     return datetime.now(UTC).isoformat(timespec="milliseconds")
 
 
-def masked(owner: Any, secrets: bool = False) -> dict[str, Any]:
-    """Returns a destination or a tenant. Unless `secrets`, hides what only its receiver should know."""
+def masked(owner: Any, secrets: bool = False, for_programs: bool = False) -> dict[str, Any]:
+    """Returns a destination or a tenant. Unless `secrets`, hides what only its receiver should know. Programs get the receiver's URL with
+    its query, because they compare it and apply it again."""
     out: dict[str, Any] = plain(owner)
     out.pop("warnings", None)  # not part of a destination; printed when it is changed
     for path, field in SECRETS.items():
@@ -53,7 +54,7 @@ def masked(owner: Any, secrets: bool = False) -> dict[str, Any]:
         for name in path.split(".")[:-1]:
             table = table.get(name) or {}
         if field.name in table and not secrets:
-            table[field.name] = hidden(field.secret, table[field.name])
+            table[field.name] = hidden(field.secret, table[field.name], query=for_programs and path == "http.url")
     return out
 
 

@@ -41,7 +41,7 @@ from spillway.contract.policy import (
 KEY = "key"  # lists leave it out, too
 PEM = "pem"  # may have a private key in it, which lists leave out
 VALUE = "value"  # lists have it. Of a table, the names are not secret
-URL = "url"  # its user, password and query are secret; the audit log also hides its path
+URL = "url"  # its user, password and query are secret. The JSON of commands keeps the query; the audit log also hides the path
 HIDDEN = "…"  # stands in for a secret
 
 CREDENTIALS, PRIVATE_ADDRESSES = "credentials", "private_addresses"  # what a destination can withhold from its tenants' own URLs
@@ -147,8 +147,8 @@ def has_secrets(http: Any) -> bool:
     return any(hidden(field.secret, value) != value for _, field, value in secrets_in(http))
 
 
-def hidden(secret: str, value: Any) -> Any:
-    """Returns a value as people are shown it. `secret` is that column of its field."""
+def hidden(secret: str, value: Any, query: bool = False) -> Any:
+    """Returns a value as people are shown it. `secret` is that column of its field. `query`: a URL keeps its query."""
     if not (secret and value):
         return value
     if isinstance(value, Mapping):
@@ -156,5 +156,6 @@ def hidden(secret: str, value: Any) -> Any:
     if not isinstance(value, str):  # signing secrets keep the prefix that says of which kind they are
         return [re.sub(r"(?s)^(whsec_|whsk_)?.*", rf"\1{HIDDEN}", one, count=1) for one in value]
     if secret == URL:
-        return re.sub(r"(?s)\?.+", f"?{HIDDEN}", re.sub(r"(?<=//)[^/?#]*@", f"{HIDDEN}@", value, count=1))
+        url = re.sub(r"(?<=//)[^/?#]*@", f"{HIDDEN}@", value, count=1)
+        return url if query else re.sub(r"(?s)\?.+", f"?{HIDDEN}", url)
     return HIDDEN
