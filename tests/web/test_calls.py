@@ -98,7 +98,7 @@ def test_an_error_names_its_field(server, path, body, status, field):
 @pytest.mark.parametrize(("body", "said"), [
     (one(dedupId="a", dedup_id="b"), "records[0].dedupId: is another name for dedup_id"), (one(lane=9), "must be one of: live, bulk"),
     (one(dedup="a"), "records[0].dedup: is not a field; valid fields: destination, message, tenant, key, dedup_id,"),
-    (one(message={"body": "a"}), "there are: id, headers, payload, text, json"), (one(key=7), "must be a string, not a number"),
+    (one(message={"body": "a"}), "valid fields: id, headers, payload, text, json"), (one(key=7), "must be a string, not a number"),
     ({"records": [{"destination": "d"}]}, "records[0].message: is missing"), ({"records": []}, "must have 1 to 4096 entries"),
     (one(message={"payload": "hello world"}), "use text or json"), (one(message={"payload": {}}), "use text or json")])
 def test_an_error_in_a_list_of_records_says_what_to_write(server, body, said):

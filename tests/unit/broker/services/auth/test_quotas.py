@@ -94,7 +94,7 @@ def test_a_client_with_one_stream_of_each_kind_works_within_any_limit() -> None:
     quotas = Quotas(Limits(streams=1))
     kinds = ["Produce", "Lease", "Ack", "WatchTopology"]
     assert None not in [quotas.open("c", ANYBODY, kind) for kind in kinds]
-    with pytest.raises(TooMuch, match="1 open Ack stream, the most"):
+    with pytest.raises(TooMuch, match="1 open Ack stream, its limit"):
         quotas.open("c", ANYBODY, "Ack")
 
 
