@@ -31,9 +31,10 @@ class Tree:
         self.now, self.calls, self.hubs = 100.0, 0, dict.fromkeys(names, "n1")
         context = SimpleNamespace(clock=SimpleNamespace(monotonic=lambda: self.now), instruments=SimpleNamespace(meters=None))
         self.pools = {
-            process_id(node, number): report_tree.Pool(context, Members(names, node, Process(number, each)),
-                                                SimpleNamespace(reachable=lambda group, node=node: (self.hubs[node], 1)), self,
-                                                asyncio.Event())
+            process_id(node, number): report_tree.ReportTree(
+                context, Members(names, node, Process(number, each)),
+                SimpleNamespace(reachable=lambda group, node=node: (self.hubs[node], 1)), self,
+                asyncio.Event())
             for node in names for number in range(each)}
 
     start = staticmethod(asyncio.create_task)
