@@ -46,7 +46,7 @@ class Tree:
         async def call(request: PoolRequest, timeout: float) -> None:
             self.calls += 1
             self.pools[process].told(request)
-        return SimpleNamespace(share=SimpleNamespace(ReportTree=call))
+        return SimpleNamespace(share=SimpleNamespace(Pool=call))
 
     async def rounds(self, count: int, own: dict) -> dict:
         """Makes rounds, a second apart, in the processes that `own` has a report for. Returns what each knows of the others."""
