@@ -15,6 +15,7 @@ import pytest
 import typer.main
 from spillway.cli.commands import program
 
+from tests.checkout import SOURCES
 from tests.scripts import load
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -66,6 +67,19 @@ def test_the_readme_names_every_page() -> None:
     """The README links to every page of docs/, so that readers can find it."""
     index = (ROOT / "README.md").read_text()
     assert not [page for page in PAGES if page.startswith("docs/") and f"({page})" not in index]
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if page != "CHANGELOG.md"])
+def test_files_of_source_that_a_page_names_exist(page: str) -> None:
+    """A page may leave out the beginning of a path, but the rest is today's."""
+    named = re.findall(r"`((?:\w+/)+\w+\.(?:py|proto|js))`", prose((ROOT / page).read_text()))
+    assert not [path for path in named if f"/{path}\n" not in source_files()]
+
+
+@functools.cache
+def source_files() -> str:
+    """Returns their paths, one on each line."""
+    return "".join(f"{path}\n" for top in (*SOURCES, "bench", "demo", "examples", "scripts", "tests") for path in (ROOT / top).rglob("*"))
 
 
 def test_the_page_of_settings_is_up_to_date() -> None:
