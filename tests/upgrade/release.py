@@ -5,6 +5,7 @@ import io
 import os
 import subprocess
 import sys
+import tomllib
 import zipfile
 from pathlib import Path
 from typing import NamedTuple
@@ -42,11 +43,14 @@ class Release:
     def __init__(self, known: Known, directory: Path) -> None:
         """Writes the release's source to a directory. Raises LookupError if the history does not have it."""
         self.version, commit, self.level = known
-        write_source(commit, directory, *FOLDERS)
+        write_source(commit, directory, *FOLDERS, "pyproject.toml")
         # 0.1.0 reads its version from the environment, which would give that of the current tree.
         told = directory / f"spillway-{self.version}.dist-info"
         told.mkdir()
         (told / "METADATA").write_text(f"Metadata-Version: 2.1\nName: spillway\nVersion: {self.version}\n")
+        # Its commands, too, would be found by the entry points of the current tree.
+        commands = tomllib.loads((directory / "pyproject.toml").read_text())["project"]["entry-points"]["spillway.commands"]
+        (told / "entry_points.txt").write_text("[spillway.commands]\n" + "".join(f"{name} = {code}\n" for name, code in commands.items()))
         self.env = {"PYTHONPATH": os.pathsep.join(str(directory / folder) for folder in (".", *FOLDERS))}
         """Environment for processes. Its paths come before the installed ones, which lead to the current tree."""
         code = "import spillway.broker.app as a, spillway.client as c; print(a.__file__, c.__file__)"

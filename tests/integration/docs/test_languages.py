@@ -37,7 +37,7 @@ def address(tmp_path_factory):
 def test_one_command_generates_builds_and_runs(address, tmp_path, language, tool):
     found = list(blocks(ROOT / "docs" / "build/languages.md"))
     command, loop = next((found[i - 1].text, one) for i, one in enumerate(found) if one.language == language)
-    assert loop.text in (ROOT / "docs" / loop.argument).read_text() and len(loop.text.splitlines()) <= 20
+    assert loop.text in (ROOT / "docs/build" / loop.argument).read_text() and len(loop.text.splitlines()) <= 20
     if not shutil.which(tool):
         pytest.skip(f"{tool} is not installed: {HOW_TO_GET[tool]}")
     checkout(tmp_path)
