@@ -39,7 +39,7 @@ from spillway.broker.services.traffic.subscriptions import _check_subscribe
 from spillway.broker.serving import queue_service
 from spillway.cluster.errors import WireInvalid
 from spillway.contract.limits import LEASE_MS_MAX, LEASE_MS_MIN
-from spillway.peer.v1.queue_view_pb2 import AckSubject, ProduceRecordView, ProduceRequestView
+from spillway.peer.v1.queue_view_pb2 import AckScope, ProduceRecordView, ProduceRequestView
 from spillway.peer.v1.share_service_pb2 import SharedSubject, ShareRequest
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE, ItemError, Message
@@ -222,7 +222,7 @@ def _settle_samples() -> tuple[bytes, ...]:
                                              outcome=outcome, reason="why")  # type: ignore[arg-type]
             settlement.delay.FromMilliseconds(1_000)
         made.append(one.SerializeToString())
-    return (*made, AckSubject(destinations=["d", "x*"]).SerializeToString() + made[0])
+    return (*made, AckScope(destinations=["d", "x*"]).SerializeToString() + made[0])
 
 
 def _lease(data: bytes) -> None:
@@ -275,8 +275,8 @@ def _share(made: Node) -> Callable[[bytes], Awaitable[object]]:
 
 def _share_samples() -> tuple[bytes, ...]:
     subjects = [SharedSubject(subject=b"l", message_bytes=400, oldest_unix_ms=NOW - 5_000, demand=2.5),
-              SharedSubject(subject=b"l\0t", message_bytes=80, oldest_unix_ms=NOW - 5), SharedSubject(subject=b"u", demand=1.0),
-              SharedSubject(subject=b"d", parked_until_unix_ms=NOW + 5_000), SharedSubject(subject=b"d\0t", opened=True)]
+                SharedSubject(subject=b"l\0t", message_bytes=80, oldest_unix_ms=NOW - 5), SharedSubject(subject=b"u", demand=1.0),
+                SharedSubject(subject=b"d", parked_until_unix_ms=NOW + 5_000), SharedSubject(subject=b"d\0t", opened=True)]
     return (ShareRequest(node_id="n2", number=1, subjects=subjects, asked=[b"l\0t", b"d\0t"]).SerializeToString(),)
 
 

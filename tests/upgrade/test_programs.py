@@ -87,7 +87,8 @@ def test_modules_of_a_release_can_be_imported(release: Known, tmp_path: Path) ->
                for path in (tmp_path / "client").rglob("*.py")}
     assert len(modules) > 60
     code = (f"import importlib, sys\nfor name in {sorted(modules - INTERNAL)}:\n"
-            "    module = importlib.import_module(name)\n    assert sys.modules[module.__spec__.name] is module, name")
+            "    exec('from {0} import {2} as module'.format(*name.rpartition('.')))\n"
+            "    assert importlib.import_module(name) is sys.modules[module.__spec__.name] is module, name")
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert not done.returncode, done.stderr
 

@@ -12,7 +12,7 @@ from types import ModuleType
 
 # Former package, present package, modules. "a>b": module a is now called b.
 _MOVES = (
-    ("client", "cli", "commands plugins"),
+    ("client", "cli", "plugins"),
     ("client", "client", "clocks>held_leases holdings>held_leases"),
     ("client", "client.admin", "admin_tenants>tenants admin_wire>convert backup calls cluster many>chunked older>before_0_4"),
     ("client", "client.consumer", "lease_streams on_demand settlements"),
@@ -47,7 +47,7 @@ _MOVES = (
     ("client.web", "web.incoming", "hook_file hooks segment>segment_api senders>signatures"),
 )
 _PRESENT = {f"spillway.{former}.{name.partition('>')[0]}": f"spillway.{present}.{name.rpartition('>')[2]}"
-            for former, present, names in _MOVES for name in names.split()} | {"spillway.client.web": "spillway.web"}
+            for former, present, names in _MOVES for name in names.split()}
 
 
 class FormerPaths:

@@ -101,6 +101,22 @@ def test_a_url_with_a_query_can_be_shown_as_json_and_applied_again(run, written,
     run("destination", "apply", "-f", written("query", {"url": MARKED["url"]}))
     (path := tmp_path / "shown.json").write_text(run("destination", "show", "query", "-o", "json"))
     assert "unchanged" in run("destination", "apply", "-f", path)
+    changed = run("destination", "apply", "-f", written("query", {"url": MARKED["url"] + "&v=2"}), "-o", "json")
+    assert MARKED["url"] + "&v=2" in changed
+
+
+@pytest.mark.parametrize(("http", "field"), [
+    ({"url": "https://…@a.example/"}, "url"), ({"signingSecrets": [], "headers": {"K": "…"}}, "headers"),
+    ({"oauth2": {"tokenUrl": "https://a.example/", "clientSecret": "…"}}, "oauth2.client_secret")])
+def test_hidden_secrets_are_refused_in_protobufs_json_too(written, http, field):
+    with pytest.raises(InvalidArgument, match=f"http.{field}: has … in place"):
+        load_destinations(written("d", http))
+
+
+def test_a_key_in_the_place_of_references_is_not_repeated(written):
+    with pytest.raises(InvalidArgument, match=r"http\.secrets") as error:
+        load_destinations(written("d", {"url": "https://a.example/", "secrets": MARKED["signing_secrets"][0]}))
+    assert MARKER not in str(error.value)
 
 
 def test_what_was_shown_without_secrets_cannot_replace_them(run, written, tmp_path):

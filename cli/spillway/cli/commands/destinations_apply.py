@@ -40,7 +40,7 @@ def apply_file(path: Path, dry_run: bool, output: Output, connection: Connection
         refusal: SpillwayError | None = None
         try:
             with Bar("destinations", len(wanted)) as bar:
-                async for batch in _in_batches(admin, path, wanted, dry_run):
+                async for batch in _in_batches(admin, path, wanted, dry_run, output is Output.JSON):
                     for one in batch:
                         if one.refusal is not None:
                             refusal = refusal or one.refusal
@@ -75,7 +75,8 @@ class _Applied(NamedTuple):
     refusal: SpillwayError | None = None
 
 
-async def _in_batches(admin: Admin, path: Path, wanted: Mapping[str, Destination], dry_run: bool) -> AsyncIterator[list[_Applied]]:
+async def _in_batches(admin: Admin, path: Path, wanted: Mapping[str, Destination], dry_run: bool,
+                      for_programs: bool) -> AsyncIterator[list[_Applied]]:
     """Applies destinations in batches, several at a time, and yields the results in order. Starts none after a refusal."""
     import asyncio
 
@@ -85,7 +86,7 @@ async def _in_batches(admin: Admin, path: Path, wanted: Mapping[str, Destination
     try:
         while True:
             while not refused and len(under_way) < AHEAD and (some := list(islice(places, AT_ONCE))):
-                under_way.append(asyncio.create_task(_apply(admin, path, some, trial)))
+                under_way.append(asyncio.create_task(_apply(admin, path, some, trial, for_programs)))
             if not under_way:
                 return
             batch = await under_way.popleft()
@@ -96,7 +97,7 @@ async def _in_batches(admin: Admin, path: Path, wanted: Mapping[str, Destination
             task.cancel()
 
 
-async def _apply(admin: Admin, path: Path, some: list[tuple[str, Destination]], trial: Trial | None) -> list[_Applied]:
+async def _apply(admin: Admin, path: Path, some: list[tuple[str, Destination]], trial: Trial | None, for_programs: bool) -> list[_Applied]:
     """Applies one batch: reads what exists, and writes what differs, or only tries that."""
     from spillway.client import Destination, InvalidArgument, SpillwayError
     from spillway.client.files.policy_file import in_file
@@ -113,7 +114,7 @@ async def _apply(admin: Admin, path: Path, some: list[tuple[str, Destination]], 
         if isinstance(now, SpillwayError):
             found.append(_Applied(one.name, refusal=in_file(path, where, now) if isinstance(now, InvalidArgument) else now))
         else:
-            changes = compared(known.get(one.name, Destination(one.name)), now, one.name not in known)
+            changes = compared(known.get(one.name, Destination(one.name)), now, one.name not in known, for_programs)
             found.append(_Applied(one.name, *changes, now.warnings))
     return found
 
@@ -145,7 +146,7 @@ async def _read(admin: Admin, path: Path, some: list[tuple[str, Destination]]) -
         raise
 
 
-def compared(old: Destination, new: Destination, created: bool) -> tuple[str, Changes]:
+def compared(old: Destination, new: Destination, created: bool, for_programs: bool = False) -> tuple[str, Changes]:
     """Returns "created", "changed" or "unchanged", and what differs. Hides the values of secrets."""
     from spillway.client.files.policy_defaults import filled
 
@@ -155,15 +156,16 @@ def compared(old: Destination, new: Destination, created: bool) -> tuple[str, Ch
 
     differ = {field.name for field in dataclasses.fields(pair[0].policy)
               if getattr(pair[0].policy, field.name) != getattr(pair[1].policy, field.name)}
-    clear, shown = ([flat(_parts(one, differ, secrets)) for one in pair] for secrets in (True, False))
+    clear, shown = ([flat(_parts(one, differ, secrets, for_programs)) for one in pair] for secrets in (True, False))
     changes = {name: (shown[0].get(name, ""), shown[1].get(name, "")) for name in clear[0] | clear[1]
                if clear[0].get(name, "") != clear[1].get(name, "")}
     return "created" if created else "changed" if changes else "unchanged", changes
 
 
-def _parts(destination: Destination, fields: set[str], secrets: bool) -> dict[str, Any]:
+def _parts(destination: Destination, fields: set[str], secrets: bool, for_programs: bool) -> dict[str, Any]:
     """Returns some fields of the policy, and the HTTP target."""
-    bare = masked(dataclasses.replace(destination, policy=None), secrets) if destination.http is not None else {"http": None}  # type: ignore[arg-type]
+    without_policy = dataclasses.replace(destination, policy=None)  # type: ignore[arg-type]
+    bare = masked(without_policy, secrets, for_programs) if destination.http is not None else {"http": None}
     return {**{name: plain(getattr(destination.policy, name)) for name in sorted(fields)}, "http": bare["http"]}
 
 

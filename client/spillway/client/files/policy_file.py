@@ -21,7 +21,7 @@ from spillway.client.files.policy_text import JsonObject, read_tables
 from spillway.client.model import Destination, HttpTarget, Route, RouteTarget, Tenant
 from spillway.client.policy import DeliveryPolicy, NackPolicy, TenantPolicy
 from spillway.contract import policy as kinds
-from spillway.contract.http.fields import HIDDEN, SECRETS, secret_at
+from spillway.contract.http.fields import HIDDEN, SECRETS, secret_at, secrets_in
 from spillway.contract.policy import Field
 
 _NUMBER_MAX = 1e30  # beyond every limit, but small enough that sums and products stay finite
@@ -123,7 +123,8 @@ def _wrong_type(path: str, value: Any, what: str) -> InvalidArgument:
 def _may_be_secret(path: str) -> bool:
     """Returns whether a path leads to a secret, or to a table that has one."""
     inner = re.sub(r"^\w+\[\d+\]\.", "", path)
-    return bool(secret_at(inner)) or any(known.startswith(f"{inner}.") for known in SECRETS)
+    mistaken = inner.startswith("http.secrets")  # has only references, but people put keys there
+    return mistaken or bool(secret_at(inner)) or any(known.startswith(f"{inner}.") for known in SECRETS)
 
 
 def _number(path: str, value: Any) -> float:
@@ -307,7 +308,11 @@ def _parsed(kind: str, where: str, table: Mapping[str, Any]) -> Any:
     except InvalidArgument:
         if (found := from_protobuf(kind, where, table)) is None:
             raise
-        return found
+    paths = {id(field): path for path, field in SECRETS.items()}
+    for _, field, value in secrets_in(getattr(found, "http", None)):
+        for text in value.values() if isinstance(value, Mapping) else [value] if isinstance(value, str) else value:
+            _secret_text(f"{where}.{paths[id(field)]}", text)
+    return found
 
 
 def _destination(where: str, table: Mapping[str, Any]) -> Destination:

@@ -157,7 +157,7 @@ async def test_an_answer_for_other_destinations_is_refused(answered: int) -> Non
         """Answers as many changes as it likes."""
 
         async def update(self, request: pb.UpdateDestinationsRequest, timeout: float) -> pb.UpdateDestinationsResponse:
-            """See `many.Calls`."""
+            """See `chunked.Calls`."""
             return pb.UpdateDestinationsResponse(responses=[pb.UpdateDestinationResponse()] * answered)
 
     with pytest.raises(InternalError, match=f"returned {answered} results for 2 changes"):

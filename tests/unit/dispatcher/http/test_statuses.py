@@ -1,4 +1,4 @@
-"""HTTP answers have the outcomes of the table in `outcome`."""
+"""HTTP responses have the outcomes of the table in `statuses`."""
 from __future__ import annotations
 
 import time

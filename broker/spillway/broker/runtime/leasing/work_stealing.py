@@ -32,6 +32,6 @@ class WorkStealing:
             if count and busy:
                 for one in busy:
                     wanted = one.held * count // (count + len(busy))
-                    if wanted and isinstance(one.sink, LeaseBuffer) and not one.sink.closed:
+                    if wanted and isinstance(one.sink, LeaseBuffer) and not one.sink.closed and one.sink.taker is None:
                         one.sink.push_frame(LeaseResponse(wanted=wanted).SerializeToString())
         self._idle = now_idle

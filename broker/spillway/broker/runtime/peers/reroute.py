@@ -25,7 +25,7 @@ from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.cluster.errors import WireInvalid
 from spillway.contract.hashing import BULK, PART
-from spillway.peer.v1.queue_view_pb2 import AckSubject, ProduceRecordView, ProduceRequestView, RouteChoice
+from spillway.peer.v1.queue_view_pb2 import AckScope, ProduceRecordView, ProduceRequestView, RouteChoice
 from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE, ItemError
 from spillway.v1.queue_service_pb2 import (
     LANE_BULK,
@@ -169,9 +169,9 @@ class Reroute:
             elif leader not in self._members.processes:
                 acks.unsent()
             else:
-                subject = b"" if call.grants is None else AckSubject(destinations=call.grants.lease_patterns()).SerializeToString()
+                scope = b"" if call.grants is None else AckScope(destinations=call.grants.lease_patterns()).SerializeToString()
                 request = AckRequest(settlements=settlements.values())
-                self._links.to(leader).ack.send(subject + request.SerializeToString(), acks)
+                self._links.to(leader).ack.send(scope + request.SerializeToString(), acks)
 
         self._with_leader(shard, act)
 

@@ -1,7 +1,7 @@
 """Decides who may call on the clients' port, and what they may do there, by the table in `rules`.
 
-Only the destinations and tenants of records and leases are checked elsewhere, with the same grants: `produce` and `streams` do so where
-they parse requests.
+Only the destinations and tenants of records and leases are checked elsewhere, with the same grants: `services/traffic` does so where it
+parses requests.
 
 There are two interceptors. `Authenticate` comes first and does not look at the request. `Authorize` sees the parsed request. Calls between
 nodes need neither: the first node has checked the caller, and the peers' port takes nodes only.

@@ -17,11 +17,11 @@ from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.services.rpc.fields import duration_ms
 from spillway.contract.limits import DELAY_MS_MAX, SETTLEMENTS_PER_REQUEST_MAX
-from spillway.peer.v1.queue_view_pb2 import AckSubject
+from spillway.peer.v1.queue_view_pb2 import AckScope
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_UNAVAILABLE
 from spillway.v1.queue_service_pb2 import SETTLEMENT_RESULT_REFUSED, AckRequest, Settlement
 
-HAS_SUBJECT = b"\x7a"  # first byte of another node's request if it has a peer.v1.AckSubject
+SCOPED = b"\x7a"  # first byte of another node's request if it has a peer.v1.AckScope
 # Most requests only acknowledge. Then every settlement has the same size, and they are read as one table: shard, fencing token, sequence.
 _ONLY_ACKS = re.compile(rb"(?:\x0a\x19\x0d.{4}\x11.{8}\x19.{8}\x20\x01)+", re.DOTALL)
 _ACK = struct.Struct("<xxxIxQxQxx")
@@ -42,8 +42,8 @@ class Acks:
         bad."""
         try:
             settlements = AckRequest.FromString(data).settlements  # cheap, as long as nobody looks at them one by one
-            if self._peer and data.startswith(HAS_SUBJECT):
-                grants = of_patterns(AckSubject.FromString(data).destinations)
+            if self._peer and data.startswith(SCOPED):
+                grants = of_patterns(AckScope.FromString(data).destinations)
         except DecodeError:
             raise RequestError("request", f"does not parse as {AckRequest.DESCRIPTOR.full_name}") from None
         count = len(settlements)

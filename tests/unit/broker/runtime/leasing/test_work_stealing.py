@@ -55,6 +55,17 @@ async def test_whoever_comes_later_gets_a_part(world: World) -> None:
     assert not await wanted(first)
 
 
+async def test_receive_calls_are_not_asked(world: World) -> None:
+    """Nobody reads the frames of their subscription, so these would pile up."""
+    first = world.consumer(100)
+    await world.take(first)
+    first.sink.taker = object()
+    world.consumer(100)
+    for _ in range(3):
+        look(world)
+    assert not await wanted(first)
+
+
 async def test_nobody_is_asked_without_need(world: World) -> None:
     """A consumer is not asked if it is alone, has only one lease, or if the others want another destination or nothing."""
     first = world.consumer(100)

@@ -1,0 +1,1 @@
+"""Is the former place of `spillway.web`. `moved` finds its modules."""
