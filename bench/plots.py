@@ -135,7 +135,7 @@ def neighbour(results: dict[str, Any]) -> str:
     return chart("A tenant dumps 50,000 messages beside 100 quiet ones", machine(results), [
         Panel("quiet tenants: ms from send until the handler starts", [
             Line("median", [(one["at"], one["p50_ms"]) for one in series]),
-            Line("99 of 100", [(one["at"], one["p99_ms"]) for one in series])], log=True)],
+            Line("p99", [(one["at"], one["p99_ms"]) for one in series])], log=True)],
         [Event(c["dump_at_seconds"], "the dump begins"), Event(c["dump_at_seconds"] + c["burst_stored_seconds"], "all of it is stored")])
 
 
@@ -147,7 +147,7 @@ def isolation(results: dict[str, Any]) -> str:
         Panel("messages delivered a second", [Line("delivered", [(one["at"], one["count"]) for one in series])]),
         Panel("ms from send until the request arrives", [
             Line("median", [(one["at"], one["p50_ms"]) for one in series]),
-            Line("99 of 100", [(one["at"], one["p99_ms"]) for one in series])])],
+            Line("p99", [(one["at"], one["p99_ms"]) for one in series])])],
         [Event(one["at"], f"{one['dead']} dead") for one in g["changes"]])
 
 
