@@ -1,4 +1,4 @@
-"""Reads from /proc how much processor time and memory a process uses."""
+"""Reads from /proc how much CPU time and memory a process uses."""
 from __future__ import annotations
 
 import os
@@ -11,7 +11,7 @@ TICKS = os.sysconf("SC_CLK_TCK")
 
 
 def cpu_seconds(pid: int) -> float:
-    """Returns the processor time that a process has used so far, in user and system mode."""
+    """Returns the CPU time that a process has used so far, in user and system mode."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / TICKS
 
@@ -22,7 +22,7 @@ def exact_cpu_seconds(pid: int) -> float:
 
 
 def tree_cpu_seconds(pids: Iterable[int], proc: Path = Path("/proc")) -> float:
-    """Returns the processor time of these processes and all their descendants so far, with all threads.
+    """Returns the CPU time of these processes and all their descendants so far, with all threads.
 
     Descendants that have ended count, too: the kernel adds their time to the parent that waited for them.
     """

@@ -16,7 +16,7 @@ from bench.workloads.throughput import CREDIT, DRAIN_SECONDS, OUTSTANDING, PAYLO
 
 
 def throughput(directory: Path, system: System, nodes: int, queues: int, seconds: float) -> dict[str, Any]:
-    """Counts acknowledged messages for `seconds`, as workload a does, and the processor time that they take."""
+    """Counts acknowledged messages for `seconds`, as workload a does, and the CPU time that they take."""
     counters = Counters()
     with system.serve(directory, nodes, queues) as servers, Children() as children:
         credit = {"credit": CREDIT} if system is SPILLWAY else {}

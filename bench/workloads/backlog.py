@@ -16,7 +16,7 @@ AFTER_SECONDS = 1.0  # followers apply and rows are written after the last answe
 
 
 class Phase(NamedTuple):
-    """Holds how long storing or draining took, and the processor time of each broker."""
+    """Holds how long storing or draining took, and the CPU time of each broker."""
 
     seconds: float
     cpu_seconds: dict[str, float]
@@ -55,7 +55,7 @@ def measure(directory: Path, node_count: int, queues: int) -> dict[str, Any]:
 
 
 def figures(messages: int, store: Phase, drain: Phase) -> dict[str, Any]:
-    """Returns the rate and the processor time per message of both phases together, and of each one."""
+    """Returns the rate and the CPU time per message of both phases together, and of each one."""
     def of(phase: Phase) -> dict[str, Any]:
         return {"messages_per_second": round(messages / phase.seconds), "seconds": round(phase.seconds, 2),
                 "cpu_us_per_message": {name: round(used / messages * 1e6, 1) for name, used in phase.cpu_seconds.items()},

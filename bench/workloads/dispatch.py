@@ -15,7 +15,7 @@ from demo.ports import free_ports
 QUEUES_MIN = 1_000
 WINDOW = (0.1, 0.9)  # part of the messages that is measured; it leaves out the start and the last few queues
 LOOK_SECONDS = 0.05
-LIMIT_CPU_SECONDS = 0.5  # processor time that the receiver uses while its limit is measured
+LIMIT_CPU_SECONDS = 0.5  # CPU time that the receiver uses while its limit is measured
 LAST_SECONDS = 2.0  # after the last message, so that repeated deliveries can arrive, too
 
 
@@ -78,7 +78,7 @@ def first_after(samples: list[Sample]) -> float | None:
 
 
 def _sample(processes: dict[str, list[int]], counters: Counters) -> Sample:
-    """Returns the time, the requests so far, and the processor time so far of each process."""
+    """Returns the time, the requests so far, and the CPU time so far of each process."""
     return time.monotonic(), counters[DELIVERED], {name: sum(map(cpu_seconds, pids)) for name, pids in processes.items()}
 
 
@@ -92,7 +92,7 @@ def window(samples: list[Sample], messages: int) -> tuple[Sample, Sample]:
 
 
 def _receiver_limit(children: Children, receiver: Worker, directory: Path, counters: Counters, port: int) -> int:
-    """Returns how many requests the receiver answers in a second of its processor time, when they come as fast as it answers."""
+    """Returns how many requests the receiver answers in a second of its CPU time, when they come as fast as it answers."""
     flood = Worker("flood", directory, counters, port=port)
     children.start(flood)
     poll(lambda: counters[SETTLED], 30, "the first requests", children)

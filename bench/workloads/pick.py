@@ -1,4 +1,4 @@
-"""Workload f: measures the scheduler's processor time for one lease, by the number of queues that are ready."""
+"""Workload f: measures the scheduler's CPU time for one lease, by the number of queues that are ready."""
 from __future__ import annotations
 
 import statistics

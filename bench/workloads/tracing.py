@@ -62,7 +62,7 @@ class _Side:
         poll(lambda: self.counters[READY_CONSUMER] and self.counters[READY_PRODUCER], READY_SECONDS, f"the load of {name}", children)
 
     def slice(self, seconds: float) -> tuple[float, float]:
-        """Works for `seconds`. Returns the messages acknowledged per second, and the node's processor time for each in microseconds."""
+        """Works for `seconds`. Returns the messages acknowledged per second, and the node's CPU time for each in microseconds."""
         self.counters[GO] = 1
         time.sleep(RAMP_SECONDS)
         pid = next(iter(self.nodes.pids.values()))

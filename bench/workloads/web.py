@@ -33,7 +33,7 @@ class _Served:
         return worker
 
     def used_within(self, seconds: float) -> dict[str, float]:
-        """Waits, and returns the processor time that each program took meanwhile."""
+        """Waits, and returns the CPU time that each program took meanwhile."""
         before = {name: cpu_seconds(pid) for name, pid in self._pids.items()}
         time.sleep(seconds)
         return {name: cpu_seconds(pid) - before[name] for name, pid in self._pids.items()}
@@ -60,7 +60,7 @@ def calls(directory: Path, seconds: float) -> list[dict[str, Any]]:
 
 
 def console(directory: Path, destinations: int, tenants: int, seconds: float) -> dict[str, Any]:
-    """Times the calls of each page. Then compares the node's processor time without and with open pages."""
+    """Times the calls of each page. Then compares the node's CPU time without and with open pages."""
     counters = Counters()
     with Children() as children:
         served = _Served(directory, children)

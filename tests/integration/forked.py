@@ -1,4 +1,4 @@
-"""Starts nodes in half the processor time: each is a fork of a process that has already loaded the broker. Every node has its own memory,
+"""Starts nodes in half the CPU time: each is a fork of a process that has already loaded the broker. Every node has its own memory,
 log and signals. Only the loading of the code is skipped.
 
 n1, n2 and n3 are forks of different processes, because Python hashes text differently in each process, and replicas must agree all the

@@ -220,7 +220,7 @@ def test_a_new_call_is_generated(tmp_path: Path) -> None:
 
 
 def test_a_node_starts_without_what_only_terminals_need() -> None:
-    """A node that starts takes its processor time from the others of its machine: libraries for terminals once took half of it."""
+    """A node that starts takes its CPU time from the others of its machine: libraries for terminals once took half of it."""
     succeeds("import sys, spillway.broker.main\n"
             "heavy = {'rich', 'typer', 'click', 'prompt_toolkit', 'pygments', 'aiohttp'} & set(sys.modules)\n"
             "assert not heavy, heavy")

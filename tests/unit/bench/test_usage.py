@@ -1,4 +1,4 @@
-"""Processor time of a made-up tree of processes."""
+"""CPU time of a made-up tree of processes."""
 from __future__ import annotations
 
 from pathlib import Path

@@ -25,7 +25,7 @@ LEVELS = {
     4: Level("0.4.0", "operators end backoffs and dead-letter what is stuck: entries of shards of version 3; statuses and content types of "
                       "HTTP targets: the meta group's command 12, and rows of destinations of version 3; destinations are deleted: its "
                       "command 13; ids of producers come with their origin; nodes of several processes, more than 14 nodes, and "
-                      "pooled reports; settings and attempts of tenants, kept messages, batches, logins and the bulk lane"),
+                      "pooled reports; settings and attempts of tenants, kept messages, batches, OAuth and the bulk lane"),
     5: Level("0.5.0", "HTTP targets that find their own concurrency, compress bodies, or withhold credentials from tenants; kept messages "
                       "are shared between tenants; the limit of a tenant is divided by its own demand; nodes forward requests in "
                       "parcels; dedup windows of routes"),

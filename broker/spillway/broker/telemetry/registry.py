@@ -47,7 +47,7 @@ DEAD_LETTERED = _counter("spillway_messages_dead_lettered_total", "{message}", "
 DISCARDED = _counter("spillway_messages_discarded_total", "{message}", "Messages discarded by the policy.", "destination")
 TTL_EXPIRED = _counter("spillway_messages_ttl_expired_total", "{message}", "Messages whose TTL expired.", "destination")
 DEDUPLICATED = _counter("spillway_messages_deduplicated_total", "{message}", "Messages dropped for a repeated dedup_id.", "destination")
-OVERFLOWED = _counter("spillway_messages_overflowed_total", "{message}", "Route copies dropped because the target was over budget.",
+OVERFLOWED = _counter("spillway_messages_overflowed_total", "{message}", "Route copies dropped by a budget or a failing filter.",
                       "destination")
 PURGED = _counter("spillway_messages_purged_total", "{message}", "Messages purged by operators.", "destination")
 REDRIVEN = _counter("spillway_messages_redriven_total", "{message}", "Dead letters redriven.", "destination")

@@ -48,7 +48,7 @@ def attempts(
         elif not found:
             say(f"{subject(destination, tenant)} has no such attempts")
         else:
-            print_table(("time", "status", "ms", "outcome", "message", "answer"), [
+            print_table(("time", "status", "ms", "outcome", "message", "response"), [
                 (when(one.start_time), str(one.status or ""), f"{one.seconds * 1000:.0f}", _outcome(one), one.message_id, one.answer)
                 for one in found])
         return 0

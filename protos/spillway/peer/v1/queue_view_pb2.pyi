@@ -137,7 +137,7 @@ class RouteChoice(_message.Message):
 Global___RouteChoice: _TypeAlias = RouteChoice  # noqa: Y015
 
 @_typing.final
-class AckSubject(_message.Message):
+class AckScope(_message.Message):
     """Adds to a spillway.v1.AckRequest which leases a client may settle, if it may not settle all. One
     node sends it to another. It comes first in the bytes, so the first byte (0x7a) tells whether it
     is there.
@@ -161,7 +161,7 @@ class AckSubject(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AckSubject: _TypeAlias = AckSubject  # noqa: Y015
+Global___AckScope: _TypeAlias = AckScope  # noqa: Y015
 
 @_typing.final
 class ProduceRecordView(_message.Message):

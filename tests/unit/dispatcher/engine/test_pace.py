@@ -51,11 +51,11 @@ def test_requests_that_wait_for_their_receiver_leave_the_window() -> None:
 
 
 class Clock:
-    """Tells the time and this thread's processor time, as tests set them."""
+    """Tells the time and this thread's CPU time, as tests set them."""
 
     def __init__(self) -> None:
         self.now = self.worked = 100.0
-        self.asked = 0  # for the processor time
+        self.asked = 0  # for the CPU time
 
     def perf_counter(self) -> float:
         return self.now
