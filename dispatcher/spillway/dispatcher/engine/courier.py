@@ -78,12 +78,14 @@ class Courier:
         self.in_flight = 0  # requests under way
         self.slots_taken = 0  # when the last lease came; far more than the requests if leases take long to come
         self.stopping = False  # sends nothing more
+
         self.channel = channel
         self.clocks = clocks
         self.attempts = attempts
         self.tracing = tracing
         self._wall = clocks.wall
         self._monotonic = clocks.monotonic
+
         self.request_seconds = SLICE_SECONDS  # what a request takes, as a moving average
         self._parked = False  # the latest request found the endpoint down
         self._probes = 0  # requests under way that began while the destination was parked

@@ -41,8 +41,8 @@ from spillway.dispatcher.ports import Target
 CONNECT_SECONDS_MAX = 10.0  # connecting may take up to half of the timeout, and not longer than this
 BATCH_RESPONSE_BYTES_MAX = 2 << 20  # it may say something of each message
 GZIP_LEVEL = 1  # several times as fast as the default, for bodies that are a little larger
-GZIP_INLINE_BYTES_MAX = 16 << 10  # so much takes the event loop less time than a response may (OWN_SECONDS)
-GZIP_QUEUED_MAX = 2  # larger bodies of one destination at a time; another destination waits for no more of them
+GZIP_INLINE_BYTES_MAX = 16 << 10  # compressing this much on the event loop takes less than OWN_SECONDS
+GZIP_QUEUED_MAX = 2  # larger bodies that one destination may have queued for the thread
 
 _GZIP_THREAD = DaemonThreads(1, "gzip")  # one, so that compression never takes more than a core
 _GZIP_TURNS: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by destination

@@ -20,10 +20,10 @@ class Rule(NamedTuple):
     about: Callable[[Any], Iterable[Pair]] | None
     action: int | None = ADMIN  # None: any token will do
     reads: bool = False  # shows no payloads, and changes no messages and no settings; the audit log leaves it out
-    secrets: bool = False  # the audit log has it even so, if it shows secrets
+    secrets: bool = False  # a read that is audited anyway if it shows secrets
     scans: bool = False  # a token that may not administer everything runs only a few at a time, as with dry runs; see `scan_limit`
     by_tenant: bool = False  # a token for some tenants of the destination gets their part of the response; see `visible_tenants`
-    lasts: bool = False  # counts as a stream while it runs, even if it is none
+    lasts: bool = False  # counts against the limit on streams while it runs, even if it is a unary call
 
     @property
     def traffic(self) -> bool:

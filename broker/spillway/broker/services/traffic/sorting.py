@@ -100,7 +100,7 @@ class Sorter:
             raise RequestError(f"records[{i}].message",
                                f"has {len(body)} bytes; {destination!r} takes at most {rule.bytes_max} (message_bytes_max)")
         runtime = None if rule is PLAIN else self._shards.get(shard)
-        if runtime is None or not runtime.leading:  # budgets and routes are up to the shard's leader
+        if runtime is None or not runtime.leading:  # only the shard's leader applies budgets and routes
             self._add(i, record, shard, name, body, option, None)
         elif rule.fanout is not None:
             self._add_promise(i, record, runtime, rule.fanout, name, body, option)
@@ -169,7 +169,7 @@ class Sorter:
         copied = [copy.destination for copy in chosen if copy.destination not in skipped]
         deliver, expire = (option.deliver_ms, option.expire_ms) if option is not None else (0, 0)
         promise = encode_promise(Promise(copied, failed + skipped, name[name.index(b"\0") + 1:], body, deliver, expire))
-        dedup = None if option is None else Option(0, 0, option.digest, option.remember_ms)  # the times are those of the copies
+        dedup = None if option is None else Option(0, 0, option.digest, option.remember_ms)  # delay and TTL apply to the copies only
         self._add(i, record, runtime.number, OUTBOX, promise, dedup, (name, body))
 
     def _limited(self, i: int, source: str, size: int, chosen: list[CopyTo]) -> list[tuple[CopyTo, Policy]]:
