@@ -12,7 +12,7 @@ _PACKAGES = {
     "dispatcher": "fair_share",
     "dispatcher.engine": "attempts batch batch_courier blame courier destinations flow line pace slots",
     "dispatcher.http": "batch_request delivery headers mapped sender statuses tenant_senders",
-    "dispatcher.mapping": "expression json_values mapper reads runner writing",
+    "dispatcher.mapping": "body_memory expression json_values mapper reads runner writing",
     "dispatcher.http1": "connection pool response timeouts",
 }
 LIBRARY = Library(Path(__file__).parent, _PACKAGES, sources=("dispatcher", "client", "contract"))

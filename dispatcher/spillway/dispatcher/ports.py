@@ -337,8 +337,11 @@ class Delivery(Protocol):
             - SKIPPED: the filter leaves it out.
             - RETRY: the mapping has failed.
             - DOWN: a secret is missing.
-            - PARK, with a delay: the tenant's mappings have used up their share.
+            - PARK, with a delay: the tenant's mappings have used up their share of the time, or of the memory.
         """
+
+    def release(self) -> None:
+        """Frees the memory of what was prepared last. Call it in the end if it `maps`, whatever has happened."""
 
     async def send(self, message: Message, gap: Gap | None, traced: bool) -> Report:
         """Sends a message, and returns within the target's timeout. Raises only for cancellation.
@@ -376,11 +379,14 @@ class BatchDelivery(Protocol):
     async def prepare(self, runs: Sequence[Run]) -> None:
         """Maps the messages of a bundle for `encode`; see Delivery."""
 
+    def release(self) -> None:
+        """See Delivery."""
+
     def encode(self, run: Run) -> tuple[list[bytes], Outcome | None]:
         """Returns a run's messages as events, up to the first that cannot be part of a batch, and that one's outcome if there is one.
 
         The event of a skipped message is empty. The outcome is REJECT, a failure as from `Delivery.prepare`, or RELEASED if `prepare` had
-        no time left for the message.
+        no time or memory left for the message.
         """
 
     async def send(self, items: Sequence[Item], traced: bool) -> Report:

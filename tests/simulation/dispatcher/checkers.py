@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import heapq
+import json
 import math
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING
@@ -24,6 +25,7 @@ WARM_SECONDS, WARM_SECONDS_AUTO = 2.0, 10.0
 SAMPLE_SECONDS = 0.25
 ROUNDING_SECONDS = 1e-6
 PATIENCE_SECONDS = 0.5  # for a lease to come, or a gate to close
+UNCOUNTED_BYTES = 100  # of a message, which a bundle counts with its payload
 SUSPECTS_MAX = 20  # failed requests of a tenant that it may take to halve a batch and find the tenant dead
 
 
@@ -153,6 +155,18 @@ def concurrency(world: DispatcherWorld) -> None:
                 heapq.heappush(ends, request.ended)
                 if len(ends) > site.slots * world.scene.dispatchers:
                     raise Violation("concurrency", f"{site.name} has {len(ends)} requests under way at {request.began:.3f} s")
+
+
+def memory(world: DispatcherWorld) -> None:
+    """What a tenant's bodies in flight have beyond the payloads that it may have leased stays within its share of the memory."""
+    requests = world.receivers.requests if world.scene.body_bytes else []
+    for request in requests:
+        at = request.began + ROUNDING_SECONDS
+        grown = sum(len(json.dumps(one.bodies)) for one in requests if one.tenant is request.tenant and one.began <= at < one.ended)
+        grown -= sum(len(mappings.payload_of(request.tenant, event)) + UNCOUNTED_BYTES for event in request.tenant.events
+                     if world.receivers.taken.get(event.name, math.inf) > at)
+        if grown > world.scene.body_bytes // 4 * world.scene.dispatchers:
+            raise Violation("memory", f"the bodies of {request.tenant.name} have grown by {grown} bytes at {request.began:.3f} s")
 
 
 def not_held(world: DispatcherWorld, request: Request) -> None:

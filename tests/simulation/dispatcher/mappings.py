@@ -17,6 +17,8 @@ OUTCOMES = {400: "dead_letter", 429: "throttle", 500: "retry"}  # that the recei
 def payload_of(tenant: Tenant, event: Event) -> bytes:
     """Returns what is produced."""
     fields = {"name": event.name, "type": "debug" if event.unwanted else "track", **({} if event.unmappable else {"n": 1})}
+    if tenant.site.inflates:
+        fields["pad"] = "x" * event.padding
     return json.dumps(fields if tenant.site.mapped else event.name).encode()
 
 
@@ -24,6 +26,8 @@ def body_of(tenant: Tenant, event: Event) -> Any:
     """Returns what the receiver must get."""
     if not tenant.site.mapped:
         return event.name
+    if tenant.site.inflates:
+        return {"id": event.name, "pads": ["x" * event.padding] * 4}
     return {"id": event.name, "n": int(not event.unmappable), "by": "tenant" if tenant.own_body else "destination"}
 
 
@@ -36,6 +40,8 @@ def of_site(scene: Scene, site: Site, now: float) -> HttpMapping | None:
     """Returns a destination's mapping at a time. Once the trouble is over, it takes the events that would block their queues for ever."""
     if not site.mapped:
         return None
+    if site.inflates:
+        return HttpMapping(body='{"id": event.name, "pads": [event.pad, event.pad, event.pad, event.pad]}')
     number = "event.typo" if now < site.broken else "event.?n.orValue(0)" if now >= scene.seconds and not site.attempts else "event.n"
     return HttpMapping(filter='event.type != "debug"', body=_body(number, "destination"),
                        outcome='status == 200 && !body.ok ? body.error : ""')

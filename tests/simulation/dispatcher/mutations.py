@@ -21,6 +21,7 @@ from spillway.dispatcher.engine.courier import Courier
 from spillway.dispatcher.engine.line import Line
 from spillway.dispatcher.engine.pace import Pace
 from spillway.dispatcher.fair_share import FREE_EACH
+from spillway.dispatcher.http.mapped import TenantMapping
 from spillway.dispatcher.ports import DELIVERED, Action, Outcome
 
 from tests.simulation.dispatcher.scenes import FAR_SECONDS, HANG, Event, Scene, Site, Spell, Tenant
@@ -75,6 +76,14 @@ def _throttled_behind_skips() -> Scene:
     return Scene("outage", 1.0, (site,), (replace(tenant, events=events),))
 
 
+def _inflated(batch: int) -> Scene:
+    """Has a slow tenant whose bodies are far larger than its payloads, and room for three of them, beside a tenant with ordinary ones."""
+    site = Site("h", False, 16, (0.05, 0.05), batch=batch, mapped=True, inflates=True)
+    large = _tenant(site, "x", 8, 16)
+    large = replace(large, kind="inflated", events=tuple(replace(one, padding=1000, seconds=0.4) for one in large.events))
+    return Scene("inflated", 2.0, (site,), (large, _tenant(site, "t", 2, 40)), body_bytes=40_000)
+
+
 def _far(hangs_from: float = 0.0) -> Scene:
     """Has a backlog of many keys, and leases that take as long to come as requests take."""
     site = Site("h", False, 4, (0.04, 0.04))
@@ -96,7 +105,8 @@ SCENES = {"slow": _slow(), "far": _far(), "far, then hanging": _far(hangs_from=1
           "throttled": _throttled(), "poison": _poison(),
           "all 400": _outage(400), "all 502": _outage(502), "batches get 429": _outage(429, batch=100),
           "broken mapping": _broken(0), "broken mapping of batches": _broken(8),
-          "429 behind skipped events": _throttled_behind_skips()}
+          "429 behind skipped events": _throttled_behind_skips(),
+          "inflated": _inflated(0), "inflated batches": _inflated(8)}
 
 
 @contextmanager
@@ -200,5 +210,6 @@ SEEN = {
     "the second half of a batch goes first": Mutation(_second_half_first, "poison", "order"),
     "a refused event is acknowledged": Mutation(_acknowledge_refused, "all 502", "loss"),
     "a broken mapping makes dead letters of all": Mutation(_unjudged_mappings, "broken mapping of batches", "dead letter"),
+    "bodies take any memory": Mutation(lambda: patch.object(TenantMapping, "_hold", lambda *_: True), "inflated batches", "memory"),
     "a skipped event is acknowledged": Mutation(lambda: patch.object(LeasedRun, "skip", LeasedRun.ack), "broken mapping", "skipped"),
 }

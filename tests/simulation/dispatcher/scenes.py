@@ -42,6 +42,7 @@ class Site:
     outage: Spell | None = None
     mapped: bool = False  # whether it has a mapping; see `mappings`
     broken: float = 0.0  # until then, that fails for every event
+    inflates: bool = False
 
     @property
     def slots(self) -> int:
@@ -60,6 +61,7 @@ class Event:
     bad: int = 0
     unwanted: bool = False  # the mapping's filter skips it
     unmappable: bool = False  # it lacks a field that the mapping needs
+    padding: int = 0  # characters that its payload has once, and the body of a site that inflates four times
 
 
 @dataclass(frozen=True)
@@ -93,6 +95,7 @@ class Scene:
     dispatchers: int = 1
     requests_max: int = 4096
     delay: float = 0.0003  # of the network, where there are no faults
+    body_bytes: int = 0  # a dispatcher's memory for what bodies have beyond their payloads, from the first byte; 0: as it really is
 
     def without_troublemakers(self) -> Scene:
         """Returns the scene with only the healthy tenants, whose events and response times stay the same."""

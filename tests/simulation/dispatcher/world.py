@@ -21,6 +21,7 @@ from spillway.client.consumer import gathering
 from spillway.dispatcher.broker import ClientBroker
 from spillway.dispatcher.dispatcher import Dispatcher, Outside
 from spillway.dispatcher.engine.turns import Turns
+from spillway.dispatcher.mapping.body_memory import BodyMemory
 from spillway.dispatcher.ports import Clocks
 from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1.message_pb2 import Message
@@ -218,6 +219,7 @@ class QuietWorld(DispatcherWorld):
                 checkers.neighbours(self, alone)
                 self.counts["pairs compared"] += 1
             checkers.concurrency(self)
+            checkers.memory(self)
             checkers.only_probed(self)
             checkers.no_idle_slot(self)
         except Violation as violation:
@@ -396,6 +398,8 @@ class _Dispatching(ConsumingApplication):
                 dispatcher = Dispatcher(ClientBroker(client, self.process.name), grace_seconds=self.rnd.choice((0.1, 5.0)),
                                         requests_max=world.scene.requests_max, outside=outside, aws_access="roles",
                                         seal_keys=secrets.keys()[0] if world.options.seal_public_key else None)
+                if world.scene.body_bytes:
+                    dispatcher._shared.bodies = BodyMemory(world.scene.body_bytes, 0)
                 running = self.task(dispatcher.run())
                 while not world.calm and self.rnd.random() > 0.004:
                     self.stall()

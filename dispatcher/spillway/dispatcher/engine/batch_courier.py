@@ -39,12 +39,18 @@ class BatchCourier:
     async def deliver(self, runs: Sequence[Run]) -> Action:
         """Sends the messages of a bundle, and settles each of its runs. If one lease is lost, the others are given back. Returns the
         action that closed a gate, or else ACK."""
-        courier = self._courier
-        if courier.withholds(runs):
+        if self._courier.withholds(runs):
             return Action.PARK
         delivery = self._channel.batch_delivery(runs[0])
-        if delivery.maps and not await self._prepare(delivery, runs):
-            return Action.RELEASE
+        if not delivery.maps:
+            return await self._send_all(delivery, runs)
+        try:
+            return await self._send_all(delivery, runs) if await self._prepare(delivery, runs) else Action.RELEASE
+        finally:
+            delivery.release()
+
+    async def _send_all(self, delivery: BatchDelivery, runs: Sequence[Run]) -> Action:
+        courier = self._courier
         # A mapping that fails is older than the bundle's requests. So if one of them succeeds, the failure is the event's own.
         mapped = courier.blame.next_number() if delivery.maps else 0
         batches = Batches(runs, self._settings, delivery)

@@ -181,9 +181,9 @@ class Courier:
         outcome = DELIVERED
         if self.withholds((run,)):
             return Action.PARK
+        channel = self.channel
+        delivery = first = channel.delivery(run)  # a later one prepares nothing
         try:
-            channel = self.channel
-            delivery = channel.delivery(run)
             gap = run.gap
             begin = self._monotonic()
 
@@ -222,12 +222,17 @@ class Courier:
 
             if delivery.maps:
                 self._skipped += LATENCY_GAIN * (len(skipped) - self._skipped)
-        except asyncio.CancelledError:
-            self.settle(run, done, RELEASED, skipped)  # nobody knows whether the receiver has the message, so it comes again
-            raise
         except SpillwayError:
             outcome = RELEASED  # the lease could not be extended; without one, nothing is sent
+        except BaseException as error:
+            if first.maps:
+                first.release()
+            if isinstance(error, asyncio.CancelledError):
+                self.settle(run, done, RELEASED, skipped)  # nobody knows whether the receiver has the message, so it comes again
+            raise
 
+        if first.maps:
+            first.release()
         self.settle(run, done, outcome, skipped)
         return outcome.action
 

@@ -77,11 +77,18 @@ class HttpDelivery:
     async def prepare(self, message: Message) -> Outcome | None:
         """See Delivery."""
         assert self._mapping is not None
+        self.release()
         mapped = await self._mapping.event(self._run, message)
         if not isinstance(mapped, Mapped):
             return mapped
         self._mapped = mapped
         return None
+
+    def release(self) -> None:
+        """See Delivery."""
+        assert self._mapping is not None
+        self._mapped = UNCHANGED
+        self._mapping.release()
 
     async def send(self, message: Message, gap: Gap | None, traced: bool) -> Report:
         """See Delivery."""
@@ -145,12 +152,19 @@ class HttpBatchDelivery:
     async def prepare(self, runs: Sequence[Run]) -> None:
         """See BatchDelivery."""
         assert self._mapping is not None
+        self.release()
         frame = await self._mapping.frame()
         if isinstance(frame, Mapped):
             self._frame = frame
             self._encoded = await self._mapping.events(runs, self._format)
         else:
             self._encoded = {id(run): ([], frame) for run in runs}
+
+    def release(self) -> None:
+        """See BatchDelivery."""
+        assert self._mapping is not None
+        self._encoded = {}
+        self._mapping.release()
 
     def encode(self, run: Run) -> tuple[list[bytes], Outcome | None]:
         """See BatchDelivery."""

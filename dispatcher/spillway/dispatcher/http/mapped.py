@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
@@ -15,56 +15,82 @@ from spillway.dispatcher.mapping.request_line import RequestLine
 from spillway.dispatcher.mapping.steps import Steps
 from spillway.dispatcher.ports import PARKING, RELEASED, SKIPPED, Action, Message, Outcome, Run
 
-BUSY_SECONDS: Final = 0.25  # how long a tenant is parked if it gets no worker
+BUSY_SECONDS: Final = 0.25  # how long a tenant is parked if it gets no worker, or no memory
 TURN_SECONDS: Final = 0.0005  # how long a bundle is mapped before it yields to the event loop
 BUNDLE_SECONDS: Final = 1.0  # after this time, the rest of a bundle is released
-BUNDLE_BYTES_MAX: Final = 16 << 20  # likewise, as mapped events may be far larger than their payloads
 HEADERS_MAX: Final = 128  # how many headers of a response an expression sees
 UNCHANGED: Final = Mapped()
+_NO_ROOM: Final = Failed("mapping.body: waits for memory, which large bodies hold until their receivers respond", busy=True)
 _FINAL: Final = (Action.ACK, Action.REJECT)
 
 
 class TenantMapping:
-    """Evaluates for one tenant of a destination."""
+    """Evaluates for one tenant of a destination. The bodies that it returns count as its memory until `release`."""
 
-    __slots__ = ("_sender", "_subject", "steps")
+    __slots__ = ("_held", "_memory", "_sender", "_subject", "steps")
 
     def __init__(self, sender: TenantSender, steps: Steps, run: Run) -> None:
         self.steps = steps
         self._sender = sender
         self._subject = (run.destination, run.tenant)
+        self._memory = sender.group.shared.bodies
+        self._held = 0  # bytes of it
 
     async def event(self, run: Run, message: Message) -> Mapped | Outcome:
         """Returns what is sent for a message, or why nothing is; see Delivery.prepare."""
+        mapped = await self._event(run, message)
+        if isinstance(mapped, Mapped) and mapped.body is not None and not self._hold(len(mapped.body) - len(message.payload)):
+            return _outcome(_NO_ROOM)
+        return mapped
+
+    def release(self) -> None:
+        """Notes that its bodies are no longer needed."""
+        if self._held:
+            self._memory.give_back(self._subject, self._held)
+            self._held = 0
+
+    def _hold(self, beyond_payloads: int) -> bool:
+        """Returns whether there is room for all its bodies, and reserves it."""
+        more = beyond_payloads - self._memory.own_bytes - self._held
+        if more > 0:
+            if not self._memory.take(self._subject, more):
+                return False
+            self._held += more
+        return True
+
+    def _event(self, run: Run, message: Message) -> Awaitable[Mapped | Outcome]:
         variables: Variables = {}
         if self.steps.see_message:
             variables["message"] = {
                 "id": id_of(run, message), "uid": uid_of(run, message), "key": run.key, "lane": run.lane, "shard": run.shard,
                 "sequence": message.sequence, "attempt": message.attempt,
                 "headers": dict(message.headers) if self.steps.see_headers else {}}
-        return await self._request(self.steps.event, message.payload, variables)
+        return self._request(self.steps.event, message.payload, variables)
 
     async def events(self, runs: Sequence[Run], format: BatchFormat) -> dict[int, tuple[list[bytes], Outcome | None]]:
         """Returns what `BatchDelivery.encode` does, by the `id` of runs. Leaves out those for which there is no time or no room."""
         clock = self._sender.group.shared.clocks.monotonic
         began = yielded = clock()
-        room = BUNDLE_BYTES_MAX
+        size, payloads = 0, sum([run.bytes for run in runs])
         encoded: dict[int, tuple[list[bytes], Outcome | None]] = {}
         for run in sorted(runs, key=_is_bulk):
             events: list[bytes] = []
             unfit: Outcome | None = None
             while unfit is None and len(events) < run.count:
                 message = run.message_at(len(events))
-                mapped = await self.event(run, message)
+                mapped = await self._event(run, message)
                 if not isinstance(mapped, Mapped):
                     event, unfit = (b"", None) if mapped is SKIPPED else (None, mapped)
                 elif (event := format.mapped(run, events, message.payload, mapped)) is None:
                     unfit = NOT_JSON
+                elif not self._hold(size + len(event) - payloads):
+                    encoded[id(run)] = events, RELEASED if size else _outcome(_NO_ROOM)  # parks only if there is nothing to send
+                    return encoded
                 if event is not None:
                     events.append(event)
-                    room -= len(event)
+                    size += len(event)
                 now = clock()
-                if room < 0 or now - began > BUNDLE_SECONDS or (unfit is not None and unfit.action in PARKING):
+                if now - began > BUNDLE_SECONDS or (unfit is not None and unfit.action in PARKING):
                     encoded[id(run)] = events, unfit or (RELEASED if len(events) < run.count else None)
                     return encoded
                 if now - yielded > TURN_SECONDS:

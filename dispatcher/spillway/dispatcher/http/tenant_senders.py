@@ -31,6 +31,7 @@ from spillway.dispatcher.http.secrets import PEM_MARK, opened, resolved, values_
 from spillway.dispatcher.http.signing import signing_secrets, still_signing
 from spillway.dispatcher.http.statuses import rules_of
 from spillway.dispatcher.http1.url import credentials
+from spillway.dispatcher.mapping.body_memory import BodyMemory
 from spillway.dispatcher.mapping.request_line import RequestLine
 from spillway.dispatcher.mapping.runner import Runner
 from spillway.dispatcher.mapping.steps import merged, steps_of
@@ -55,6 +56,7 @@ class Shared:
         self.tokens = Tokens(clocks, swap)
         self.aws = Identities(aws or RealAws(network), aws_access, clocks.monotonic)
         self.runner = Runner(clocks, memory_limit())
+        self.bodies = BodyMemory()
         self.recent: OrderedDict[tuple[TenantSenders, str, bytes], TenantSender] = OrderedDict()
 
 

@@ -78,6 +78,11 @@ class Lease:
         """See Run."""
         return self.event
 
+    @property
+    def bytes(self) -> int:
+        """See Run."""
+        return len(self.event.payload)
+
 
 async def rehearse(target: Target, leases: Sequence[Lease], reply: Reply) -> Rehearsed:
     """Returns what becomes of events: of each alone, or of all in one batch. Raises ValueError if the target cannot be used."""
@@ -97,6 +102,8 @@ async def _singly(channel: HttpChannel, leases: Sequence[Lease], found: Rehearse
         delivery, before = channel.delivery(lease.run), len(found.requests)
         outcome = await delivery.prepare(lease.event) if delivery.maps else None
         found.outcomes.append(outcome or (await delivery.send(lease.event, None, False)).outcome)
+        if delivery.maps:
+            delivery.release()
         if len(found.requests) == before:
             found.unsent.add(position)
 

@@ -40,6 +40,8 @@ class Mapped:
     def close(self):
         pass
 
+    release = close
+
     async def meanwhile(self):
         pass
 
