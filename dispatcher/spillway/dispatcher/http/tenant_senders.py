@@ -2,7 +2,6 @@
 from __future__ import annotations
 
 import math
-from collections import OrderedDict
 from collections.abc import Awaitable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -11,7 +10,7 @@ from pathlib import Path
 from spillway.client.admin.convert import endpoint_from_pb
 from spillway.client.endpoints import Batch, Endpoint
 from spillway.client.model import HttpTarget
-from spillway.contract.http.customers import OAUTH2, URL
+from spillway.contract.http.customers import URL
 from spillway.contract.http.fields import CREDENTIALS, PRIVATE_ADDRESSES
 from spillway.contract.http.sealed import Owner, has_sealed, secrets_of
 from spillway.contract.http.secrets import SEALED, SEALED_PREFIX, wrapper_names
@@ -25,6 +24,7 @@ from spillway.dispatcher.http.logins.refresh_token import Swap, no_cluster
 from spillway.dispatcher.http.logins.token_url import LoginFailed, TokenUrl, token_server
 from spillway.dispatcher.http.logins.tokens import Tokens
 from spillway.dispatcher.http.network import Network, Sends, memory_limit
+from spillway.dispatcher.http.recent import Recent
 from spillway.dispatcher.http.resolved_target import ResolvedTarget
 from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http.secrets import PEM_MARK, opened, resolved, values_of
@@ -40,7 +40,7 @@ from spillway.v1 import http_pb2
 
 SECRETS_SECONDS = 2.0  # for which a secret is used before it is read again
 OVERLAP_SECONDS = 60.0  # between looks at the time of day while a signing secret is about to end, as that clock may jump
-SENDERS_MAX = 16_384  # of tenants, in all destinations; the one that was unused longest is forgotten first
+SENDERS_MAX = 16_384  # of tenants, in all destinations
 _NOTHING_OWN = Endpoint()
 
 
@@ -57,7 +57,7 @@ class Shared:
         self.aws = Identities(aws or RealAws(network), aws_access, clocks.monotonic)
         self.runner = Runner(clocks, memory_limit())
         self.bodies = BodyMemory()
-        self.recent: OrderedDict[tuple[TenantSenders, str, bytes], TenantSender] = OrderedDict()
+        self.recent: Recent[TenantSender] = Recent(SENDERS_MAX)
 
 
 class TenantSenders:
@@ -80,11 +80,11 @@ class TenantSenders:
         if not endpoint:
             return self._common
         recent, key = self.shared.recent, (self, tenant, endpoint)
-        sender = recent[key] = recent.get(key) or TenantSender(self, endpoint_from_pb(http_pb2.Endpoint.FromString(endpoint)),
-                                                               tenant if has_sealed(endpoint) else None, tenant)
-        recent.move_to_end(key)
-        if len(recent) > SENDERS_MAX:
-            recent.popitem(last=False)
+        sender = recent.get(key)
+        if sender is None:
+            own = endpoint_from_pb(http_pb2.Endpoint.FromString(endpoint))
+            sender = TenantSender(self, own, tenant if has_sealed(endpoint) else None, tenant)
+            recent.add(Owner(self.target.destination, tenant), key, sender)
         return sender
 
     def close(self) -> None:
@@ -192,8 +192,7 @@ class TenantSender:
     def _post_with_token(self, post: Post, headers: Mapping[str, str]) -> Awaitable[Result]:
         server, shared, login = self._token_server, self.group.shared, self.target.http.oauth2
         assert login is not None and server is not None
-        token = shared.tokens.of(self.target, self._tenant if self.own.oauth2 else None,
-                                 server if OAUTH2 in self.own.set_by_customer else None)
+        token = shared.tokens.of(self.target, server, self._tenant, self.own)
         return post_with_token(post, headers, token, TokenUrl(login, server, shared.network), self.group.rules)
 
     def cannot_log_in(self, result: Result) -> bool:

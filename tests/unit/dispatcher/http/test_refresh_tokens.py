@@ -35,7 +35,7 @@ class World:
         self.first = self.server.authorize("a")
         self.grant = self.server.grants["a"]
         self.response_seconds, self.change = 0.1, lambda said: said
-        self.down = self.unsupported = self.refuses_all = False
+        self.down = self.read_only = self.unsupported = self.refuses_all = False
         self.errors = []  # of the next writes; each is applied first
         self.dispatchers = []
 
@@ -59,7 +59,7 @@ class World:
 
     async def swap(self, dispatcher, request):
         await asyncio.sleep(CALL_SECONDS)
-        if self.down or dispatcher.cut_off:
+        if self.down or dispatcher.cut_off or (self.read_only and request.state):
             raise Unavailable("no leader")
         owner = request.tenant if request.HasField("tenant") else None
         if request.state and hashlib.sha256(self.rows.get(owner, b"")).digest() == request.expected_sha256:
@@ -281,6 +281,38 @@ async def test_tenants_share_the_destination_s_login_and_keep_their_own_apart(wo
     one, own = Dispatcher(world), {"token_url": TOKEN_URL, "client_id": "id", "refresh_token": world.server.authorize("b")}
     assert await one.delivers("plain") and await one.delivers("inherits", headers={"A": "b"}) and await one.delivers("", oauth2=own)
     assert world.rows.keys() == {None, ""} and len(world.server.forms) == 2
+
+
+def own_login(refresh_token):
+    return {"token_url": TOKEN_URL, "client_id": "id", "refresh_token": refresh_token}
+
+
+@simulated
+async def test_tokens_that_are_not_stored_yet_outlast_other_logins_of_their_tenant(world):
+    """A second holder of the same login would take the lease over, and might send the spent token."""
+    one, login = Dispatcher(world), own_login(world.first)
+    request = asyncio.create_task(one.post(oauth2=login))
+    await world.until_refreshes(1)
+    world.read_only = True
+    await request
+    for number in range(5):
+        await one.post(oauth2=own_login(world.server.authorize(str(number))))
+    assert (await one.post(oauth2=login)).detail.endswith("still waits for the cluster")
+    await asyncio.sleep(2 * LEASE_SECONDS)
+    world.read_only = False
+    await asyncio.sleep(5)
+    assert await one.delivers(oauth2=login) and await Dispatcher(world).delivers(oauth2=login) and not world.grant.revoked
+
+
+@simulated
+async def test_the_refreshes_of_replaced_logins_do_not_pile_up_behind_a_server_that_hangs(world):
+    one, world.response_seconds = Dispatcher(world), 1000
+    requests = []
+    for number in range(50):
+        requests.append(asyncio.create_task(one.post(oauth2=own_login(world.server.authorize(str(number))))))
+        await asyncio.sleep(0.1)
+    await asyncio.gather(*requests)
+    assert len(one.refreshes._tasks) == 3  # the one that has asked, and those of the two newest logins
 
 
 @simulated

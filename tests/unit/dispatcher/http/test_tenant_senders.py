@@ -103,6 +103,30 @@ async def test_one_token_serves_all_requests_and_is_renewed_before_it_ends(api):
     assert api.logins[0] == (f"Basic {b64encode(b'my+id:very%3Asecret').decode()}", {"grant_type": "client_credentials", "scope": "a b"})
 
 
+async def test_a_tenant_that_keeps_changing_its_login_displaces_only_its_own_tokens_and_senders(api):
+    senders = api.channel(oauth2=OAuth2(f"{api.url}/token", "shared")).senders
+
+    def sender(tenant, client):
+        return senders.of(tenant, Endpoint(oauth2={"token_url": f"{api.url}/token", "client_id": client}).SerializeToString())
+
+    await post(senders.of("restless", Endpoint(headers={"A": "b"}).SerializeToString()))
+    await post(steady := sender("steady", "steady"))
+    for number in range(20):
+        await post(sender("restless", str(number)))
+    assert (len(api.shared.tokens._known), len(api.shared.recent)) == (4, 3) and sender("steady", "steady") is steady
+    for one in (senders.of("other", b""), steady, sender("restless", "18"), sender("restless", "19")):
+        await post(one)
+    assert len(api.logins) == 22
+
+
+async def test_tenants_with_certificates_of_their_own_do_not_displace_each_others_tokens(api):
+    senders = api.channel(oauth2=OAuth2(f"{api.url}/token", "shared")).senders
+    own = {name: Endpoint(tls={"ca": trustme.CA().cert_pem.bytes().decode()}).SerializeToString() for name in "abcd"}
+    for name in "abcd" * 2:
+        assert (await post(senders.of(name, own[name]))).status == 204
+    assert len(api.logins) == 4
+
+
 async def test_credentials_can_be_in_the_body(api):
     await post(api.with_login(credentials_in_body=True))
     assert api.logins == [(None, {"grant_type": "client_credentials", "client_id": "my id", "client_secret": "very:secret"})]

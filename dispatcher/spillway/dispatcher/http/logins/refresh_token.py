@@ -95,6 +95,7 @@ class RefreshedToken(Token):
 
     def __init__(self, clocks: Clocks, refreshes: Refreshes, owner: Owner, configured: str) -> None:
         super().__init__(clocks)
+        self.wanted = True  # otherwise it waits for no lease: a tenant that keeps changing its login would pile up refreshes
         self._refreshes = refreshes
         self._owner = owner
         self._key: FamilyKey | None = None
@@ -151,6 +152,8 @@ class RefreshedToken(Token):
             if self._refreshes.stopping:
                 return self._fail("the dispatcher is stopping")
             if state.holder and not holds:
+                if not self.wanted:
+                    return self._fail("the login was replaced while it waited for another refresh")
                 if state.holder != theirs:
                     theirs, seen_at = state.holder, self._clock()
                 if self._clock() < seen_at + LEASE_SECONDS:

@@ -1,15 +1,18 @@
 """Keeps the access tokens of a dispatcher, each with the grant that its login asks for."""
 from __future__ import annotations
 
-from collections import OrderedDict
+from weakref import WeakValueDictionary
 
+from spillway.client.endpoints import Endpoint
+from spillway.contract.http.customers import OAUTH2
 from spillway.contract.http.sealed import Owner
 from spillway.dispatcher.http.logins.jwt_bearer import JwtToken
 from spillway.dispatcher.http.logins.oauth import Token
 from spillway.dispatcher.http.logins.refresh_token import RefreshedToken, Refreshes, Swap, configured_token
+from spillway.dispatcher.http.recent import Recent
 from spillway.dispatcher.ports import Clocks, Target
 
-TOKENS_MAX = 50_000  # the one that was unused longest is forgotten first
+TOKENS_MAX = 50_000  # of all destinations and tenants
 
 
 class Tokens:
@@ -18,20 +21,27 @@ class Tokens:
     def __init__(self, clocks: Clocks, swap: Swap) -> None:
         self.refreshes = Refreshes(swap)
         self._clocks = clocks
-        self._known: OrderedDict[object, Token] = OrderedDict()
+        self._known: Recent[Token] = Recent(TOKENS_MAX)
+        # Finds a forgotten one while its refresh runs. A second one for the login would take its lease over, and send a spent token.
+        self._refreshed: WeakValueDictionary[object, RefreshedToken] = WeakValueDictionary()
 
-    def of(self, target: Target, tenant: str | None, server: Target | None = None) -> Token:
-        """Returns the token of a target's login, which is a `tenant`'s own or else the destination's. A customer's login comes with its
-        `server`, which it reaches with fewer rights: it must not get the token of an operator's login by naming the same client."""
+    def of(self, target: Target, server: Target, tenant: str | None, own: Endpoint) -> Token:
+        """Returns the token of a target's login, which is in a tenant's `own` endpoint or else the destination's. A customer's login
+        reaches its `server` with fewer rights: it must not get the token of an operator's login by naming the same client."""
         login = target.http.oauth2
         assert login is not None
-        configured = configured_token(login)
-        key = target.destination, configured and tenant, login, target.http.tls, server and (server.http.tls,)
+        configured, whose = configured_token(login), tenant if own.oauth2 else None
+        key = target.destination, configured and whose, login, target.http.tls, OAUTH2 in own.set_by_customer and (server.http.tls,)
         if (token := self._known.get(key)) is not None:
-            self._known.move_to_end(key)
             return token
-        token = self._known[key] = (RefreshedToken(self._clocks, self.refreshes, Owner(target.destination, tenant), configured)
-                                    if configured else JwtToken(self._clocks) if login.private_key else Token(self._clocks))
-        if len(self._known) > TOKENS_MAX:
-            self._known.popitem(last=False)
+        token = (self._refreshed_token(key, Owner(target.destination, whose), configured) if configured
+                 else JwtToken(self._clocks) if login.private_key else Token(self._clocks))
+        forgotten = self._known.add(Owner(target.destination, tenant if own.oauth2 or own.tls else None), key, token)
+        if isinstance(forgotten, RefreshedToken):
+            forgotten.wanted = False
+        return token
+
+    def _refreshed_token(self, key: object, owner: Owner, configured: str) -> RefreshedToken:
+        token = self._refreshed[key] = self._refreshed.get(key) or RefreshedToken(self._clocks, self.refreshes, owner, configured)
+        token.wanted = True
         return token
