@@ -25,7 +25,8 @@ from spillway.dispatcher.http.logins.oauth import AGAIN_SECONDS
 from spillway.dispatcher.http.network import HttpNetwork
 from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http.statuses import decide
-from spillway.dispatcher.http.tenant_senders import SECRETS_SECONDS, Shared, TenantSender
+from spillway.dispatcher.http.tenant_senders import Shared, TenantSender
+from spillway.dispatcher.http.tenant_target import SECRETS_SECONDS
 from spillway.dispatcher.http1.proxy import Proxy
 from spillway.dispatcher.ports import DELIVERED, Clocks
 from spillway.v1.http_pb2 import Endpoint

@@ -57,7 +57,7 @@ def _warnings(field: str, subject: str, http: HttpTarget, own: Endpoint) -> list
 
 
 def _credentials(http: HttpTarget, own: Endpoint) -> list[str]:
-    """Names what a tenant's URLs get, by the rules of the dispatcher's `tenant_senders`. Any header or value may be a secret."""
+    """Names what a tenant's URLs get, by the rules of the dispatcher's `tenant_target`. Any header or value may be a secret."""
     lent = []
     if own.url:
         replaced = {name.lower() for name in own.headers}
