@@ -1,4 +1,4 @@
-# Commands that developers and operators run by hand. `make help` lists them. CI runs `make lint test test-native`.
+# Commands that developers and operators run by hand. `make help` lists them. CI runs `make lint test test-native test-go`.
 SHELL := /bin/bash
 PY := .venv/bin/python
 ARGS ?=
@@ -6,12 +6,12 @@ ARGS ?=
 unexport PYTHONDONTWRITEBYTECODE
 # Tests of real nodes come first, and those that only compute last; see tests/two_ends.py.
 LONG := $(addprefix tests/,pods upgrade torture delivery hostile web integration simulation properties)
-TESTS := $(LONG) $(filter-out $(LONG) tests/__pycache__,$(patsubst %/,%,$(wildcard tests/*/)))
+TESTS := $(LONG) $(filter-out $(LONG) tests/go tests/__pycache__,$(patsubst %/,%,$(wildcard tests/*/)))
 # What `make test-native` runs: the compiled modules against their models and in simulations, and the real nodes that move most messages.
 COMPILED := $(addprefix tests/,torture/test_torture.py delivery $(patsubst %,integration/broker/test_%.py,snapshots policies metrics tracing wrong_input) \
   simulation $(patsubst %,properties/test_%.py,shard order scheduler_model) fuzz scenarios web/test_segment.py unit/broker unit/cluster/raft tidy/test_tidy.py)
 
-.PHONY: help kube run native wheel demo test test-native test-newest lock sim sim-raft seeds torture delivery fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
+.PHONY: help kube tofu test-go go-code run native wheel demo test test-native test-newest lock sim sim-raft seeds torture delivery fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
 
 help:  ## list these commands
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 15
@@ -35,7 +35,7 @@ wheel: native  ## build a wheel with the compiled modules in dist/
 demo: venv  ## send 20,000 events through three nodes to nine moody HTTP receivers, kill a node, and check order and loss
 	@$(PY) -m demo $(ARGS)
 
-test: dev  ## run all tests (ARGS="-k name" to choose)
+test: dev  ## run all tests that need no Go (ARGS="-k name" to choose)
 	@$(PY) -m pytest -n auto --dist loadgroup $(TESTS) $(ARGS)
 
 kube:  ## install a Kubernetes API server in build/kube, for the tests of the chart (needs micromamba)
@@ -45,6 +45,12 @@ kube:  ## install a Kubernetes API server in build/kube, for the tests of the ch
 test-native: dev native  ## run the tests of compiled modules, compiled (COMPILED=tests for all tests, with the image)
 	@SPILLWAY_NATIVE=1 $(PY) -m pytest -n auto --dist loadgroup -m "not interpreted" $(COMPILED) $(ARGS)
 	@SPILLWAY_NATIVE=dispatcher $(PY) -m pytest -n auto -m "not interpreted" tests/unit/dispatcher tests/simulation/dispatcher $(ARGS)
+
+tofu:  ## install OpenTofu in build/tofu, for the tests of the Terraform provider (needs micromamba)
+	@test -x build/tofu/bin/tofu || micromamba create --quiet --yes --prefix $(CURDIR)/build/tofu --channel conda-forge opentofu=1.11.5
+
+test-go: dev  ## check and test the Go module and the Terraform provider (needs Go, gcc, and `make tofu`)
+	@$(PY) -m pytest -n auto --dist loadgroup --timeout 1200 tests/go $(ARGS)
 
 test-newest:  ## run all tests with the newest releases of all dependencies, in a separate environment
 	@scripts/bootstrap.sh newest
@@ -87,6 +93,9 @@ released: dev  ## make this version the release that `make lint` checks against;
 protos: dev  ## generate the Python code of protos/, and the OpenAPI file
 	@$(PY) scripts/protos.py
 	@$(PY) scripts/openapi.py
+
+go-code: dev  ## generate the Go code of protos/, and apply a change of the module path in go/go.mod (needs Go)
+	@$(PY) scripts/go_code.py
 
 client-code: dev  ## generate the synchronous client from the asyncio client, and the exports of spillway.client
 	@$(PY) scripts/sync_client.py
