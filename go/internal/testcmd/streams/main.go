@@ -1,4 +1,4 @@
-// Acts as a plain gRPC client in another language: produces 100 messages in 5 queues, leases and acknowledges them, and
+// Streams uses the streams of QueueService with generated code alone. It produces 100 messages in 5 queues, leases and acknowledges them, and
 // checks that every queue arrives in order. Prints OK.
 package main
 
@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
-	pb "example/spillway/v1"
+	pb "spillway.example/go/spillwayv1"
 )
 
 const (
