@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -20,22 +21,60 @@ from spillway.web.incoming.segment_api import CALLS
 
 ROOT = Path(__file__).resolve().parent.parent
 FILE = ROOT / "web/spillway/web/openapi.json"
+SIMPLE = simple_service_pb2.DESCRIPTOR.services_by_name["SimpleService"].methods
 TEXT = {"type": "string"}
 SCALARS = {Field.CPPTYPE_STRING: TEXT, Field.CPPTYPE_BOOL: {"type": "boolean"}, Field.CPPTYPE_DOUBLE: {"type": "number"},
            Field.CPPTYPE_INT32: {"type": "integer"}, Field.CPPTYPE_UINT32: {"type": "integer", "minimum": 0},
            Field.CPPTYPE_UINT64: {**TEXT, "pattern": "^[0-9]+$"}}
 TIMES = {DURATION: {**TEXT, "examples": ["1.5s"]}, TIMESTAMP: {**TEXT, "format": "date-time"}}
-ERROR = {"type": "object", "required": ["error"], "properties": {"error": {"type": "object", "properties": {
+# The fields without which a request is refused. tests/web/test_openapi.py holds this table against a node, in both directions.
+NEEDED = {
+    "SendRequest": "records", "ProduceRecord": "destination message", "SettleRequest": "handles", "SettleAndReceiveRequest": "receive",
+    "Destination": "name", "UpdateDestinationsRequest": "requests", "ParkDeliveryRequest": "destination duration",
+    "Route": "source targets", "RouteTarget": "destination", "FindMessageRequest": "destination shard",
+    "CreateTokenRequest": "scopes", "TokenScope": "action", "RevokeTokenRequest": "token_id",
+    **{f"{call}Request": fields for fields, calls in {
+        "": "Erase GetErasures LiftSuppressions",  # a body, with one of two fields
+        "name": "DeleteDestination GetDestination GetDestinationStats",
+        "source": "DeleteRoute GetRoute",
+        "route": "CreateRoute UpdateRoute",
+        "node_id": "DrainNode RemoveNode UndrainNode",
+        "destination tenants": "DeleteTenants PatchTenants UpdateTenants",
+        "destination": """CreateDestination DeadLetterStuckQueues Explain GetTenant ListAttempts ListDeadLetters ListDeliveryCounts
+            ListGates ListQueues ListStuckQueues ListTenants ListTopTenants PauseDelivery PeekMessages PurgeDeadLetters PurgeMessages
+            Receive RedriveDeadLetters ReplayMessages ResumeDelivery RetryStuckQueues RotateSigningSecret UnparkDelivery
+            UpdateDestination""",
+    }.items() for call in calls.split()}}
+# Responses have every field that cannot be unset (see `json_form.plain`). Of those that can, nodes always set these.
+ALWAYS_SET = {
+    "ReceivedMessage": "message enqueue_time lease_end_time", "PeekedMessage": "message enqueue_time",
+    "DeadLetter": "message enqueue_time dead_time", "WaitingQueue": "enqueue_time", "StuckQueue": "since_time", "Failure": "fail_time",
+    "CreateDestinationResponse": "destination", "GetDestinationStatsResponse": "stats", "DeliveryCount": "start_time",
+    "CreateRouteResponse": "route", "UpdateRouteResponse": "route", "GetRouteResponse": "route",
+    "CreateTokenResponse": "token", "Token": "create_time", "GetTopologyResponse": "topology", "NodeReport": "node"}
+
+
+def written(properties: dict[str, Any], *optional: str) -> dict[str, Any]:
+    """Returns the schema of an object in a response. Later releases may add fields, which the Go and Java clients of OpenAPI Generator
+    refuse unless the schema allows it in so many words."""
+    required = [name for name in properties if name not in optional]
+    return {"type": "object", "additionalProperties": True, **({"required": required} if required else {}), "properties": properties}
+
+
+ERROR = written({"error": written({
     "code": {**TEXT, "description": "The kind of error, such as INVALID_ARGUMENT."},
     "field": {**TEXT, "description": "The field at fault, such as records[3].tenant; may be empty."},
-    "message": {**TEXT, "description": "What is wrong and what to do, for people."}}}}}
-SEGMENT_ERROR = {**ERROR, "properties": {**ERROR["properties"], "success": {"type": "boolean"}, "code": TEXT, "message": TEXT}}
-SEGMENT_RESULT = {"type": "object", "required": ["success"], "properties": {"success": {"type": "boolean"}, "rejected": {
+    "message": {**TEXT, "description": "What is wrong and what to do, for people."}})})
+SEGMENT_ERROR = written({**ERROR["properties"], "success": {"type": "boolean"}, "code": TEXT, "message": TEXT})
+SEGMENT_RESULT = written({"success": {"type": "boolean"}, "rejected": {
     "type": "array", "description": "The events that can never be stored. The others are.",
-    "items": {"type": "object", "properties": {"index": {"type": "integer"}, "message": TEXT}}}}}
+    "items": written({"index": {"type": "integer"}, "message": TEXT})}}, "rejected")
+SEGMENT_EVENT = {"type": "object", "additionalProperties": True}
+SEGMENT_BATCH = {**SEGMENT_EVENT, "required": ["batch"], "properties": {"batch": {"type": "array", "items": SEGMENT_EVENT}}}
 SCHEMES = {"token": {"type": "http", "scheme": "bearer"},
            "write_key": {"type": "http", "scheme": "basic", "description": "A token as the user, with an empty password."}}
-RAW = {"content": {"*/*": {"schema": {**TEXT, "format": "binary"}}}}
+# Any type is taken. Generators need one that they know.
+RAW = {"content": {kind: {"schema": {**TEXT, "format": "binary"}} for kind in ("application/octet-stream", "*/*")}}
 ONCE = {"name": "Idempotency-Key", "in": "header", "schema": TEXT, "description": "Gives a dedup_id to each record that has none."}
 
 
@@ -63,14 +102,28 @@ class Schemas(dict[str, Any]):
     def __init__(self) -> None:
         super().__init__(Error=ERROR, SegmentError=SEGMENT_ERROR, SegmentResult=SEGMENT_RESULT)
         self.comments = comments()
+        self._in_requests = {name for method in (*SIMPLE, *METHODS.values()) for name in names_in(method.input_type)}
+        self._in_responses = {name for method in (*SIMPLE, *METHODS.values()) for name in names_in(method.output_type)}
 
     def of_message(self, message: Any) -> dict[str, Any]:
         if message.full_name in TIMES:
             return TIMES[message.full_name]
-        self[message.name] = {"type": "object", "description": self.comments[message.name], "additionalProperties": False, "properties": {
-            field.name: {**self._of_field(field), "description": self.comments[f"{message.name}.{field.name}"]}
-            for field in message.fields}}
+        required = self._required(message)
+        self[message.name] = {
+            "type": "object", "description": self.comments[message.name], "additionalProperties": message.name in self._in_responses,
+            **({"required": required} if required else {}),
+            "properties": {field.name: {**self._of_field(field), "description": self.comments[f"{message.name}.{field.name}"]}
+                           for field in message.fields}}
+        if message.name.endswith("Response"):
+            # oapi-codegen declares a type <operationId>Response of its own. Other generators ignore this key, and keep the protos' names.
+            self[message.name]["x-go-name"] = message.name.removesuffix("Response") + "Result"
         return reference(message.name)
+
+    def _required(self, message: Any) -> list[str]:
+        """A message that goes both ways has one schema, so that clients can send back what they got. It requires what requests need."""
+        if message.name in self._in_requests:
+            return NEEDED.get(message.name, "").split()
+        return [field.name for field in message.fields if not field.has_presence] + ALWAYS_SET.get(message.name, "").split()
 
     def _of_field(self, field: Any) -> dict[str, Any]:
         if is_map(field):
@@ -82,9 +135,23 @@ class Schemas(dict[str, Any]):
         return {"type": "array", "items": one} if field.is_repeated else one
 
     def of_method(self, method: Any) -> dict[str, Any]:
-        kind = "application/x-ndjson" if method.server_streaming else "application/json"
-        return operation(method.name, self.comments[f"{method.containing_service.name}.{method.name}"],
-                         content(self.of_message(method.input_type)), content(self.of_message(method.output_type), kind))
+        body = content(self.of_message(method.input_type)) | {"required": method.input_type.name in NEEDED}
+        answer = self.of_message(method.output_type)
+        made = operation(method.name, self.comments[f"{method.containing_service.name}.{method.name}"], body, content(answer))
+        if method.server_streaming:
+            # No generator parses JSON lines, so they are text. One that does not know the type would read them as the "default" error.
+            lines, error = {**TEXT, "contentSchema": {"type": "array", "items": answer}}, made["responses"]["default"]
+            made["responses"] = {"200": {"description": f"A line for each {method.output_type.name}. The last may be an Error.",
+                                         **content(lines, "application/x-ndjson")}, "4XX": error, "5XX": error}
+        return made
+
+
+def names_in(message: Any) -> Iterator[str]:
+    """Yields the names of a message and of all messages inside it."""
+    yield message.name
+    for field in message.fields:
+        if field.message_type is not None:
+            yield from names_in(field.message_type)
 
 
 def reference(name: str) -> dict[str, Any]:
@@ -105,7 +172,7 @@ def operation(name: str, description: str, body: dict[str, Any], answer: dict[st
 def segment_paths() -> dict[str, dict[str, Any]]:
     """Returns the operations of Segment's API, by path."""
     def call(name: str, description: str, body: dict[str, Any], *in_path: str) -> dict[str, Any]:
-        made = operation(name, description, content({"type": "object", **body}), content(reference("SegmentResult")), *in_path)
+        made = operation(name, description, content(body) | {"required": True}, content(reference("SegmentResult")), *in_path)
         made["responses"]["default"] |= content(reference("SegmentError"))
         return made | {"security": [{"token": []}, {"write_key": []}, {}]}
 
@@ -118,7 +185,7 @@ def segment_paths() -> dict[str, dict[str, Any]]:
                 what = f"an event of the type {name}" if event_type else "a batch"
                 paths[f"{prefix}/v1/{name}"] = call(
                     f"TakeSegment{name.title()}{suffix}", f"Stores {what} of Segment's HTTP API.{where} The path may also end in "
-                    f"/{' or /'.join(others)}.", {} if event_type else {"required": ["batch"]}, *in_path)
+                    f"/{' or /'.join(others)}.", SEGMENT_EVENT if event_type else SEGMENT_BATCH, *in_path)
     return paths
 
 
@@ -136,19 +203,18 @@ def document() -> dict[str, Any]:
     one = operation("SendOne", "Stores the body as one message.", RAW, receipt, "destination")
     paths = {
         "/v1/send/{destination}": one,
-        **{"/v1" + re.sub("(?=[A-Z])", "-", method.name).replace("-", "/", 1).lower(): schemas.of_method(method)
-           for method in simple_service_pb2.DESCRIPTOR.services_by_name["SimpleService"].methods},
+        **{"/v1" + re.sub("(?=[A-Z])", "-", method.name).replace("-", "/", 1).lower(): schemas.of_method(method) for method in SIMPLE},
         "/hooks/{name}": operation("TakeWebhook", "Stores a webhook of another service, with its headers.", RAW, receipt, "name"),
         **segment_paths(),
         **{f"/v1/admin/{name}": schemas.of_method(method) for name, method in METHODS.items()}}
 
     record, message = schemas["ProduceRecord"]["properties"], schemas["Message"]["properties"]
-    del record["producer_sequence"]
-    schemas["ProduceRecord"]["required"] = ["destination", "message"]
+    del record["producer_sequence"], schemas["PatchTenantsRequest"]["properties"]["places"], schemas["TenantPlace"]  # only for nodes
     message["payload"] = {**TEXT, "contentEncoding": "base64", "description": (
         f"The payload in base64. In responses only if it is not UTF-8, or if the request has the header Accept: {PROTOBUF_JSON}.")}
     message["text"] = {**TEXT, "description": "The payload as text."}
-    message["json"] = {"writeOnly": True, "description": "The payload as a JSON value, which is stored exactly as it is written."}
+    message["json"] = {"writeOnly": True, "description": "The payload as a JSON value, which is stored exactly as it is written.",
+                       "x-go-type": "json.RawMessage"}  # oapi-codegen would send null for an unset `any`, and null is a payload
     one["parameters"] += [ONCE, *({"name": name, "in": "query", "schema": (record | message)[name]} for name in QUERY)]
     paths["/v1/send"]["parameters"].append(ONCE)
     return {"openapi": "3.1.0", "info": {"title": "Spillway", "version": VERSION}, "security": [{"token": []}, {}],

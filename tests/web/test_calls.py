@@ -2,13 +2,11 @@
 from __future__ import annotations
 
 import gzip
-import json
 import socket
 import ssl
 import zlib
 from concurrent.futures import ThreadPoolExecutor
 
-import jsonschema
 import pytest
 import trustme
 from google.protobuf import json_format
@@ -16,17 +14,10 @@ from spillway.v1.admin_service_pb2 import PeekMessagesResponse
 from spillway.v1.simple_service_pb2 import ReceiveResponse
 from spillway.web.api import records
 
-from tests.checkout import ROOT
+from tests.web.openapi import SCHEMAS, check_against_openapi
 from tests.web.server import serving
 
 pytestmark = pytest.mark.xdist_group("web-calls")
-
-OPENAPI = json.loads((ROOT / "web/spillway/web/openapi.json").read_text())
-
-
-def check_against_openapi(path, answer):
-    content, = OPENAPI["paths"][path]["post"]["responses"]["200"]["content"].values()
-    jsonschema.Draft202012Validator({**content["schema"], "components": OPENAPI["components"]}).validate(answer)
 
 
 def test_a_body_is_a_message_and_comes_back_as_it_was(server):
@@ -59,8 +50,7 @@ def test_protobufs_own_parser_reads_the_responses_that_are_asked_for_in_its_json
 
 def test_the_quick_reader_has_the_fields_of_the_protocol():
     for name, kind in (("SendRequest", records.JsonRequest), ("ProduceRecord", records.JsonRecord), ("Message", records.JsonMessage)):
-        assert set(filter(str.islower, kind.__struct_fields__)) - {"producer_sequence"} == set(
-            OPENAPI["components"]["schemas"][name]["properties"])
+        assert set(filter(str.islower, kind.__struct_fields__)) - {"producer_sequence"} == set(SCHEMAS[name]["properties"])
 
 
 def one(**fields):
