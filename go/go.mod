@@ -3,8 +3,10 @@ module spillway.example/go
 go 1.25.0
 
 require (
+	github.com/zeebo/xxh3 v1.2.1
 	go.opentelemetry.io/otel v1.45.0
 	go.opentelemetry.io/otel/trace v1.45.0
+	golang.org/x/sync v0.22.0
 	google.golang.org/genproto/googleapis/rpc v0.0.0-20260706201446-f0a921348800
 	google.golang.org/grpc v1.84.1
 	google.golang.org/protobuf v1.36.12

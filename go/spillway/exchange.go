@@ -18,6 +18,8 @@ const idleMax = 10 * time.Second
 type exchange[Request, Response any] struct {
 	*path
 	open func(pb.QueueServiceClient, context.Context, ...grpc.CallOption) (grpc.BidiStreamingClient[Request, Response], error)
+	// check may refuse a node before a stream is opened.
+	check func(context.Context, *link) error
 
 	stream grpc.BidiStreamingClient[Request, Response]
 	link   *link
@@ -46,7 +48,12 @@ func (e *exchange[Request, Response]) call(ctx context.Context, request *Request
 		}
 		e.token = e.client.token.value()
 		e.ctx, e.cancel = context.WithCancelCause(ctx)
-		e.stream, err = e.open(pb.NewQueueServiceClient(e.link), e.ctx)
+		if e.check != nil {
+			err = e.check(e.ctx, e.link)
+		}
+		if err == nil {
+			e.stream, err = e.open(pb.NewQueueServiceClient(e.link), e.ctx)
+		}
 	}
 	sent := err == nil
 	if sent {

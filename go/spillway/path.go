@@ -125,6 +125,14 @@ func (c *Client) isFinal(err error, token string) bool {
 	return errors.Is(err, ErrClosed) || errors.As(err, new(*Error))
 }
 
+// retrying waits before the next attempt. A first failure is usual when nodes restart, and a long outage logs rarely.
+func (c *Client) retrying(ctx context.Context, what string, failures int, err error) {
+	if ctx.Err() == nil && (failures == 2 || failures%32 == 0) {
+		c.log.Warn("spillway: "+what+"; retrying", "failures", failures, "error", err)
+	}
+	sleep(ctx, pause(failures))
+}
+
 // pause returns how long to wait after so many failures in a row.
 func pause(failures int) time.Duration {
 	limit := min(pauseMax, pauseMin<<min(max(failures-1, 0), 10))

@@ -1,0 +1,235 @@
+package spillway
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"os"
+	"sync"
+	"time"
+
+	pb "spillway.example/go/spillwayv1"
+)
+
+const (
+	prefetchMax   = 1 << 16 // nodes ignore more credit
+	prefetchBytes = 64 << 20
+	tick          = 100 * time.Millisecond
+	lastCall      = 2 * time.Second // for a stream to end, and for handlers whose context was cancelled
+)
+
+var errDrainTimeout = errors.New("spillway: the consumer's DrainTimeout has passed")
+
+// ConsumerConfig has defaults for all zero values but Destination.
+type ConsumerConfig struct {
+	// Destination is a name, or a pattern in which * matches any characters.
+	Destination string
+	// Name is shown to operators. The default is the host's name.
+	Name string
+	// Concurrency is how many queues are handled at once. The default is 16.
+	Concurrency int
+	// Prefetch limits the leased messages, which also take at most 64 MiB. The default is 16 for each unit of
+	// Concurrency. Raise it for fast handlers. Lower it for slow ones, because a new message waits behind these.
+	Prefetch int
+	// LeaseDuration is how long a queue waits if this process dies. Leases are extended as long as it lives. The default
+	// is the policy's.
+	LeaseDuration time.Duration
+	// HandlerTimeout ends the context of a handler, and the extension of its lease. The default is one hour.
+	HandlerTimeout time.Duration
+	// DrainTimeout limits the wait for handlers and settlements when Consume stops. The default is 10 s.
+	DrainTimeout time.Duration
+	// OnSettled is told when the cluster has confirmed the outcome of a handled message, or else gets an error. It must
+	// not block. Without it, errors are logged.
+	OnSettled func(message *Message, outcome pb.Outcome, err error)
+}
+
+// consumer is the state of one call of Consume.
+type consumer struct {
+	ConsumerConfig
+	client  *Client
+	handler Handler
+	stop    context.CancelCauseFunc
+
+	mu    sync.Mutex
+	held  map[*run]struct{}
+	ready *line[*run]
+	// Runs whose last settlement failed have requests of their own, so that a shard without a leader does not slow the others.
+	settling, troubled *line[*run]
+	credit             struct{ messages, bytes int64 } // that the stream is owed
+	credited           chan struct{}
+	draining           bool
+	empty              *sync.Cond
+	fatal              error
+}
+
+// Consume calls the handler for the messages of a destination, until the context ends. Messages of one queue come one
+// after another and in order, also across retries. Different queues are handled concurrently. Delivery is at least once.
+//
+// When the context ends, Consume drains: running handlers finish, all other messages are given back without counting an
+// attempt, and it returns nil. It survives failures of nodes. It returns an error if the configuration or the token is
+// refused, or if draining takes too long.
+func (c *Client) Consume(ctx context.Context, config ConsumerConfig, handler Handler) error {
+	if err := config.complete(); err != nil {
+		return err
+	} else if handler == nil {
+		return invalid("handler", "is nil")
+	}
+	k := &consumer{ConsumerConfig: config, client: c, handler: handler, held: map[*run]struct{}{}, credited: make(chan struct{}, 1)}
+	k.ready, k.settling, k.troubled, k.empty = newLine[*run](&k.mu), newLine[*run](&k.mu), newLine[*run](&k.mu), sync.NewCond(&k.mu)
+
+	// Three contexts end one after another: for taking messages, for handlers, and for talking to nodes.
+	handling, interrupt := context.WithCancelCause(context.WithoutCancel(ctx))
+	ctx, k.stop = context.WithCancelCause(ctx)
+	talking, hangUp := context.WithCancelCause(c.life)
+	context.AfterFunc(talking, func() {
+		k.stop(ErrClosed)
+		interrupt(ErrClosed)
+	})
+
+	for range config.Concurrency {
+		go k.work(handling)
+	}
+	var background sync.WaitGroup
+	background.Go(func() { k.settle(talking, k.settling) })
+	background.Go(func() { k.settle(talking, k.troubled) })
+	background.Go(func() {
+		for sleep(talking, tick) {
+			k.keepLeases(time.Now())
+		}
+	})
+	drained := make(chan struct{})
+	background.Go(func() {
+		defer close(drained)
+		k.subscribe(ctx, talking)
+		k.mu.Lock()
+		defer k.mu.Unlock()
+		for len(k.held) > 0 && !k.ready.closed {
+			k.empty.Wait()
+		}
+	})
+
+	<-ctx.Done()
+	k.mu.Lock()
+	k.draining = true
+	for r := range k.held {
+		k.giveBack(r)
+	}
+	k.mu.Unlock()
+	late := time.AfterFunc(config.DrainTimeout, func() {
+		interrupt(errDrainTimeout)
+		sleep(talking, lastCall)
+		hangUp(errDrainTimeout)
+	})
+	select {
+	case <-drained:
+	case <-talking.Done():
+	}
+	if !late.Stop() {
+		k.fail(errDrainTimeout)
+	}
+	k.fail(context.Cause(talking))
+	hangUp(ErrClosed)
+
+	k.mu.Lock()
+	k.ready.close()
+	k.settling.close()
+	k.troubled.close()
+	k.empty.Broadcast()
+	err := k.fatal
+	k.mu.Unlock()
+	background.Wait()
+	return err
+}
+
+func (c *ConsumerConfig) complete() error {
+	if c.Destination == "" {
+		return invalid("Destination", "is missing; give a name or a pattern")
+	}
+	for field, value := range map[string]int{"Concurrency": c.Concurrency, "Prefetch": c.Prefetch} {
+		if value < 0 || value > prefetchMax {
+			return invalid(field, "is %d; it must be 1 to %d, or 0 for the default", value, prefetchMax)
+		}
+	}
+	for field, value := range map[string]time.Duration{"HandlerTimeout": c.HandlerTimeout, "DrainTimeout": c.DrainTimeout} {
+		if value < 0 {
+			return invalid(field, "is negative")
+		}
+	}
+	if c.Name == "" {
+		c.Name, _ = os.Hostname()
+	}
+	c.Concurrency = cmp.Or(c.Concurrency, 16)
+	c.Prefetch = cmp.Or(c.Prefetch, min(16*c.Concurrency, prefetchMax))
+	c.HandlerTimeout, c.DrainTimeout = cmp.Or(c.HandlerTimeout, time.Hour), cmp.Or(c.DrainTimeout, 10*time.Second)
+	return nil
+}
+
+// fail makes Consume return the first error.
+func (c *consumer) fail(err error) {
+	if err != nil {
+		c.mu.Lock()
+		c.fatal = cmp.Or(c.fatal, err)
+		c.mu.Unlock()
+		c.stop(err)
+	}
+}
+
+// work handles one run after another.
+func (c *consumer) work(ctx context.Context) {
+	c.mu.Lock()
+	for c.ready.wait() {
+		r := c.ready.pop()
+		if r.taken {
+			continue
+		}
+		runCtx, cancel := context.WithCancelCause(ctx)
+		r.taken, r.cancel = true, cancel
+		for !r.ended {
+			now := time.Now()
+			if c.draining || r.stopped || now.After(r.deadline) {
+				r.add(step{outcome: pb.Outcome_OUTCOME_RELEASE}, nil)
+				break
+			}
+			r.since = now
+			m := r.message()
+			c.mu.Unlock()
+			s := c.handle(runCtx, m)
+			c.mu.Lock()
+			r.add(s, m)
+		}
+		cancel(nil)
+		c.report(r)
+	}
+	c.mu.Unlock()
+}
+
+// giveBack releases a run unless a handler has it. The caller holds the mutex.
+func (c *consumer) giveBack(r *run) {
+	if !r.taken {
+		r.taken = true
+		r.add(step{outcome: pb.Outcome_OUTCOME_RELEASE}, nil)
+		c.report(r)
+	}
+}
+
+// keepLeases extends leases, ends handlers that take too long, and reports the progress of slow runs.
+func (c *consumer) keepLeases(now time.Time) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for r := range c.held {
+		switch {
+		case r.ended || r.stopped:
+		case now.After(r.deadline):
+			r.halt(ErrLeaseLost)
+			c.giveBack(r)
+		case now.Sub(r.since) > c.HandlerTimeout:
+			r.halt(context.DeadlineExceeded)
+			c.giveBack(r)
+		case r.deadline.Sub(now) < r.length/2:
+			r.extend = true
+		}
+		if r.extend || len(r.steps) > 0 {
+			c.report(r)
+		}
+	}
+}

@@ -1,0 +1,182 @@
+package spillway
+
+import (
+	"context"
+	"time"
+
+	pb "spillway.example/go/spillwayv1"
+)
+
+// A request takes no further run after this many settlements. Even with the longest run and reasons, it has under 4 MiB.
+const settlementsMax = 2048
+
+// settled is a step with its fate.
+type settled struct {
+	step
+	err error
+}
+
+// report sees to it that a run's steps and extension are sent. The caller holds the mutex.
+func (c *consumer) report(r *run) {
+	if !r.waiting {
+		r.waiting = true
+		c.settling.push(r)
+	}
+}
+
+// settle makes one request after another for the runs of a line.
+func (c *consumer) settle(ctx context.Context, from *line[*run]) {
+	stream := exchange[pb.AckRequest, pb.AckResponse]{path: c.client.newPath(), open: pb.QueueServiceClient.Ack}
+	defer stream.close()
+	for failures := 0; ; {
+		var request pb.AckRequest
+		var runs []*run
+		var extended []bool
+		c.mu.Lock()
+		if !from.wait() {
+			c.mu.Unlock()
+			return
+		}
+		for len(from.items) > 0 && len(request.Settlements) < settlementsMax {
+			r := from.pop()
+			extend := r.extend && !r.ended
+			if extend {
+				request.Settlements = append(request.Settlements, r.settlement(step{outcome: pb.Outcome_OUTCOME_EXTEND, after: r.length}))
+			}
+			for _, s := range r.steps {
+				request.Settlements = append(request.Settlements, r.settlement(s))
+			}
+			r.sent, runs, extended = len(r.steps), append(runs, r), append(extended, extend)
+		}
+		c.mu.Unlock()
+
+		began := time.Now()
+		response, failed := stream.call(ctx, &request)
+		fates := fatesOf(len(request.Settlements), response, failed)
+		if failed != nil && failed.final {
+			c.fail(failed.err)
+		}
+
+		var trouble error
+		var finished []settled
+		again := make([]error, len(runs))
+		c.mu.Lock()
+		for i, r := range runs {
+			count := r.sent
+			if extended[i] {
+				again[i], fates = c.extended(r, began, fates[0]), fates[1:]
+			}
+			if err := r.confirm(fates[:count], &finished); err != nil {
+				again[i] = err
+			}
+			if fates = fates[count:]; again[i] != nil {
+				trouble = again[i]
+			}
+		}
+		c.mu.Unlock()
+		c.tell(finished) // before the runs end, so that draining waits for it
+		c.mu.Lock()
+		for i, r := range runs {
+			c.goOn(r, again[i] != nil)
+		}
+		c.mu.Unlock()
+
+		if trouble == nil {
+			failures = 0
+		} else if stream.drop(true); from == c.troubled { // this node may be cut off from the leaders
+			failures++
+			c.client.retrying(ctx, "cannot settle messages", failures, trouble)
+		}
+	}
+}
+
+// fate is the response to one settlement.
+type fate struct {
+	err     error
+	passing bool // a retry may succeed
+}
+
+func fatesOf(count int, response *pb.AckResponse, failed *failure) []fate {
+	fates := make([]fate, count)
+	if failed != nil {
+		for i := range fates {
+			fates[i] = fate{failed.err, !failed.final}
+		}
+	}
+	for _, one := range response.GetErrors() {
+		passing := one.Code == pb.ErrorCode_ERROR_CODE_UNAVAILABLE || one.Code == pb.ErrorCode_ERROR_CODE_RESOURCE_EXHAUSTED
+		fates[one.Index] = fate{&Error{Code: one.Code, Description: one.Description}, passing}
+	}
+	return fates
+}
+
+// extended applies the response to an extension. It returns an error if that must be sent again.
+func (c *consumer) extended(r *run, began time.Time, f fate) error {
+	if f.passing && time.Now().Before(r.deadline) {
+		return f.err
+	}
+	if r.extend = false; f.err != nil {
+		r.halt(ErrLeaseLost)
+		c.giveBack(r)
+		return nil
+	}
+	if r.deadline = began.Add(r.length); r.doubtful { // the leader counts from then, or later
+		r.doubtful = false
+		c.ready.push(r)
+	}
+	return nil
+}
+
+// confirm moves the steps that have their fate to `finished`. It returns an error if others must be sent again, which
+// are all behind the first such step: they may have been refused only because that one is missing.
+func (r *run) confirm(fates []fate, finished *[]settled) error {
+	r.sent = 0
+	for _, f := range fates {
+		if f.passing && time.Now().Before(r.deadline) {
+			return f.err
+		} else if f.err != nil {
+			r.halt(ErrLeaseLost)
+		}
+		*finished, r.steps = append(*finished, settled{r.steps[0], f.err}), r.steps[1:]
+	}
+	return nil
+}
+
+// goOn decides what follows for a run after a request.
+func (c *consumer) goOn(r *run, again bool) {
+	switch {
+	case again && (len(r.steps) > 0 || !r.ended):
+		c.troubled.push(r)
+	case !r.ended:
+		r.waiting = false
+	case len(r.steps) > 0:
+		c.settling.push(r)
+	default:
+		if delete(c.held, r); len(c.held) == 0 {
+			c.empty.Broadcast()
+		}
+		c.credit.messages += int64(len(r.lease.Messages))
+		c.credit.bytes += r.bytes
+		select {
+		case c.credited <- struct{}{}:
+		default:
+		}
+	}
+}
+
+func (c *consumer) tell(finished []settled) {
+	var lost int
+	var why error
+	for _, s := range finished {
+		if c.OnSettled != nil {
+			for _, m := range s.handled {
+				c.OnSettled(m, s.outcome, s.err)
+			}
+		} else if s.err != nil && s.handled != nil {
+			lost, why = lost+len(s.handled), s.err
+		}
+	}
+	if lost > 0 {
+		c.client.log.Warn("spillway: handled messages may be delivered again", "destination", c.Destination, "count", lost, "error", why)
+	}
+}
