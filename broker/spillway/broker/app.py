@@ -28,6 +28,7 @@ from spillway.broker.services.auth.audit import Audit
 from spillway.broker.services.auth.jwt import Keys
 from spillway.broker.services.auth.metrics_access import seen_with
 from spillway.broker.services.auth.quotas import Quotas, share_of
+from spillway.broker.services.auth.tokens_file import TokensFile
 from spillway.broker.services.peer.auth import PeerNames
 from spillway.broker.services.peer.erasure import ErasureService
 from spillway.broker.services.peer.process import ProcessService
@@ -95,6 +96,7 @@ class App:
         members = members_of(config)
         self.tls, self.peer_tls = clients_tls(config), peers_tls(config)
         self._admin_file = AdminFile(config.admin_token_file) if config.admin_token_file else None
+        self._tokens_file = TokensFile(config.tokens_file) if config.tokens_file else None
         self._keys = Keys(config.jwt_jwks_file, config.jwt_issuer, config.jwt_audience) if config.jwt_jwks_file else None
         for level, line in protection(config) if process.first else ():
             log.log(level, line)
@@ -149,7 +151,7 @@ class App:
 
         authenticator = self._authenticator = Authenticator(
             config.auth == "tokens", lambda: node.meta.directory, time.time, self._admin_file, self._keys,
-            behind=lambda: not node.meta.leading)
+            behind=lambda: not node.meta.leading, declared=self._tokens_file)
         limits = Limits(config.connection_streams_max, config.connection_messages_per_second, config.connection_bytes_in_flight_max)
         quotas = Quotas(limits, share=share_of(config.streams_max, config.ingress_bytes_max))
         self._sessions = Sessions(authenticator, time.time)
@@ -323,10 +325,10 @@ class App:
             return
 
     async def _follow_files(self) -> None:
-        """Reads certificates, the admin token and the keys of JWTs again when their files change."""
+        """Reads certificates, tokens and the keys of JWTs again when their files change."""
         while True:
             await self.node.context.idle_timer.pause(POLL_SECONDS)
-            news = [source.poll() for source in (self._admin_file, self._keys) if source is not None]
+            news = [source.poll() for source in (self._admin_file, self._tokens_file, self._keys) if source is not None]
             if any(news):
                 self._sessions.recheck()
             if self.tls is not None:

@@ -69,6 +69,8 @@ class NodeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     auth: Annotated[str, "authentication of clients: none or tokens"] = "none"
     admin_token_file: Annotated[str, "file with a token that may administer everything, valid while the file exists; use it to create the "
                                      "first tokens"] = ""
+    tokens_file: Annotated[str, "TOML file that declares further tokens, each with its scopes and the files that hold it; reloaded when "
+                                "they change"] = ""
     jwt_jwks_file: Annotated[str, "file with a JSON Web Key Set; JWTs signed with its keys are valid tokens; reloaded when it changes"] = ""
     jwt_issuer: Annotated[str, "required iss claim of a JWT"] = ""
     jwt_audience: Annotated[str, "value that a JWT's aud claim must contain"] = ""
@@ -310,8 +312,9 @@ def _validate_security(config: NodeConfig) -> None:
 
     if config.auth not in ("none", "tokens"):
         raise ConfigError(f"auth is {config.auth!r}; it must be 'none' or 'tokens'")
-    if config.admin_token_file and config.auth != "tokens":
-        raise ConfigError("admin_token_file is set, but auth is 'none'; set auth = tokens")
+    for name in ("admin_token_file", "tokens_file"):
+        if getattr(config, name) and config.auth != "tokens":
+            raise ConfigError(f"{name} is set, but auth is 'none'; set auth = tokens")
 
     given = [name for name in ("jwt_jwks_file", "jwt_issuer", "jwt_audience") if getattr(config, name)]
     if given and len(given) < 3:

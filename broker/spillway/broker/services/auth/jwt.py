@@ -1,11 +1,7 @@
 """Verifies tokens that somebody else issues: JSON Web Tokens. A file has the public keys for them.
 
-A token is verified once for each call or stream. A stream ends when its token expires. The claim `spillway` says what a token allows, as a
-list of scopes:
-
-    "spillway": [{"action": "produce", "destinations": "billing-*", "tenants": "acme"}, {"action": "lease", "destinations": "hooks"}]
-
-`destinations` and `tenants` are patterns, "*" if they are missing. Needs PyJWT with cryptography (the extra `jwt`).
+A token is verified once for each call or stream. A stream ends when its token expires. The claim `spillway` says what a token allows; see
+`listed_scopes`. Needs PyJWT with cryptography (the extra `jwt`).
 """
 from __future__ import annotations
 
@@ -14,9 +10,9 @@ import logging
 from pathlib import Path
 from typing import Any
 
-from spillway.broker.core.access import ACTIONS, ANY, LEASE, SCOPES_MAX, Grants, Scope
-from spillway.broker.errors import ConfigError, RequestError, Unauthenticated
-from spillway.broker.services.rpc.fields import check_name
+from spillway.broker.core.access import SCOPES_MAX, Grants, Scope
+from spillway.broker.errors import ConfigError, Unauthenticated
+from spillway.broker.services.auth.listed_scopes import listed_scopes
 from spillway.broker.services.rpc.principal import Principal
 from spillway.contract.files.changes import stamp_of
 from spillway.contract.files.text import text_of
@@ -109,23 +105,8 @@ class Keys:
 
 
 def scopes_of(claim: object) -> list[Scope]:
-    """Returns the scopes in a claim. Raises Unauthenticated if it has another form, as nobody should guess what it was meant to allow."""
-    if not isinstance(claim, list) or len(claim) > SCOPES_MAX:
-        raise Unauthenticated(f"the token's claim {CLAIM!r} is not a list of at most {SCOPES_MAX} scopes")
-    out = []
-    for i, one in enumerate(claim):
-        if not isinstance(one, dict) or one.get("action") not in ACTIONS or not one.keys() <= {"action", "destinations", "tenants"}:
-            raise Unauthenticated(f"the token's claim {CLAIM!r} has no scope at {i}: it needs an action ({', '.join(ACTIONS)}), and may "
-                                  "have destinations and tenants")
-        action, patterns = ACTIONS.index(one["action"]), [one.get("destinations", ANY), one.get("tenants", ANY)]
-        try:
-            for field, pattern in zip(("destinations", "tenants"), patterns, strict=True):
-                if not isinstance(pattern, str):
-                    raise RequestError(field, "is not a string")
-                check_name(field, pattern, empty=field == "tenants")
-        except (RequestError, UnicodeEncodeError) as error:
-            raise Unauthenticated(f"the token's claim {CLAIM!r}, scope {i}: {error}") from None
-        if action == LEASE and patterns[1] != ANY:
-            raise Unauthenticated(f"the token's claim {CLAIM!r}, scope {i}: a lease scope must be for all tenants")
-        out.append(Scope(action, *patterns))
-    return out
+    """Returns the scopes in a claim. Raises Unauthenticated."""
+    try:
+        return listed_scopes(claim, f"the token's claim {CLAIM!r}", SCOPES_MAX)
+    except ValueError as error:
+        raise Unauthenticated(str(error)) from None

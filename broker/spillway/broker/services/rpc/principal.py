@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 
 PREFIX = "spw_"
 ID_BYTES, SECRET_BYTES = 6, 32
-TOKEN_CHARACTERS_MIN = 20  # of an admin token, which people make up: 'admin' is too short
+TOKEN_CHARACTERS_MIN = 20  # of a token in a file, which people make up: 'admin' is too short
 TOKEN_CHARACTERS_MAX = 16 << 10
 SUBJECT_CHARACTERS_MAX = 200
 NEWS_SECONDS, POLL_SECONDS = 1.0, 0.05  # how long to wait for news of an unknown token, and how often to look
@@ -73,6 +73,13 @@ class Claims(Protocol):
         """Returns whether the key that verified the principal's token is still valid."""
 
 
+class Declared(Protocol):
+    """Knows the tokens that a file declares; see `tokens_file`."""
+
+    def principal(self, digest: bytes) -> Principal | None:
+        """Returns whom the token with this digest belongs to. Its `mark` is a tuple that begins with the digest."""
+
+
 TRUSTED = Principal("node")  # another node, which has already checked who calls
 _current: ContextVar[Principal] = ContextVar("spillway_principal", default=TRUSTED)
 
@@ -99,6 +106,12 @@ def digest_of(secret: str) -> bytes:
     return hashlib.sha256(secret.encode()).digest()
 
 
+def token_in(path: Path) -> str:
+    """Returns the token that somebody made up and put into a file; "" if the text is none. Raises OSError and ValueError."""
+    text = text_of(path.read_bytes()).strip()
+    return text if TOKEN_CHARACTERS_MIN <= len(text) <= TOKEN_CHARACTERS_MAX and all("!" <= c <= "~" for c in text) else ""
+
+
 class AdminFile:
     """Holds the token of a file, which may administer everything. The file is read again when it changes. Once it is gone, the token is not
     valid."""
@@ -119,11 +132,10 @@ class AdminFile:
             stamp: object = stamp_of(self._path)
             if stamp == self._stamp:
                 return False
-            text = text_of(self._path.read_bytes()).strip()
+            text = token_in(self._path)
         except (OSError, ValueError):
             stamp, text = None, ""
-        good = TOKEN_CHARACTERS_MIN <= len(text) <= TOKEN_CHARACTERS_MAX and all("!" <= c <= "~" for c in text)
-        digest = digest_of(text) if good else None
+        digest = digest_of(text) if text else None
         changed, self.digest, self._stamp = digest != self.digest, digest, stamp
         if changed and digest is None:
             log.warning("admin_token_file %s no longer has a token; the previous one is not valid any more", self._path)
@@ -134,7 +146,7 @@ class Authenticator:
     """Finds out who calls."""
 
     def __init__(self, required: bool, directory: Callable[[], Directory], now: Callable[[], float], admin: AdminFile | None = None,
-                 claims: Claims | None = None, behind: Callable[[], bool] = lambda: False) -> None:
+                 claims: Claims | None = None, behind: Callable[[], bool] = lambda: False, declared: Declared | None = None) -> None:
         """`required` means that callers need a token. `now` returns seconds since 1970. `behind` tells whether there may be tokens of which
         this node has not heard yet."""
         self._required = required
@@ -142,6 +154,7 @@ class Authenticator:
         self._now = now
         self._admin = admin
         self._claims = claims
+        self._declared = declared
         self._behind = behind
         self._waiting = 0
         self._known: OrderedDict[str, tuple[Token, Grants]] = OrderedDict()  # by token id; grants remember their decisions
@@ -165,6 +178,8 @@ class Authenticator:
             return Principal("admin_token_file", Grants([Scope(ADMIN)]), "admin_token_file", self._admin.digest)
         if token.startswith(PREFIX):
             principal = await self._stored(token)
+        elif self._declared is not None and (found := self._declared.principal(digest_of(token))) is not None:
+            principal = found
         elif self._claims is not None and token.count(".") == 2:
             principal = self._claims.principal(token, self._now())
         else:
@@ -210,6 +225,10 @@ class Authenticator:
         if isinstance(principal.mark, bytes):
             row = self._directory().tokens.get(principal.key)
             return "" if row is not None and row.digest == principal.mark else "the token was revoked"
+        if isinstance(principal.mark, tuple) and self._declared is not None:
+            found = self._declared.principal(principal.mark[0])
+            same = found is not None and (found.key, found.mark) == (principal.key, principal.mark)
+            return "" if same else "the token or its scopes were changed"
         if principal.mark is not None and self._claims is not None:
             return "" if self._claims.still(principal) else "the key of the token is not valid any more"
         return ""
