@@ -83,8 +83,10 @@ allowInsecure: false
 auth:
   # -- Client authentication: none or tokens.
   mode: none
-  # -- Secret with the first admin token (key `token`). Empty: generated once. With GitOps, create your own.
+  # -- Secret with the first admin token (key `token`). Empty: generated; `helm upgrade` keeps it, but each `helm template` makes a new one.
   adminTokenSecret: ""
+  # -- Further tokens: NAME: {scopes: [{action, destinations, tenants}], secret}. Without `secret`, RELEASE-NAME-token is generated like the admin's. The chart adds `dispatcher` and `hooks` with their scopes, where needed.
+  tokens: {}
   jwt:
     # -- Secret with JWT public keys (key `jwks.json`); empty: no JWTs.
     jwksSecret: ""
@@ -199,7 +201,7 @@ networkPolicy:
   clientsFrom: []
   # -- `from` rules for the metrics port; empty: the whole Kubernetes cluster.
   metricsFrom: []
-  # -- `from` rules for web pods; empty: clientsFrom. Include your ingress controller.
+  # -- `from` rules for web pods; empty: clientsFrom. Include your ingress controller or gateway.
   webFrom: []
   # -- Limit egress of nodes and web pods to nodes, DNS and extraEgress.
   egress: false
@@ -242,7 +244,7 @@ dispatcher:
   enabled: false
   # -- Number of dispatchers, without autoscaling.
   replicas: 2
-  # -- Secret (key `token`) with a lease and admin token. Required if auth.mode is tokens.
+  # -- Secret (key `token`) with a token from `spillway token create`; empty: auth.tokens.dispatcher.
   tokenSecret: ""
   # -- Destination patterns to deliver ('*' is a wildcard); empty: all.
   destinations: []
@@ -301,7 +303,7 @@ web:
   allowOrigins: []
   # -- Incoming webhooks (docs/deliver/incoming.md): a list of {name, destination, tenant, keyField, sender, secrets}. `secrets` lists Kubernetes secrets as {name, key}.
   hooks: []
-  # -- Secret (key `token`) with a produce-only token. Signed hooks need it if auth.mode is tokens.
+  # -- Secret (key `token`) with a token from `spillway token create`, for signed hooks; empty: auth.tokens.hooks.
   tokenSecret: ""
   service:
     # -- Service type. Anything but ClusterIP requires tokens.
@@ -322,6 +324,19 @@ web:
     # -- Path prefixes to expose. [/hooks] keeps the console and API internal.
     paths: [/]
     # -- Ingress annotations, such as the body size limit.
+    annotations: {}
+  httpRoute:
+    # -- Create an HTTPRoute (Gateway API v1). Requires tokens and behindProxy.
+    enabled: false
+    # -- Gateways to attach to: a list of {name, namespace, sectionName}. Name an HTTPS listener.
+    parentRefs: []
+    # -- Public host names; empty: those of the listener.
+    hostnames: []
+    # -- Path prefixes to expose. [/hooks] keeps the console and API internal.
+    paths: [/]
+    # -- Request timeout, such as 75s; empty: the gateway's. /v1/receive waits up to 60 s.
+    timeout: ""
+    # -- HTTPRoute annotations.
     annotations: {}
   # -- How long a stopping pod keeps serving, for load balancers to catch up.
   graceSeconds: 15

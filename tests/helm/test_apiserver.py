@@ -150,10 +150,11 @@ def test_what_should_not_be_taken_is_not(api: Api) -> None:
 
 
 def test_an_upgrade_finds_what_is_there(api: Api) -> None:
-    """An upgrade keeps the token of the installation. It refuses to end nodes that were not removed from the cluster, and to change the
-    founders."""
+    """An upgrade keeps the tokens of the installation, also one that is being rotated. It refuses to end nodes that were not removed from
+    the cluster, and to change the founders."""
     namespace = api.restricted("upgrades")
-    values: Values = {"allowInsecure": True, "auth": {"mode": "tokens"}, "replicas": 4}
+    values: Values = {"allowInsecure": True, "auth": {"mode": "tokens"}, "replicas": 4, "dispatcher": {"enabled": True}}
+    dispatchers = f"/api/v1/namespaces/{namespace}/secrets/queue-spillway-dispatcher-token"
 
     def token() -> str:
         found = api.call("GET", f"/api/v1/namespaces/{namespace}/secrets/queue-spillway-admin-token")["data"]["token"]
@@ -163,8 +164,11 @@ def test_an_upgrade_finds_what_is_there(api: Api) -> None:
         helm.install(PATH, "queue", values, timeout=60)
         first = token()
         assert len(first) == 48
+        rotating = {"token": base64.b64encode(b"the new token of the dispatchers").decode(),
+                    "spare": api.call("GET", dispatchers)["data"]["token"]}
+        api.call("PATCH", dispatchers, {"data": rotating}, "application/merge-patch+json")
         helm.upgrade(PATH, "queue", {**values, "log": {"level": "debug"}}, timeout=60)
-        assert token() == first
+        assert token() == first and api.call("GET", dispatchers)["data"] == rotating
         with pytest.raises(helm_python.HelmError, match=r"replicas: 3 would end node queue-spillway-3.*cluster drain queue-spillway-3"):
             helm.upgrade(PATH, "queue", {**values, "replicas": 3}, timeout=60)
         with pytest.raises(helm_python.HelmError, match="founders is 1, and the cluster was founded with founders: 3"):

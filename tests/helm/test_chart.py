@@ -30,7 +30,7 @@ from tests.helm.chart import PATH, Values, chart, complete, find, kinds, render
 ROOT = PATH.parents[1]
 utils.schema_contents = cache(utils.schema_contents)  # otherwise it reads megabytes for each object
 KUBERNETES = ("1.27", "1.32", "1.37")
-CUSTOM = {"Certificate", "PodMonitor", "PrometheusRule", "ServiceMonitor"}
+CUSTOM = {"Certificate", "HTTPRoute", "PodMonitor", "PrometheusRule", "ServiceMonitor"}
 ISSUER = {"certManager": {"issuerRef": {"name": "ca", "kind": "ClusterIssuer", "group": "cert-manager.io"}}}
 ALL_TLS: Values = {"allowInsecure": False,
                    "tls": {**ISSUER, "clients": {"enabled": True, "requireClientCertificate": True, "extraDnsNames": ["queue.example.com"]},
@@ -46,6 +46,9 @@ WEB_CASES: dict[str, Values] = {
                     "paths": ["/hooks", "/segment"], "annotations": {"a": "b"}}}},
     "web behind a cloud that has the certificate": {**SECURE, "web": {
         "enabled": True, "behindProxy": True, "ingress": {"enabled": True, "host": "queue.example.com"}}},
+    "web behind a gateway": {**SECURE, "web": {"enabled": True, "behindProxy": True, "service": {"port": 80}, "httpRoute": {
+        "enabled": True, "parentRefs": [{"name": "public", "namespace": "gateways", "sectionName": "https"}],
+        "hostnames": ["queue.example.com"], "paths": ["/hooks", "/v1"], "timeout": "75s", "annotations": {"a": "b"}}}},
     "web with https": {**SECURE, **ALL_TLS, "listenHost": "[::]", "log": {"format": "json"}, "web": {
         "enabled": True, "tlsSecret": "web", "service": {"type": "LoadBalancer", "port": 443, "annotations": {"a": "b"}},
         "nodeSelector": {"a": "b"}, "tolerations": [{"operator": "Exists"}], "podAnnotations": {"a": "b"},
@@ -53,6 +56,8 @@ WEB_CASES: dict[str, Values] = {
 }
 NEW_CASES: dict[str, Values] = {  # values that the last release does not know
     **WEB_CASES,
+    "all in one step": {**SECURE, "dispatcher": {"enabled": True}, "web": {"enabled": True, "behindProxy": True, "hooks": [SIGNED]},
+                        "auth": {"mode": "tokens", "tokens": {"shop": {"scopes": [{"action": "produce", "destinations": "orders"}]}}}},
     "protocol by hand": {"service": {"appProtocol": "grpc"}},
     "a runbook of one's own": {"metrics": {"enabled": True, "prometheusRule": {"enabled": True, "runbookUrl": "https://wiki/runbook"}}},
     "receivers with an authority of their own": {"dispatcher": {
@@ -402,7 +407,6 @@ def test_the_schema_refuses(values: Values, why: str) -> None:
     ({"terminationGracePeriodSeconds": 60}, "with preStop.waitSeconds 60 it must be at least 80"),
     ({"preStop": {"waitSeconds": 1}}, "settleSeconds is more"),
     ({"metrics": {"serviceMonitor": {"enabled": True}}}, "set metrics.enabled"),
-    ({"dispatcher": {"enabled": True}, "auth": {"mode": "tokens"}}, "spillway token create.*dispatcher.tokenSecret"),
     ({"allowInsecure": False}, "tls.clients is not enabled.*tls.clients.enabled.*allowInsecure"),
     ({"allowInsecure": False, "tls": {"clients": {"enabled": True, "secretName": "a"}}}, "tls.peers is not enabled.*allowInsecure"),
     ({"allowInsecure": False, "tls": {"clients": {"enabled": True, "secretName": "a"}, "peers": {"enabled": True, "secretName": "b"}}},
@@ -485,3 +489,11 @@ def test_nodes_use_the_cores_of_their_pods(values: Values, processes: int, tmp_p
     named = {port["name"]: port["containerPort"] for port in container["ports"]}
     for first, rule in zip((7070, 7071), find(objects, "NetworkPolicy")["spec"]["ingress"], strict=False):
         assert [named[one["port"]] for one in rule["ports"] if one["port"] in named] == [first + PORT_STEP * n for n in range(processes)]
+
+
+def test_rules_for_all_callers_have_the_numbers_of_their_ports() -> None:
+    """EKS ignores the names of ports in a rule without `from`, and for an ipBlock. With names alone it would let no client in."""
+    objects = render({"processes": 2, "metrics": {"enabled": True}, "web": {"enabled": True}})
+    numbers = [[port["port"] for port in rule["ports"] if isinstance(port["port"], int)]
+               for one in objects if one["kind"] == "NetworkPolicy" for rule in one["spec"]["ingress"] if "from" not in rule]
+    assert numbers == [[7070, 7070 + PORT_STEP], [7073], [8070], [7073]]

@@ -16,6 +16,7 @@ from tests.helm.chart import Object, Values, chart, complete, find, render
 from tests.helm.test_chart import ALL_TLS, CASES, SECURE, SIGNED, WEB_CASES
 
 NAME = "queue-spillway-web"
+ROUTE = {"enabled": True, "parentRefs": [{"name": "public"}]}
 INGRESS = {"enabled": True, "host": "queue.example.com"}
 
 
@@ -110,7 +111,7 @@ def test_prometheus_and_the_collector_get_what_the_pods_measure() -> None:
     assert monitor["selector"] == find(objects, "Deployment", NAME)["spec"]["selector"]
     port = {"name": monitor["podMetricsEndpoints"][0]["port"], "containerPort": int(options.metrics_listen.rpartition(":")[2])}
     assert port in pod_of(objects)["containers"][0]["ports"]
-    assert {"ports": [{"port": port["name"]}]} in find(objects, "NetworkPolicy", NAME)["spec"]["ingress"]
+    assert {"ports": [{"port": one} for one in port.values()]} in find(objects, "NetworkPolicy", NAME)["spec"]["ingress"]
 
 
 def test_a_stop_outlasts_open_requests() -> None:
@@ -142,12 +143,23 @@ def test_the_ingress_leads_to_the_service() -> None:
             {"path": path, "pathType": "Prefix", "backend": backend} for path in ("/hooks", "/segment")]}}]}
 
 
+def test_the_route_leads_to_the_service() -> None:
+    """The HTTPRoute attaches to its gateway, and lets in only the given paths. tests/go checks it against Gateway API's schema."""
+    objects = render(CASES["web behind a gateway"])
+    spec, (port,) = find(objects, "HTTPRoute")["spec"], find(objects, "Service", NAME)["spec"]["ports"]
+    assert spec["parentRefs"] == [
+        {"group": "gateway.networking.k8s.io", "kind": "Gateway", "name": "public", "namespace": "gateways", "sectionName": "https"}]
+    assert spec["hostnames"] == ["queue.example.com"] and spec["rules"] == [{
+        "matches": [{"path": {"type": "PathPrefix", "value": path}} for path in ("/hooks", "/v1")], "timeouts": {"request": "75s"},
+        "backendRefs": [{"group": "", "kind": "Service", "name": NAME, "port": port["port"], "weight": 1}]}]
+
+
 def test_network_policies_let_calls_through() -> None:
     """Web pods reach the nodes, and are no way around clientsFrom: they let in the same callers, unless webFrom names others."""
     clients, callers = ([{"namespaceSelector": {"matchLabels": {"team": team}}}] for team in "ab")
     for policy, sources in (({}, None), ({"clientsFrom": clients}, clients), ({"clientsFrom": clients, "webFrom": callers}, callers)):
         (rule,) = find(render(with_web({"networkPolicy": policy})), "NetworkPolicy", NAME)["spec"]["ingress"]
-        assert rule["ports"] == [{"port": "web"}] and rule.get("from") == sources
+        assert rule["ports"] == [{"port": "web"}, {"port": 8070}] and rule.get("from") == sources
 
     objects = render(with_web({"networkPolicy": {"clientsFrom": clients, "egress": True}}))
     nodes, web = (find(objects, "NetworkPolicy", name)["spec"] for name in ("queue-spillway", NAME))
@@ -169,8 +181,11 @@ def test_network_policies_let_calls_through() -> None:
     (with_web(SECURE, ingress={**INGRESS, "tlsSecret": "a"}, service={"type": "LoadBalancer"}), "type LoadBalancer: set web.tlsSecret"),
     (with_web(SECURE, ingress={"enabled": True}), "set web.ingress.host"),
     ({"web": {"ingress": INGRESS}}, "web.ingress is enabled and web is not: set web.enabled"),
-    (with_web(SECURE, behindProxy=True, hooks=[SIGNED]), '"pushes" has secrets.*token create hooks --produce.*web.tokenSecret'),
-    (with_web(SECURE, behindProxy=True, tokenSecret="queue-spillway-admin-token"), "web.tokenSecret names the admin token.*token create"),
+    (with_web({}, httpRoute=ROUTE), "web.httpRoute.enabled is set and auth.mode is none.*auth.mode to tokens"),
+    (with_web(SECURE, httpRoute=ROUTE, tlsSecret="a"), "cannot see whether the gateway encrypts.*sectionName.*web.behindProxy"),
+    (with_web(SECURE, behindProxy=True, httpRoute={"enabled": True}), "set web.httpRoute.parentRefs"),
+    ({"web": {"httpRoute": ROUTE}}, "web.httpRoute is enabled and web is not: set web.enabled"),
+    (with_web(SECURE, behindProxy=True, tokenSecret="queue-spillway-admin-token"), "web.tokenSecret names the admin token.*take .* out"),
     (with_web({}, hooks=[SIGNED, SIGNED]), 'web.hooks has the name "pushes" twice'),
     (with_web({}, hooks=[{"name": "a", "destination": "b", "secrets": SIGNED["secrets"]}]), '"a" has secrets and no sender.*github'),
 ])
@@ -184,7 +199,8 @@ def test_the_templates_refuse(values: Values, why: str) -> None:
     ({"hooks": [{**SIGNED, "name": "../a"}]}, "name"), ({"hooks": [{"name": "a"}]}, "destination"),
     ({"hooks": [{**SIGNED, "sender": "gitlab"}]}, "sender"), ({"hooks": [{**SIGNED, "secrets": ["in the open"]}]}, "secrets"),
     ({"hooks": [{**SIGNED, "key_field": "a"}]}, "key_field"), ({"ingress": {"paths": ["hooks"]}}, "paths"),
-    ({"ingress": {"host": "https://queue.example.com"}}, "host")])
+    ({"ingress": {"host": "https://queue.example.com"}}, "host"), ({"httpRoute": {"timeout": "75"}}, "timeout"),
+    ({"httpRoute": {"parentRefs": [{"name": "a", "section": "b"}]}}, "section")])
 def test_the_schema_refuses(web: Values, why: str) -> None:
     """The schema refuses hooks that the program would refuse, secrets written into the values, and what Kubernetes would refuse."""
     with pytest.raises(helm_python.HelmValuesError, match=why):
@@ -194,6 +210,7 @@ def test_the_schema_refuses(web: Values, why: str) -> None:
 @pytest.mark.parametrize(("case", "said"), [
     ("web", ["http://localhost:8070", f"kubectl -n queues port-forward service/{NAME} 8070:8070"]),
     ("web with https", ["https://localhost:8070", f"service/{NAME} 8070:443", "spillway token create console --admin '*'"]),
+    ("web behind a gateway", ["/hooks, /v1 at queue.example.com", "admin: queue-spillway-admin-token"]),
     ("web behind an ingress", ["http://localhost:8070", "/hooks, /segment at https://queue.example.com"])])
 def test_notes_say_how_to_open_the_console(case: str, said: list[str]) -> None:
     """After an installation Helm prints how to reach the console, and how to get a token if it needs one."""

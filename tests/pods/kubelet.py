@@ -148,9 +148,9 @@ class Kubelet:
         template = find(self.objects, "StatefulSet")["spec"]["template"]
         return self._start(name, template["spec"], template["metadata"]["labels"])
 
-    def deploy(self) -> Pod:
-        """Starts one more pod of the Deployment under a new name, and does not wait."""
-        deployment = find(self.objects, "Deployment")
+    def deploy(self, name: str = "") -> Pod:
+        """Starts one more pod of a Deployment under a new name, and does not wait."""
+        deployment = find(self.objects, "Deployment", name)
         template = deployment["spec"]["template"]
         return self._start(f"{deployment['metadata']['name']}-{next(self._starts)}", template["spec"], template["metadata"]["labels"])
 
@@ -214,10 +214,17 @@ class Kubelet:
         path.mkdir(parents=True, exist_ok=True)
         for source in volume["projected"]["sources"] if "projected" in volume else [volume]:
             for file, data in self._files(source).items():
-                (path / file).write_bytes(data)
-                os.chown(path / file, 0, group)
-                (path / file).chmod((volume.get("secret") or volume.get("projected", {})).get("defaultMode", 0o644))
+                written = path / "..next"
+                written.write_bytes(data)
+                os.chown(written, 0, group)
+                written.chmod((volume.get("secret") or volume.get("projected", {})).get("defaultMode", 0o644))
+                written.replace(path / file)
         return path
+
+    def refresh(self, name: str, *pods: Pod) -> None:
+        """Writes the present contents of secrets into one volume of running pods. Kubelets do that at different times."""
+        for pod in pods:
+            self._volume(pod.name, pod.spec, name, pod.spec["securityContext"]["fsGroup"])
 
     def _files(self, source: Object) -> dict[str, bytes]:
         """Returns the files of a ConfigMap or a secret, as a volume or a part of a projected volume names it."""
@@ -226,7 +233,10 @@ class Kubelet:
         secret = find(self.objects, "Secret", source["secret"].get("secretName") or source["secret"]["name"])
         content = {**{k: base64.b64decode(v) for k, v in secret.get("data", {}).items()},
                    **{k: v.encode() for k, v in secret.get("stringData", {}).items()}}
-        return {item["path"]: content[item["key"]] for item in source["secret"].get("items", [])} or content
+        if "items" not in source["secret"]:
+            return content
+        return {item["path"]: content[item["key"]] for item in source["secret"]["items"]
+                if item["key"] in content or not source["secret"].get("optional")}
 
     def claim(self, name: str, pod: str) -> Path:
         """Returns where a claimed volume is."""

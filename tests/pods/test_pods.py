@@ -132,26 +132,33 @@ def certificate(name: str, authority: trustme.CA, *names: str) -> dict[str, Any]
 
 @pytest.mark.timeout(900)
 def test_a_release_with_tls_and_tokens(tmp_path_factory: pytest.TempPathFactory, image: Image) -> None:
-    """A release works with TLS and tokens, as it should run in production. Nodes know each other by their certificates, and clients have
-    certificates and tokens. The release's own commands, `helm test` and the stop hook work. Clients without a token or without TLS are
-    refused. Web pods work, too. Another node can join."""
+    """A release works with TLS and tokens, as it should run in production. One installation starts nodes, dispatchers and web pods, and
+    events go through them without any command in a pod. Nodes know each other by their certificates, and clients have certificates and
+    tokens. The release's own commands, `helm test` and the stop hook work. Clients without a token or without TLS are refused. Web pods
+    also work with HTTPS and a stored token. Another node can join."""
     clients, peers = trustme.CA(), trustme.CA()
     domain = f"{NAMESPACE}.svc.cluster.local"
     values: Values = {
-        **VALUES, "allowInsecure": False, "auth": {"mode": "tokens"},
+        **VALUES, "allowInsecure": False,
+        "auth": {"mode": "tokens", "tokens": {"shop": {"scopes": [{"action": "produce"}, {"action": "lease", "destinations": "builds"}]}}},
+        "dispatcher": {"enabled": True, "destinations": ["orders"]}, "web": {**WEB, "behindProxy": True, "hooks": [SIGNED]},
         "tls": {"clients": {"enabled": True, "secretName": "for-clients", "requireClientCertificate": True,
                             "clientSecretName": "client"},
                 "peers": {"enabled": True, "secretName": "for-peers"}}}
     secrets = [certificate("for-clients", clients, f"queue-spillway.{domain}", f"*.queue-spillway-nodes.{domain}"),
-               certificate("for-peers", peers, *(f"queue-spillway-{n}" for n in range(5))), certificate("client", clients, "a-client")]
+               certificate("for-peers", peers, *(f"queue-spillway-{n}" for n in range(5))), certificate("client", clients, "a-client"),
+               secret("github", secret=b"shared"), *(o for o in render(values, namespace=NAMESPACE) if o["kind"] == "Secret")]
     with kubelet(tmp_path_factory.mktemp("tls"), image) as running:
-        token = find(render(values, namespace=NAMESPACE), "Secret", "queue-spillway-admin-token")
-
-        def apply(values: Values) -> None:  # finds the present token, as an upgrade does
-            rendered = [o for o in render(values, namespace=NAMESPACE) if o["kind"] != "Secret"]
-            running.apply([*rendered, token, *secrets], NAMESPACE)
+        def apply(values: Values) -> None:  # finds the present tokens, as an upgrade does
+            running.apply([*(o for o in render(values, namespace=NAMESPACE) if o["kind"] != "Secret"), *secrets], NAMESPACE)
         apply(values)
-        running.await_ready(*[running.start(name) for name in running.replicas()])
+        dispatcher, web = running.deploy("queue-spillway-dispatcher"), running.deploy("queue-spillway-web")
+        nodes = [running.start(name) for name in running.replicas()]
+        running.await_ready(*nodes, dispatcher, web)
+        check_delivery(running, dispatcher, nodes)
+        dispatcher.container.end()
+        check_web_with_tokens(running, web, f"http://{WEB_HOST}:8070")
+
         code, said = running.run(find(running.objects, "Pod"))
         assert code == 0 and "produced, leased and acknowledged" in said, said
         first = running.pods["queue-spillway-0"]
@@ -163,12 +170,9 @@ def test_a_release_with_tls_and_tokens(tmp_path_factory: pytest.TempPathFactory,
             assert refused.returncode == code, refused
 
         secrets += [secret("hooks", token=done(first, "token", "create", "hooks", "--produce", "builds").encode()),
-                    secret("github", secret=b"shared"), certificate("for-web", clients, WEB_HOST)]
-        signed = {"hooks": [SIGNED], "tokenSecret": "hooks"}
-        caller = done(first, "token", "create", "caller", "--produce", "builds", "--lease", "builds").strip()
-        for scheme, web in (("https", {**signed, "tlsSecret": "for-web"}), ("http", {"behindProxy": True})):
-            apply({**values, "web": {**WEB, **web}})
-            check_web_with_tokens(running, f"{scheme}://{WEB_HOST}:8070", caller, has_hook="hooks" in web)
+                    certificate("for-web", clients, WEB_HOST)]
+        apply({**values, "web": {**WEB, "hooks": [SIGNED], "tokenSecret": "hooks", "tlsSecret": "for-web"}})
+        check_web_with_tokens(running, running.deploy("queue-spillway-web"), f"https://{WEB_HOST}:8070")
 
         apply({**values, "replicas": 4})
         running.await_ready(running.start("queue-spillway-3"))
@@ -177,20 +181,48 @@ def test_a_release_with_tls_and_tokens(tmp_path_factory: pytest.TempPathFactory,
         assert (hook.returncode, code) == (0, 0), hook
 
 
-def check_web_with_tokens(running: Kubelet, url: str, token: str, has_hook: bool) -> None:
-    """Starts a web pod, sends messages through it from another pod, and stops it. Only a token or a signature gets a message in."""
-    web, other = running.deploy(), running.pods["queue-spillway-0"]
+def bearer_of(running: Kubelet, name: str) -> dict[str, str]:
+    """Returns the header with a token that the chart has generated."""
+    token = base64.b64decode(find(running.objects, "Secret", f"queue-spillway-{name}-token")["data"]["token"])
+    return {"Authorization": f"Bearer {token.decode()}"}
+
+
+def check_delivery(running: Kubelet, dispatcher: Pod, nodes: list[Pod]) -> None:
+    """Creates a destination with the admin token, as a pipeline does, and has events delivered to it. Its receiver is the web pod, which
+    stores them in `builds`. Delivery goes on after the dispatcher's token was replaced at once, as by a new `helm template`."""
+    url, other, shop = f"http://{WEB_HOST}:8070", nodes[0], bearer_of(running, "shop")
+    create = json.dumps({"destination": {"name": "orders", "http": {
+        "url": f"{url}/v1/send/builds", "headers": shop, "allow_private_addresses": True}}})
+    assert call(other, f"{url}/v1/admin/CreateDestination", create, bearer_of(running, "hooks"))[0] == 403
+    code, text = call(other, f"{url}/v1/admin/CreateDestination", create, bearer_of(running, "admin"))
+    assert code == 200, text
+    assert call(other, f"{url}/v1/send/orders", "first", shop)[0] == 200
+    assert receive(other, url, "builds", shop) == "first"
+
+    find(running.objects, "Secret", "queue-spillway-dispatcher-token").update(
+        secret("queue-spillway-dispatcher-token", token=b"the-next-token-of-the-dispatchers"))
+    running.refresh("declared-tokens", *nodes)
+    until("nodes refuse the dispatcher", lambda: running.probe(dispatcher, "readinessProbe") == "NOT_SERVING")
+    running.refresh("token", dispatcher)
+    running.await_ready(dispatcher)
+    assert call(other, f"{url}/v1/send/orders", "second", shop)[0] == 200
+    while (got := receive(other, url, "builds", shop)) == "first":  # again, if its settlement was refused
+        pass
+    assert got == "second"
+
+
+def check_web_with_tokens(running: Kubelet, web: Pod, url: str) -> None:
+    """Sends messages through a web pod from another pod, and stops it. Only a token or a signature gets a message in."""
+    other, bearer = running.pods["queue-spillway-0"], bearer_of(running, "shop")
     running.await_ready(web)
-    bearer = {"Authorization": f"Bearer {token}"}
     assert call(other, f"{url}/v1/send/builds", "refused")[0] == 401
     assert call(other, f"{url}/v1/send/builds", "sent", bearer)[0] == 200
     assert receive(other, url, "builds", bearer) == "sent"
 
-    if has_hook:
-        signature = {"X-Hub-Signature-256": "sha256=" + hmac.digest(b"shared", b"pushed", "sha256").hex()}
-        assert call(other, f"{url}/hooks/pushes", "changed", signature)[0] == 401
-        assert call(other, f"{url}/hooks/pushes", "pushed", signature)[0] == 200
-        assert receive(other, url, "builds", bearer) == "pushed"
+    signature = {"X-Hub-Signature-256": "sha256=" + hmac.digest(b"shared", b"pushed", "sha256").hex()}
+    assert call(other, f"{url}/hooks/pushes", "changed", signature)[0] == 401
+    assert call(other, f"{url}/hooks/pushes", "pushed", signature)[0] == 200
+    assert receive(other, url, "builds", bearer) == "pushed"
     hook, code = running.stop(web.name)
     assert (hook.returncode, code) == (0, 0), hook
 

@@ -51,9 +51,7 @@
 {{- if and $v.dispatcher.autoscaling.enabled (lt (int $v.dispatcher.autoscaling.maxReplicas) (int $v.dispatcher.autoscaling.minReplicas)) }}
 {{- fail "dispatcher.autoscaling.maxReplicas is less than minReplicas: raise maxReplicas" }}
 {{- end }}
-{{- if and $v.dispatcher.enabled (ne $v.auth.mode "none") (not $v.dispatcher.tokenSecret) }}
-{{- fail "dispatcher.enabled is set, and auth.mode asks dispatchers for a token. When the nodes run, create one with `spillway token create dispatcher --lease '*' --admin '*'`, put it into a secret (key token), and set dispatcher.tokenSecret to the secret's name" }}
-{{- end }}
+{{- include "spillway.tokenChecks" . }}
 {{- if and $v.dispatcher.enabled ($v.sealing).publicKey (not ($v.sealing).keysSecret) }}
 {{- fail "sealing.publicKey is set, and dispatchers could not open what nodes seal: put the file of `spillway secret new-key` into a secret (key keys.pem), and set sealing.keysSecret to its name" }}
 {{- end }}
@@ -80,8 +78,11 @@
 {{- if and $w.ingress.enabled (not $w.ingress.host) }}
 {{- fail "web.ingress is enabled without a host: set web.ingress.host to the DNS name that callers use" }}
 {{- end }}
+{{- if and $w.httpRoute.enabled (not $w.httpRoute.parentRefs) }}
+{{- fail "web.httpRoute is enabled without a gateway: set web.httpRoute.parentRefs, such as [{name: public, namespace: gateways, sectionName: https}]" }}
+{{- end }}
 {{- if eq $v.auth.mode "none" }}
-{{- range $value, $set := dict "web.ingress.enabled" $w.ingress.enabled "web.behindProxy" $w.behindProxy (printf "web.service.type: %s" $w.service.type) $exposed }}
+{{- range $value, $set := dict "web.ingress.enabled" $w.ingress.enabled "web.httpRoute.enabled" $w.httpRoute.enabled "web.behindProxy" $w.behindProxy (printf "web.service.type: %s" $w.service.type) $exposed }}
 {{- if $set }}
 {{- fail (printf "%s is set and auth.mode is none, so anyone from outside could read and delete all messages: set auth.mode to tokens, or take that value out and use `kubectl port-forward`" $value) }}
 {{- end }}
@@ -94,6 +95,9 @@
 {{- end }}
 {{- end }}
 {{- if not (or $v.allowInsecure $w.behindProxy) }}
+{{- if $w.httpRoute.enabled }}
+{{- fail "web.httpRoute is enabled, and the chart cannot see whether the gateway encrypts tokens: name an HTTPS listener as sectionName in web.httpRoute.parentRefs, and set web.behindProxy" }}
+{{- end }}
 {{- if and $w.ingress.enabled (not $w.ingress.tlsSecret) }}
 {{- fail "web.ingress has no certificate, so tokens would travel unencrypted: set web.ingress.tlsSecret, or web.behindProxy if the controller serves https with a certificate of its own" }}
 {{- end }}
@@ -101,9 +105,8 @@
 {{- fail (printf "web.enabled is set, and tokens would travel unencrypted to its service of type %s: set web.tlsSecret, or web.ingress with a service of type ClusterIP, or web.behindProxy if callers come only through something else that encrypts, such as a gateway or `kubectl port-forward`" $w.service.type) }}
 {{- end }}
 {{- end }}
-{{- $create := "When the nodes run, create one with `spillway token create hooks --produce DESTINATION`, put it into a secret (key token), and set web.tokenSecret to the secret's name" }}
 {{- if eq (toString $w.tokenSecret) (include "spillway.adminTokenSecret" .) }}
-{{- fail (printf "web.tokenSecret names the admin token, and hooks need one that may only produce. %s" $create) }}
+{{- fail "web.tokenSecret names the admin token, and hooks need one that may only produce: take web.tokenSecret out, and the chart makes one" }}
 {{- end }}
 {{- $names := list }}
 {{- range $w.hooks }}
@@ -114,11 +117,10 @@
 {{- if and .secrets (not .sender) }}
 {{- fail (printf "web.hooks: %q has secrets and no sender: set its sender to github, stripe, shopify, slack, standard or svix" .name) }}
 {{- end }}
-{{- if and .secrets (ne $v.auth.mode "none") (not $w.tokenSecret) }}
-{{- fail (printf "web.hooks: %q has secrets, so its events are stored with the program's own token. %s" .name $create) }}
-{{- end }}
 {{- end }}
 {{- else if $w.ingress.enabled }}
 {{- fail "web.ingress is enabled and web is not: set web.enabled, or web.ingress.enabled to false" }}
+{{- else if $w.httpRoute.enabled }}
+{{- fail "web.httpRoute is enabled and web is not: set web.enabled, or web.httpRoute.enabled to false" }}
 {{- end }}
 {{- end }}

@@ -1,5 +1,5 @@
 {{/*
-The Deployment and the disruption budget of a program that stores nothing and calls the nodes. The argument has:
+The Deployment, the disruption budget and any service account of a program that stores nothing and calls the nodes. The argument has:
 
   root     the chart's context
   name     the component, which also names the objects and the container
@@ -32,6 +32,20 @@ spec:
       {{- end }}
     spec:
       {{- toYaml (mergeOverwrite (include "spillway.deploymentPod" . | fromYaml) (deepCopy (default dict .of.podSpec))) | nindent 6 }}
+{{- if (.of.serviceAccount).create }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ include "spillway.fullname" .root }}-{{ .name }}
+  labels:
+    {{- include "spillway.labels" .root | nindent 4 }}
+  {{- with .of.serviceAccount.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+automountServiceAccountToken: false
+{{- end }}
 {{- with kindIs "invalid" .of.maxUnavailable | ternary "25%" .of.maxUnavailable | toString }}
 ---
 apiVersion: policy/v1
@@ -62,7 +76,7 @@ timeoutSeconds: 5
 imagePullSecrets:
   {{- toYaml . | nindent 2 }}
 {{- end }}
-serviceAccountName: {{ .program.serviceAccount | default (include "spillway.serviceAccount" .root) }}
+serviceAccountName: {{ if (.of.serviceAccount).create }}{{ include "spillway.fullname" .root }}-{{ .name }}{{ else }}{{ include "spillway.serviceAccount" .root }}{{ end }}
 automountServiceAccountToken: false
 enableServiceLinks: false
 terminationGracePeriodSeconds: {{ int .program.stopSeconds }}

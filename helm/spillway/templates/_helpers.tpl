@@ -132,6 +132,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- if ne $v.auth.mode "none" }}
 {{- $_ := set $out "auth" $v.auth.mode }}
 {{- $_ := set $out "admin_token_file" "/etc/spillway/token/token" }}
+{{- if include "spillway.tokens" . | fromJson }}{{ $_ := set $out "tokens_file" "/etc/spillway/tokens/tokens.toml" }}{{ end }}
 {{- if $v.auth.jwt.jwksSecret }}
 {{- $_ := set $out "jwt_jwks_file" "/etc/spillway/jwt/jwks.json" }}
 {{- with $v.auth.jwt.issuer }}{{ $_ := set $out "jwt_issuer" . }}{{ end }}

@@ -143,6 +143,11 @@ containers:
       - name: token
         mountPath: /etc/spillway/token
         readOnly: true
+      {{- if include "spillway.tokens" . | fromJson }}
+      - name: declared-tokens
+        mountPath: /etc/spillway/tokens
+        readOnly: true
+      {{- end }}
       {{- if $v.auth.jwt.jwksSecret }}
       - name: jwt
         mountPath: /etc/spillway/jwt
@@ -179,6 +184,10 @@ volumes:
     secret:
       secretName: {{ include "spillway.adminTokenSecret" . }}
       defaultMode: 0440
+  {{- if include "spillway.tokens" . | fromJson }}
+  - name: declared-tokens
+    {{- include "spillway.tokensVolume" . | nindent 4 }}
+  {{- end }}
   {{- if $v.auth.jwt.jwksSecret }}
   - name: jwt
     secret:

@@ -1,7 +1,7 @@
 {{/* The values under `web`, as JSON. `helm upgrade --reuse-values` from a release without them brings no defaults, so they stand here, too. */}}
 {{- define "spillway.webValues" -}}
 {{- $given := deepCopy (default dict .Values.web) }}
-{{- $defaults := dict "replicas" 2 "graceSeconds" 15 "service" (dict "type" "ClusterIP" "port" 8070) "ingress" (dict "paths" (list "/")) }}
+{{- $defaults := dict "replicas" 2 "graceSeconds" 15 "service" (dict "type" "ClusterIP" "port" 8070) "ingress" (dict "paths" (list "/")) "httpRoute" (dict "paths" (list "/")) }}
 {{- if not (hasKey $given "resources") }}
 {{- $_ := set $given "resources" (dict "requests" (dict "cpu" "250m" "memory" "128Mi") "limits" (dict "memory" "1Gi")) }}
 {{- end }}
@@ -76,7 +76,7 @@ probe:
 # of the stop, and waiting calls are answered. Kubernetes 1.27 has no sleep action.
 preStop: [sleep, "{{ int $w.graceSeconds }}"]
 stopSeconds: {{ add $w.graceSeconds 15 }}
-tokenSecret: {{ toJson $w.tokenSecret }}
+tokenSecret: {{ include "spillway.programTokenSecret" (list . "hooks" $w.tokenSecret) | toJson }}
 {{- if $w.hooks }}
 annotations:
   checksum/hooks: {{ include "spillway.hooksFile" . | sha256sum | quote }}

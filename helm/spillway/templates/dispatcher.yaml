@@ -1,20 +1,6 @@
 {{- $d := .Values.dispatcher }}
 {{- if $d.enabled }}
 {{ include "spillway.deployment" (dict "root" . "name" "dispatcher" "of" $d "program" (include "spillway.dispatcherProgram" . | fromYaml)) }}
-{{- if ($d.serviceAccount).create }}
----
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: {{ include "spillway.fullname" . }}-dispatcher
-  labels:
-    {{- include "spillway.labels" . | nindent 4 }}
-  {{- with $d.serviceAccount.annotations }}
-  annotations:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
-automountServiceAccountToken: false
-{{- end }}
 {{- if $d.autoscaling.enabled }}
 ---
 apiVersion: autoscaling/v2
@@ -81,11 +67,8 @@ volumes:
       secretName: {{ . | quote }}
       defaultMode: 0440
 {{- end }}
-{{- if ($d.serviceAccount).create }}
-serviceAccount: {{ include "spillway.fullname" . }}-dispatcher
-{{- end }}
 probe:
   port: probe
 stopSeconds: {{ add $d.graceSeconds 15 }}
-tokenSecret: {{ toJson $d.tokenSecret }}
+tokenSecret: {{ include "spillway.programTokenSecret" (list . "dispatcher" $d.tokenSecret) | toJson }}
 {{- end }}

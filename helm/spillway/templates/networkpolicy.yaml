@@ -16,9 +16,13 @@ spec:
     - Egress
     {{- end }}
   # The port for probes needs no rule: kubelet reaches the pods on its own machine whatever a policy says.
+  # Ports that more than pods may reach also have their numbers, because EKS ignores names in a rule for all or for an ipBlock.
   ingress:
     - ports:
         {{- include "spillway.processPorts" (dict "name" "client" "root" $) | nindent 8 }}
+        {{- range until (include "spillway.processes" . | int) }}
+        - port: {{ add $v.ports.client (mul 100 .) }}
+        {{- end }}
       {{- with $v.networkPolicy.clientsFrom }}
       from:
         {{- toYaml . | nindent 8 }}
@@ -35,6 +39,7 @@ spec:
     {{- if $v.metrics.enabled }}
     - ports:
         - port: metrics
+        - port: {{ int $v.ports.metrics }}
       {{- with $v.networkPolicy.metricsFrom }}
       from:
         {{- toYaml . | nindent 8 }}
@@ -72,6 +77,7 @@ spec:
   ingress:
     - ports:
         - port: web
+        - port: 8070
       {{- with $v.networkPolicy.webFrom | default $v.networkPolicy.clientsFrom }}
       from:
         {{- toYaml . | nindent 8 }}
@@ -79,6 +85,7 @@ spec:
     {{- if $v.metrics.enabled }}
     - ports:
         - port: metrics
+        - port: {{ int $v.ports.metrics }}
       {{- with $v.networkPolicy.metricsFrom }}
       from:
         {{- toYaml . | nindent 8 }}

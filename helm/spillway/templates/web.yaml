@@ -69,4 +69,37 @@ spec:
                   name: web
           {{- end }}
 {{- end }}
+{{- if $w.httpRoute.enabled }}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata:
+  name: {{ $name }}
+  labels:
+    {{- include "spillway.labels" . | nindent 4 }}
+  {{- with $w.httpRoute.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+# The defaults of the API are written out, because Argo CD takes those that the server adds to lists for differences.
+spec:
+  parentRefs:
+    {{- range $w.httpRoute.parentRefs }}
+    - {{ merge (deepCopy .) (dict "group" "gateway.networking.k8s.io" "kind" "Gateway") | toJson }}
+    {{- end }}
+  {{- with $w.httpRoute.hostnames }}
+  hostnames: {{ toJson . }}
+  {{- end }}
+  rules:
+    - matches:
+        {{- range $w.httpRoute.paths }}
+        - path: {type: PathPrefix, value: {{ . | quote }}}
+        {{- end }}
+      backendRefs:
+        - {group: "", kind: Service, name: {{ $name }}, port: {{ int $w.service.port }}, weight: 1}
+      {{- with $w.httpRoute.timeout }}
+      timeouts:
+        request: {{ . | quote }}
+      {{- end }}
+{{- end }}
 {{- end }}
