@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from bench.go import comparison as go
 from bench.harness import limits, machine
 from bench.harness.medians import medians
 from bench.peers import comparison
@@ -191,8 +192,8 @@ WORKLOADS: dict[str, Callable[[Path, bool], Any]] = {
     "k": slow_neighbour, "l": dispatches, "m": filtered, "n": several_processes, "o": large_clusters, "p": own_urls, "q": batches,
     "r": http_calls, "s": console, "t": real_job, "u": slow_urls, "w": hot_tenant, "x": subscriptions,
     "y": customers_token, "z": mappings}
-REPEATED = ("a", "b", "c", "n", "p", "q", "r", "peers")  # the workloads that --rounds repeats; v has rounds of its own
-WITHOUT_LIMITS = {"v", "w", "x", "y", "z"}  # workloads that have their yardstick in themselves
+REPEATED = ("a", "b", "c", "n", "p", "q", "r", "peers")  # the workloads that --rounds repeats; v and go have rounds of their own
+WITHOUT_LIMITS = {"v", "w", "x", "y", "z", "go"}  # workloads that have their yardstick in themselves
 
 
 def main(argv: list[str]) -> int:
@@ -202,14 +203,15 @@ def main(argv: list[str]) -> int:
                         help="a throughput, b round trip, c noisy neighbour, d memory, e failover, f pick, g isolation, "
                              "h changes, i transfer, j tracing, k slow receiver, l dispatcher, m filters, n processes, o large clusters, "
                              "p own URLs, q batches, r HTTP calls, s console, t the real job, u slow URLs, "
-                             "v beside the last release, w hot tenant, x subscriptions, y customer's token, z mappings; "
-                             "default: all of these. peers compares Spillway with other systems, and soak watches memory for an hour")
+                             "v beside the last release, w hot tenant, x subscriptions, y customer's token, z mappings, "
+                             "go the Go client; default: all of these. "
+                             "peers compares Spillway with other systems, and soak watches memory for an hour")
     parser.add_argument("--minutes", type=float, default=60.0, metavar="N", help="how long the workload soak runs; default: 60")
     parser.add_argument("--peers", metavar="NAMES", help=f"the systems for the workload peers; default: {','.join(comparison.PEERS)}")
     parser.add_argument("--quick", action="store_true", help="run shorter and smaller workloads, for a quick look and not for figures")
     parser.add_argument("--rounds", type=int, metavar="N",
-                        help=f"run {', '.join(REPEATED)} and v N times, and report the medians; default: 1, but {release.ROUNDS} for v "
-                             "without --quick")
+                        help=f"run {', '.join(REPEATED)}, v and go N times, and report the medians; default: 1, but {release.ROUNDS} "
+                             f"for v and {go.ROUNDS} for go without --quick")
     beside = parser.add_argument_group("options of workload v")
     beside.add_argument("--rows", metavar="NAMES", help=f"what to measure; default: {','.join(release.CASES)}")
     beside.add_argument("--tenants", type=int, metavar="N", help=f"tenants of the job; default: {Shape().tenants}")
@@ -220,7 +222,7 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--json", action="store_true", help="print the JSON instead of the table")
     arguments = parser.parse_args(argv)
 
-    chosen = sorted(set(arguments.workloads)) or sorted([*WORKLOADS, "v"])
+    chosen = sorted(set(arguments.workloads)) or sorted([*WORKLOADS, "v", "go"])
     peers = arguments.peers.split(",") if arguments.peers else list(comparison.PEERS)
     rows = list(dict.fromkeys(arguments.rows.split(","))) if arguments.rows else list(release.CASES)
     given = {name: value for name in Shape._fields if (value := getattr(arguments, name)) is not None}
@@ -228,6 +230,7 @@ def main(argv: list[str]) -> int:
     workloads: dict[str, Callable[[Path, bool], Any]] = {
         **WORKLOADS, "peers": partial(comparison.measure, names=peers, say=say),
         "v": partial(release.measure, names=rows, rounds=arguments.rounds, shape=shape, say=say),
+        "go": partial(go.measure, rounds=arguments.rounds, say=say),
         "soak": partial(job.soak, minutes=arguments.minutes, say=say)}
     if unknown := set(chosen) - set(workloads):
         parser.error(f"no workload {', '.join(sorted(unknown))}; there are {', '.join(workloads)}")
@@ -281,7 +284,7 @@ def main(argv: list[str]) -> int:
         if failures := errors(results["peers"]):
             results["failed"]["peers"] = "\n".join(failures)
 
-    for letter in ("v", "w", "x"):
+    for letter in ("v", "w", "x", "go"):
         if failures := results.get(letter, {}).get("errors"):
             results["failed"][letter] = "\n".join(failures)
 

@@ -2,7 +2,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -29,7 +29,7 @@ DRAIN_SECONDS = 60.0
 
 
 def measure(directory: Path, node_count: int, queues: int, seconds: float, processes: int = 1, flags: Sequence[str] = (),
-            checkout: Checkout = TODAY, ramp: float = RAMP_SECONDS) -> dict[str, Any]:
+            checkout: Checkout = TODAY, ramp: float = RAMP_SECONDS, worker: Callable[..., Worker] = Worker) -> dict[str, Any]:
     """Starts a new cluster, one producer and one consumer, and counts confirmed acknowledgements for `seconds`."""
     counters = Counters()
     with Children() as children:
@@ -37,8 +37,8 @@ def measure(directory: Path, node_count: int, queues: int, seconds: float, proce
         brokers = nodes.pids
         if queues == 1:
             nodes.run_messages_max("d0", 1024)  # a queue has one lease at a time, so longer runs mean fewer waits
-        consumer = Worker("consume", directory, counters, checkout, addresses=nodes.addresses, credit=CREDIT)
-        producer = Worker("produce", directory, counters, checkout, addresses=nodes.addresses, queues=queues,
+        consumer = worker("consume", directory, counters, checkout, addresses=nodes.addresses, credit=CREDIT)
+        producer = worker("produce", directory, counters, checkout, addresses=nodes.addresses, queues=queues,
                           payload_bytes=PAYLOAD_BYTES, outstanding=OUTSTANDING)
 
         children.start(consumer)

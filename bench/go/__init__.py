@@ -1,0 +1,1 @@
+"""Compares the Go client with the Python client."""
