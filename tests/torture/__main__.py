@@ -1,6 +1,6 @@
 """Runs the torture suite:
 
-    python -m tests.torture --minutes 20 --seed N --nodes 3 [--faults kill,cut,...]
+    python -m tests.torture --minutes 20 --seed N --nodes 3 [--faults kill,cut,...] [--client go]
     python -m tests.torture kills --count 100
     python -m tests.torture check DIRECTORY
 
@@ -13,12 +13,14 @@ import os
 import random
 import shutil
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
+from tests.torture import go_client
 from tests.torture.disk import Disks
 from tests.torture.network import ENTERED, ROOT, Loopback, Namespaces, Network, ProxyNetwork
 from tests.torture.run import KINDS, inflict, readable, report, save, schedule
-from tests.torture.world import World
+from tests.torture.world import PYTHON, World
 
 OUT = ROOT / "build" / "torture"
 DISK_MIB = 192
@@ -36,6 +38,10 @@ def main(argv: list[str]) -> int:
     if unknown:
         print(f"unknown faults {', '.join(unknown)}; known are {', '.join(KINDS)}", file=sys.stderr)
         return 2
+    if options.client == "go" and shutil.which("go") is None:
+        print("--client go needs Go: see go.dev/doc/install", file=sys.stderr)
+        return 2
+    program = go_client.program() if options.client == "go" else PYTHON  # now, because a namespace cannot download modules
     name = options.network or ("loopback" if not any(KINDS[k].needs == "network" for k in kinds) else
                                "proxy" if Namespaces.missing() else "namespaces")
     if name == "namespaces" and ENTERED not in os.environ:
@@ -43,10 +49,10 @@ def main(argv: list[str]) -> int:
             print(f"no network namespaces: {why}; use --network proxy", file=sys.stderr)
             return 2
         return Namespaces.enter("tests.torture", [*argv, "--seed", str(options.seed), "--network", name])
-    return _run(options, kinds, name)
+    return _run(options, kinds, name, program)
 
 
-def _run(options: argparse.Namespace, kinds: list[str], network_name: str) -> int:
+def _run(options: argparse.Namespace, kinds: list[str], network_name: str, program: Sequence[str]) -> int:
     directory = options.out or OUT / f"{options.command}-{options.nodes}-{options.seed}"
     shutil.rmtree(directory, ignore_errors=True)
     skipped: list[str] = []
@@ -59,7 +65,7 @@ def _run(options: argparse.Namespace, kinds: list[str], network_name: str) -> in
         kinds = [kind for kind in kinds if kind not in left_out]
     disk_mib = DISK_MIB if any(KINDS[kind].needs == "disk" for kind in kinds) else 0
     network = _network(network_name)
-    world = World(directory, options.nodes, network, options.seed, per_second=options.rate, disk_mib=disk_mib)
+    world = World(directory, options.nodes, network, options.seed, per_second=options.rate, disk_mib=disk_mib, program=program)
     print(f"history in {directory}; nodes and load write their logs there", flush=True)
     early = ""
     try:
@@ -99,6 +105,7 @@ def _options(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(1 << 30))
     parser.add_argument("--nodes", type=int, default=3, choices=(1, 3, 5))
     parser.add_argument("--faults", help=f"some of {','.join(KINDS)}; all by default")
+    parser.add_argument("--client", choices=("python", "go"), default="python", help="the client that makes most of the load")
     parser.add_argument("--rate", type=float, default=500.0, help="messages per second")
     parser.add_argument("--network", choices=NETWORKS, help="namespaces for root, otherwise the suite's proxy")
     parser.add_argument("--out", type=Path, help="where history, logs and report go; build/torture/... by default")

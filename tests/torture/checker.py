@@ -3,6 +3,7 @@
 Violations are reported under these names. All times come from one clock, and a lease begins one lease length before its deadline:
 
     lost            every stored message is acknowledged by a consumer, a dead letter, or still in its queue
+    unhandled       no message is acknowledged unless a handler began with it
     invented        nothing is delivered that was not produced like this, or that was certainly refused
     stored twice    a message has one place in its queue: a producer that repeats itself stores nothing twice
     misplaced       the messages of a queue are stored in the order in which they were produced, in one shard
@@ -33,8 +34,8 @@ SLACK = 0.010  # in seconds: the broker's times are whole milliseconds
 STALE_SLACK = 5.0  # in seconds after a fault is healed: a settlement whose answer was lost is repeated within this time
 EXAMPLES_MAX = 5
 
-RULES = ("lost", "invented", "stored twice", "misplaced", "reordered", "overtaken", "after ack", "two leases", "token", "repeated",
-         "robbed", "dead", "books", "stuck")
+RULES = ("lost", "unhandled", "invented", "stored twice", "misplaced", "reordered", "overtaken", "after ack", "two leases", "token",
+         "repeated", "robbed", "dead", "books", "stuck")
 
 
 @dataclass
@@ -127,6 +128,8 @@ def _fates(verdict: Verdict, queue: Queue, messages: dict[int, Message], stock: 
         verdict.dead += message.dead
         if stock and message.stored_at < inf and message.ack_sent_at == inf and not message.dead and not message.left:
             verdict.refuse("lost", f"{queue} {number}, stored at {message.stored_at:.3f}, was never acknowledged and is gone")
+        if confirmed and not message.starts:
+            verdict.refuse("unhandled", f"{queue} {number} was acknowledged, and no handler began with it")
         if stock and message.reject_confirmed_at < inf and not message.dead:
             verdict.refuse("lost", f"{queue} {number} was rejected and is not among the dead letters")
         if confirmed and message.left:

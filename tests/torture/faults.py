@@ -43,7 +43,10 @@ class Kill:
 
     def strike(self, world: World) -> None:
         """See Fault."""
-        victim, shards = world.victim(self.pick)
+        self.strike_node(world, *world.victim(self.pick))
+
+    def strike_node(self, world: World, victim: str, shards: list[int]) -> None:
+        """Strikes a given node, which leads these shards."""
         with world.fault(self.kind, shards, node=victim, at_once=self.at_once) as at:
             world.nodes.kill_at_once([victim])
             if not self.at_once:
@@ -140,6 +143,7 @@ class KillConsumer:
     def strike(self, world: World) -> None:
         """See Fault."""
         victim = world.consumers.pop(self.pick % len(world.consumers))
+        victim.check()
         with world.fault(self.kind, (), role=victim.role, name=victim.name) as at:
             victim.kill()
             world.start_consumer(victim.role)

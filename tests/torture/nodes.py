@@ -6,7 +6,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import grpc
@@ -173,16 +173,15 @@ def _channel(node: Node) -> grpc.Channel:
 
 
 class Worker:
-    """Runs a process of the load."""
+    """Runs a process of the load. `program` takes the arguments of `worker.py`."""
 
-    def __init__(self, directory: Path, role: str, name: str, options: str) -> None:
+    def __init__(self, directory: Path, role: str, name: str, options: str, program: Sequence[str]) -> None:
         self.role, self.name = role, name
         self.log = directory / f"{name}.log"
         self.history = directory / f"{name}.jsonl"
         with self.log.open("ab") as log:
-            self.process = subprocess.Popen(
-                [*end_with_me(), sys.executable, "-m", "tests.torture.worker", role, str(self.history), name, options], cwd=ROOT,
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            self.process = subprocess.Popen([*end_with_me(), *program, role, str(self.history), name, options], cwd=ROOT,
+                                            stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def check(self) -> None:
         """Raises RuntimeError if the process failed."""

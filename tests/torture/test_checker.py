@@ -95,6 +95,9 @@ BROKEN: dict[str, Callable[[], list[set[str]]]] = {
         # Rejected, and not among the dead letters.
         refused(destination(), produced(1, 0, 10), leased(2, 100, (0, 10, 1)), handled(2.1, 100, 0, 10),
                 settled(2.2, 100, 10, "reject"), ended(1, 0)) - {"books"}],
+    "unhandled": lambda: [
+        # The consumer skips the first message of a run, and acknowledges both.
+        refused(THREE[:5], leased(2, 100, (0, 10, 1), (1, 11, 1)), handled(2.2, 100, 1, 11), settled(2.4, 100, 11), ended(2, 2))],
     "invented": lambda: [
         # Delivered, and never sent.
         refused(destination(), leased(2, 100, (0, 10, 1)), handled(2.1, 100, 0, 10), settled(2.2, 100, 10), ended(1, 1)),
@@ -165,8 +168,8 @@ BROKEN: dict[str, Callable[[], list[set[str]]]] = {
 
 @pytest.mark.parametrize("rule", RULES)
 def test_a_broken_history_is_refused_by_its_rule(rule: str) -> None:
-    """A history that breaks one rule is refused by exactly that rule."""
-    found = BROKEN[rule]()
+    """A history that breaks one rule is refused by exactly that rule. For brevity, those of other rules may have no handlers."""
+    found = [rules if rule == "unhandled" else rules - {"unhandled"} for rules in BROKEN[rule]()]
     assert found == [{rule}] * len(found)
 
 

@@ -2,8 +2,9 @@
 from __future__ import annotations
 
 import json
+import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
@@ -20,15 +21,16 @@ from tests.torture.progress import Progress, Tail
 
 SHARDS = 16
 DRAIN_SECONDS = 120.0
+PYTHON = (sys.executable, "-m", "tests.torture.worker")
 
 
 class World:
     """Holds the nodes, their network and disks, the processes of the load, and what these have seen so far."""
 
     def __init__(self, directory: Path, nodes: int, network: Network, seed: int, *, per_second: float, messages: int = 0,
-                 disk_mib: int = 0) -> None:
+                 disk_mib: int = 0, program: Sequence[str] = PYTHON) -> None:
         """Prepares a run. `messages` limits how many are produced, 0 means no limit. `disk_mib` is the size of each node's own disk, if
-        any."""
+        any. `program` runs the roles "produce" and "consume"."""
         directory.mkdir(parents=True, exist_ok=True)
         for old in directory.glob("*.jsonl"):
             old.unlink()
@@ -46,6 +48,7 @@ class World:
         self._names = count(1)
         self._per_second = per_second
         self._messages = messages
+        self._program = program
         self.producers: list[Worker] = []
         self.consumers: list[Worker] = []
 
@@ -69,14 +72,17 @@ class World:
                                        "seed": self.seed + len(self.producers), "count": round(self._messages * part)}
             if role == "plain_produce":
                 options["shards"] = SHARDS
-            self.producers.append(Worker(self.directory, role, name, json.dumps(options)))
+            self.producers.append(self._worker(role, name, options))
         self.wait_moving(self.progress.shards, time.monotonic())
 
     def start_consumer(self, role: str) -> None:
         """Starts one more consumer."""
         number = next(self._names)
-        options = json.dumps({"addresses": self.nodes.addresses_of_clients, "seed": self.seed * 1000 + number})
-        self.consumers.append(Worker(self.directory, role, f"c{number}", options))
+        options = {"addresses": self.nodes.addresses_of_clients, "seed": self.seed * 1000 + number}
+        self.consumers.append(self._worker(role, f"c{number}", options))
+
+    def _worker(self, role: str, name: str, options: dict[str, Any]) -> Worker:
+        return Worker(self.directory, role, name, json.dumps(options), PYTHON if role.startswith("plain") else self._program)
 
     def client(self) -> sync.Client:
         """Returns a client for operators' calls."""

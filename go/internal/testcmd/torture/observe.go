@@ -1,0 +1,76 @@
+//go:build linux
+
+package main
+
+import (
+	"context"
+	"sync/atomic"
+
+	"google.golang.org/grpc"
+	pb "spillway.example/go/spillwayv1"
+)
+
+// The checker tells the extensions of a lease apart by their "seq", which nodes ignore. So each gets its own.
+var extensions atomic.Uint64
+
+// observed records what the client hides from handlers: whole leases, and those that it extends or gives back by itself.
+type observed struct {
+	grpc.ClientStream
+	history   *history
+	extending map[int]event // by their place in the request; the client has one at a time on an Ack stream
+}
+
+func (h *history) observe(ctx context.Context, kind *grpc.StreamDesc, connection *grpc.ClientConn, method string, open grpc.Streamer,
+	options ...grpc.CallOption) (grpc.ClientStream, error) {
+	stream, err := open(ctx, kind, connection, method, options...)
+	if err != nil {
+		return nil, err
+	}
+	return &observed{stream, h, map[int]event{}}, nil
+}
+
+func (o *observed) SendMsg(message any) error {
+	if request, ok := message.(*pb.AckRequest); ok {
+		clear(o.extending)
+		for i, s := range request.Settlements {
+			lease := event{"shard": s.Shard, "token": s.FencingToken}
+			switch s.Outcome {
+			case pb.Outcome_OUTCOME_RELEASE:
+				o.history.write("settle", lease, event{"outcome": "release", "seq": s.Sequence})
+			case pb.Outcome_OUTCOME_EXTEND:
+				lease["outcome"], lease["seq"], o.extending[i] = "extend", extensions.Add(1), lease
+				o.history.write("settle", lease, event{"seconds": s.Delay.AsDuration().Seconds()})
+			}
+		}
+	}
+	return o.ClientStream.SendMsg(message)
+}
+
+func (o *observed) RecvMsg(message any) error {
+	if err := o.ClientStream.RecvMsg(message); err != nil {
+		return err
+	}
+	switch response := message.(type) {
+	case *pb.LeaseResponse:
+		for _, run := range response.Runs {
+			o.leased(run)
+		}
+	case *pb.AckResponse:
+		for i, extension := range o.extending {
+			if response.Results[i] == pb.SettlementResult_SETTLEMENT_RESULT_OK {
+				o.history.write("settled", extension, event{"result": "ok"})
+			}
+		}
+	}
+	return nil
+}
+
+func (o *observed) leased(run *pb.LeasedRun) {
+	q := queue{run.Destination, run.Tenant, run.Key}
+	var messages [][]any
+	for _, m := range run.Messages {
+		messages = append(messages, []any{q.numberOf(m.Message.GetPayload()), m.Sequence, m.Attempt})
+	}
+	o.history.write("lease", event{"q": q, "shard": run.Shard, "token": run.FencingToken, "messages": messages,
+		"deadline": float64(run.ExpireUnixMs)/1000 - o.history.epoch})
+}
