@@ -1,61 +1,38 @@
-// Sends three events, and handles events until none has come for a second.
+// Sends three events, and handles them.
 package main
-
-// The plugins are built first. Otherwise buf starts both at once, and each compiles the packages that they share.
-//go:generate go build tool
-//go:generate buf generate
 
 import (
 	"context"
-	"crypto/rand"
 	"fmt"
 	"log"
 	"os"
-	"time"
 
-	pb "example/spillway/v1"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/protobuf/types/known/durationpb"
+	"spillway.example/go/spillway"
 )
 
-func consume(client pb.SimpleServiceClient) {
-	request := &pb.SettleAndReceiveRequest{Receive: &pb.ReceiveRequest{Destination: "example-go", MessagesMax: 10, Wait: durationpb.New(time.Second)}}
-	for {
-		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
-		got, err := client.SettleAndReceive(ctx, request)
-		cancel()
-		if err != nil {
-			log.Print(err) // the same request may be repeated
-			time.Sleep(time.Second)
-			continue
-		} else if len(got.Messages) == 0 {
-			return // a service would go on
-		}
-		request.Settle = nil
-		for _, one := range got.Messages {
-			fmt.Printf("%s/%s: %s\n", one.Tenant, one.Key, one.Message.Payload)
-			request.Settle = append(request.Settle, &pb.SettleRequest{Handles: []string{one.Handle}, Outcome: pb.Outcome_OUTCOME_ACK})
-		}
+func main() {
+	client, err := spillway.NewClient(spillway.Config{Addresses: os.Args[1:]})
+	check(err)
+	defer client.Close()
+
+	producer := client.Producer(spillway.ProducerConfig{})
+	for _, text := range []string{"created", "paid", "shipped"} {
+		record := spillway.Record{Destination: "example-go", Tenant: "acme", Key: "order-1", Payload: []byte(text)}
+		check(producer.Produce(context.Background(), record, nil))
 	}
+	check(producer.Close(context.Background())) // waits until all are stored
+
+	ctx, stop := context.WithCancel(context.Background()) // in a service: signal.NotifyContext
+	check(client.Consume(ctx, spillway.ConsumerConfig{Destination: "example-go"}, func(_ context.Context, m *spillway.Message) error {
+		if fmt.Printf("%s/%s: %s\n", m.Tenant, m.Key, m.Payload); string(m.Payload) == "shipped" {
+			stop()
+		}
+		return nil // acknowledges; an error retries
+	}))
 }
 
-func main() {
-	connection, err := grpc.NewClient(os.Args[1], grpc.WithTransportCredentials(insecure.NewCredentials()))
+func check(err error) {
 	if err != nil {
 		log.Fatal(err)
 	}
-	defer connection.Close()
-	client := pb.NewSimpleServiceClient(connection)
-
-	request := &pb.SendRequest{}
-	for _, text := range []string{"created", "paid", "shipped"} {
-		request.Records = append(request.Records, &pb.ProduceRecord{
-			Destination: "example-go", Tenant: "acme", Key: "order-1", DedupId: rand.Text(), Message: &pb.Message{Payload: []byte(text)},
-		})
-	}
-	if _, err := client.Send(context.Background(), request); err != nil {
-		log.Fatal(err)
-	}
-	consume(client)
 }

@@ -48,6 +48,7 @@ type consumer struct {
 	ConsumerConfig
 	client  *Client
 	handler Handler
+	taking  context.Context // ends when draining begins
 	stop    context.CancelCauseFunc
 
 	mu    sync.Mutex
@@ -57,7 +58,6 @@ type consumer struct {
 	settling, troubled *line[*run]
 	credit             struct{ messages, bytes int64 } // that the stream is owed
 	credited           chan struct{}
-	draining           bool
 	empty              *sync.Cond
 	fatal              error
 }
@@ -79,7 +79,7 @@ func (c *Client) Consume(ctx context.Context, config ConsumerConfig, handler Han
 
 	// Three contexts end one after another: for taking messages, for handlers, and for talking to nodes.
 	handling, interrupt := context.WithCancelCause(context.WithoutCancel(ctx))
-	ctx, k.stop = context.WithCancelCause(ctx)
+	k.taking, k.stop = context.WithCancelCause(ctx)
 	talking, hangUp := context.WithCancelCause(c.life)
 	context.AfterFunc(talking, func() {
 		k.stop(ErrClosed)
@@ -100,7 +100,7 @@ func (c *Client) Consume(ctx context.Context, config ConsumerConfig, handler Han
 	drained := make(chan struct{})
 	background.Go(func() {
 		defer close(drained)
-		k.subscribe(ctx, talking)
+		k.subscribe(talking)
 		k.mu.Lock()
 		defer k.mu.Unlock()
 		for len(k.held) > 0 && !k.ready.closed {
@@ -108,9 +108,8 @@ func (c *Client) Consume(ctx context.Context, config ConsumerConfig, handler Han
 		}
 	})
 
-	<-ctx.Done()
+	<-k.taking.Done()
 	k.mu.Lock()
-	k.draining = true
 	for r := range k.held {
 		k.giveBack(r)
 	}
@@ -186,7 +185,7 @@ func (c *consumer) work(ctx context.Context) {
 		r.taken, r.cancel = true, cancel
 		for !r.ended {
 			now := time.Now()
-			if c.draining || r.stopped || now.After(r.deadline) {
+			if c.taking.Err() != nil || r.stopped || now.After(r.deadline) {
 				r.add(step{outcome: pb.Outcome_OUTCOME_RELEASE}, nil)
 				break
 			}

@@ -42,7 +42,8 @@ func (e *exchange[Request, Response]) call(ctx context.Context, request *Request
 		e.drop(false)
 	}
 	var err error
-	if e.stream == nil {
+	fresh := e.stream == nil
+	if fresh {
 		if e.link, err = e.acquire(); err != nil {
 			return nil, &failure{err: err, final: true}
 		}
@@ -69,6 +70,9 @@ func (e *exchange[Request, Response]) call(ctx context.Context, request *Request
 	}
 	if err = because(e.ctx, err); err == io.EOF {
 		err = status.Error(codes.Unavailable, "the node has ended the stream")
+	}
+	if fresh && status.Code(err) == codes.PermissionDenied { // nodes check that before they read a stream
+		sent = false
 	}
 	e.drop(true)
 	return nil, &failure{err, sent, e.client.isFinal(err, e.token)}

@@ -24,16 +24,16 @@ var (
 	errCutOff   = errors.New("the node knows no leader of some shards")
 )
 
-// subscribe keeps a Lease stream open until `taking` ends.
-func (c *consumer) subscribe(taking, talking context.Context) {
+// subscribe keeps a Lease stream open until draining begins.
+func (c *consumer) subscribe(talking context.Context) {
 	path := c.client.newPath()
 	defer path.close()
 	session := newID()
-	for number, failures := uint64(1), 0; taking.Err() == nil; number++ {
+	for number, failures := uint64(1), 0; c.taking.Err() == nil; number++ {
 		token, began := c.client.token.value(), time.Now()
 		l, err := path.acquire()
 		if err == nil {
-			err = c.stream(taking, talking, l, session, number)
+			err = c.stream(talking, l, session, number)
 			path.release(l, true)
 		}
 		if failures++; time.Since(began) > pauseMax {
@@ -42,13 +42,13 @@ func (c *consumer) subscribe(taking, talking context.Context) {
 		if c.client.isFinal(err, token) {
 			c.fail(err)
 		} else {
-			c.client.retrying(taking, "cannot receive messages", failures, err)
+			c.client.retrying(c.taking, "cannot receive messages", failures, err)
 		}
 	}
 }
 
 // stream takes the leases of one stream until it ends.
-func (c *consumer) stream(taking, talking context.Context, l *link, session string, number uint64) error {
+func (c *consumer) stream(talking context.Context, l *link, session string, number uint64) error {
 	ctx, cancel := context.WithCancelCause(talking)
 	var helpers sync.WaitGroup
 	defer helpers.Wait() // so that this stream takes no credit that is meant for the next
@@ -57,7 +57,7 @@ func (c *consumer) stream(taking, talking context.Context, l *link, session stri
 	helpers.Go(func() {
 		select {
 		case <-ctx.Done():
-		case <-taking.Done():
+		case <-c.taking.Done():
 			sleep(ctx, lastCall)
 			cancel(nil)
 		}
@@ -69,7 +69,7 @@ func (c *consumer) stream(taking, talking context.Context, l *link, session stri
 	if err := stream.Send(c.subscription(session, number)); err != nil && err != io.EOF {
 		return invalid("Destination", "%v", err) // it or the name cannot be encoded
 	}
-	helpers.Go(func() { c.giveCredit(ctx, taking, stream) })
+	helpers.Go(func() { c.giveCredit(ctx, stream) })
 
 	silence := time.AfterFunc(silenceMax, func() { cancel(errSilent) })
 	defer silence.Stop()
@@ -109,12 +109,12 @@ func (c *consumer) subscription(session string, number uint64) *pb.LeaseRequest 
 	return &pb.LeaseRequest{Request: &pb.LeaseRequest_Subscribe{Subscribe: s}}
 }
 
-func (c *consumer) giveCredit(ctx, taking context.Context, stream pb.QueueService_LeaseClient) {
+func (c *consumer) giveCredit(ctx context.Context, stream pb.QueueService_LeaseClient) {
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-taking.Done():
+		case <-c.taking.Done():
 			// The node ends the stream after the leases that are on their way. Cancelling would leave those to expire.
 			stream.CloseSend()
 			return
@@ -125,7 +125,7 @@ func (c *consumer) giveCredit(ctx, taking context.Context, stream pb.QueueServic
 		c.credit.messages -= credit.Messages
 		c.credit.bytes -= credit.Bytes
 		c.mu.Unlock()
-		if taking.Err() == nil && stream.Send(&pb.LeaseRequest{Request: &pb.LeaseRequest_Credit{Credit: credit}}) != nil {
+		if c.taking.Err() == nil && stream.Send(&pb.LeaseRequest{Request: &pb.LeaseRequest_Credit{Credit: credit}}) != nil {
 			return // Recv tells why
 		}
 	}
@@ -141,7 +141,7 @@ func (c *consumer) deliver(response *pb.LeaseResponse) {
 	defer c.mu.Unlock()
 	for _, r := range runs {
 		switch c.held[r] = struct{}{}; {
-		case c.draining:
+		case c.taking.Err() != nil:
 			c.giveBack(r)
 		case r.doubtful:
 			c.report(r)

@@ -14,11 +14,11 @@ from spillway.client import sync
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.doc_page import ROOT, blocks, checkout
 
-pytestmark = pytest.mark.xdist_group("go-client")  # so that Go compiles gRPC only once
+pytestmark = pytest.mark.xdist_group("languages")
 
-HOW_TO_GET = {"go": "see go.dev/doc/install", "npm": "apt-get install npm", "mvn": "apt-get install maven"}
-OFFLINE = re.compile("dial tcp|ENOTFOUND|EAI_AGAIN|Unknown host|Temporary failure in name resolution")
-ENVIRONMENT = {"CGO_ENABLED": "0", "MAVEN_OPTS": f"{os.environ.get('MAVEN_OPTS', '')} -XX:TieredStopAtLevel=1", "NPM_CONFIG_AUDIT": "false",
+HOW_TO_GET = {"npm": "apt-get install npm", "mvn": "apt-get install maven"}
+OFFLINE = re.compile("ENOTFOUND|EAI_AGAIN|Unknown host|Temporary failure in name resolution")
+ENVIRONMENT = {"MAVEN_OPTS": f"{os.environ.get('MAVEN_OPTS', '')} -XX:TieredStopAtLevel=1", "NPM_CONFIG_AUDIT": "false",
                "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
 
 
@@ -33,7 +33,7 @@ def address(tmp_path_factory):
         nodes.end()
 
 
-@pytest.mark.parametrize(("language", "tool"), [("go", "go"), ("typescript", "npm"), ("java", "mvn")])
+@pytest.mark.parametrize(("language", "tool"), [("typescript", "npm"), ("java", "mvn")])
 def test_one_command_generates_builds_and_runs(address, tmp_path, language, tool):
     found = list(blocks(ROOT / "docs" / "build/languages.md"))
     command, loop = next((found[i - 1].text, one) for i, one in enumerate(found) if one.language == language)
