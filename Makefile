@@ -85,6 +85,7 @@ lint: dev  ## check style, types, imports and generated code, and that what the 
 	@$(PY) scripts/openapi.py --check
 	@$(PY) scripts/sync_client.py --check
 	@$(PY) scripts/client_exports.py --check
+	@$(PY) scripts/terraform.py --check
 	@$(PY) scripts/released.py
 
 released: dev  ## make this version the release that `make lint` checks against; run it when you release
@@ -107,8 +108,9 @@ cli-page: dev  ## write docs/reference/cli.md from the commands and their help
 settings-page: dev  ## write docs/reference/settings.md from the settings of a node
 	@$(PY) scripts/settings_page.py
 
-policies: dev  ## write docs/reference/policies.md and the client's classes from the tables of policy fields and HTTP fields
+policies: dev  ## write docs/reference/policies.md, the client's classes and Terraform's schema from the tables of policy fields and HTTP fields
 	@$(PY) scripts/policies.py
+	@$(PY) scripts/terraform.py
 
 screenshots: dev  ## run commands on a new cluster, and write what they print into docs/reference/cli.md
 	@$(PY) scripts/screenshots.py

@@ -97,7 +97,7 @@ LINES = {
 def test_a_new_field_takes_three_lines(tmp_path: Path) -> None:
     """A new field takes one line in each of the files above. This adds a duration, a number and a switch, and then everything knows
     them."""
-    for folder in (*SOURCES, "scripts", "docs"):
+    for folder in (*SOURCES, "scripts", "docs", "terraform/provider"):
         shutil.copytree(ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("__pycache__", "plots", "*.svg", "*.png"))
     for path, (before, lines) in LINES.items():
         text = (tmp_path / path).read_text()
@@ -116,5 +116,7 @@ def test_a_new_field_takes_three_lines(tmp_path: Path) -> None:
     without = encode_command([PutDestination("n", 1, destination("d", Policy()), True, True, 0)])
     run(str(ROOT / "tests" / "tidy" / "new_fields.py"), without.hex())
     assert "| `grace` |  | 1 s to 1 h | Wait for this long |" in (tmp_path / "docs" / "reference/policies.md").read_text()
+    run("scripts/terraform.py")
+    assert '"proto": "policy.grace"' in (tmp_path / "terraform/provider/schema.json").read_text()
     told = run("-m", "spillway.cli.main", "destination", "apply", "--help")
     assert "--grace DURATION" in told and "--loud / --quiet" in told and "--share" not in told

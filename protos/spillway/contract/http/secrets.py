@@ -19,12 +19,12 @@ SEALED_PREFIX = "sealed:"  # see `sealed`
 SEALED = re.compile(rf"{SEALED_PREFIX}(?P<key>[0-9a-f]{{8}}):(?P<place>[\w-]{{4}})(?P<fingerprint>[\w-]{{16}})(?P<ciphertext>[\w-]{{66,}})",
                     re.ASCII)
 _USE = re.compile(rf"\$\{{({NAME.pattern})\}}")
-_STRUCTURE = re.compile(r'"(?:[^"\\]|\\.)*"\s*:|"\$\{[\w-]+\}"|\$\{(?:events|tenant)\}|[\s{}\[\],]')  # of a wrapper: all but its values
+STRUCTURE = re.compile(r'"(?:[^"\\]|\\.)*"\s*:|"\$\{[\w-]+\}"|\$\{(?:events|tenant)\}|[\s{}\[\],]')  # of a wrapper: all but its values
 
 
 def has_values(wrapper: str) -> bool:
     """Returns whether the wrapper of a batch has values of its own, each of which may be a secret."""
-    return bool(_STRUCTURE.sub("", wrapper))
+    return bool(STRUCTURE.sub("", wrapper))
 
 
 def used_in(text: str) -> list[str]:

@@ -1,0 +1,262 @@
+"""Writes the Terraform provider's schema and its reference page, from the tables of fields in `spillway/contract`. Routes, tenants and
+tokens have no table, so their fields come from the protocol. `--check` only names the files that are not up to date.
+
+The provider converts by this schema and by protobuf reflection; `terraform/provider/schema.go` says what each key means.
+"""
+from __future__ import annotations
+
+import json
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from spillway.contract import policy as kinds
+from spillway.contract.files import pem
+from spillway.contract.http import fields as http
+from spillway.contract.http.customers import ECHO
+from spillway.contract.http.guard import GUARD
+from spillway.contract.http.secrets import SEALED_PREFIX, STRUCTURE
+from spillway.contract.policy import Field
+from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1 import token_pb2
+
+ROOT = Path(__file__).resolve().parents[1]
+SCHEMA, PAGE = ROOT / "terraform/provider/schema.json", ROOT / "docs/reference/terraform.md"
+TABLES = kinds.FIELDS | http.FIELDS
+OBJECT, OBJECT_LIST, OBJECT_MAP = "object", "object list", "object map"
+Attribute = dict[str, Any]
+
+OUTPUTS = {"external_id": "What the role's trust policy must require as `sts:ExternalId`",
+           "signing_secret_ends": "When replaced signing secrets stop signing",
+           "set_by_customer": "The parts that a customer chose"}  # fields of the tables that nodes fill in
+# Texts that only sometimes have a secret, by the column `secret`: the rule that tells, and its words.
+SOMETIMES = {http.URL: ({"secret_pattern": r"^[^/]*//[^/?#]*@|\?"}, "a user, a password or a query"),
+             http.PEM: ({"secret_pattern": f"{pem.KEY}|^{SEALED_PREFIX}"}, "a private key"),
+             http.VALUE: ({"public_pattern": f"^(?:{STRUCTURE.pattern})*$"}, "values of its own")}
+TYPES = {kinds.COUNT: "number", kinds.NUMBER: "number", kinds.BYTES: "size", kinds.SECONDS: "duration", kinds.SWITCH: "bool",
+         kinds.COUNT_OR_AUTO: 'number or `"auto"`', kinds.TEXT: "string", kinds.CHOICE: "string", kinds.TEXTS: "list of strings",
+         kinds.CHOICES: "list of strings", kinds.TABLE: "map of strings", kinds.STATUSES: "map of strings", OBJECT: "object",
+         OBJECT_LIST: "list of objects", OBJECT_MAP: "map of objects"}
+
+
+def attribute(name: str, kind: str, description: str, **more: Any) -> Attribute:
+    """Returns an attribute of the schema."""
+    return {"name": name, "kind": kind, "description": description.rstrip(".") + ".", **more}
+
+
+def enum_numbers(field: FieldDescriptor) -> dict[str, int]:
+    """Returns the values of an enumeration as files spell them."""
+    prefix = field.enum_type.values[0].name.removesuffix("UNSPECIFIED")
+    return {value.name.removeprefix(prefix).lower(): value.number for value in field.enum_type.values[1:]}
+
+
+# From the tables
+
+
+def from_table(kind: str, message: Descriptor, prefix: str = "") -> list[Attribute]:
+    """Returns the attributes for a table of fields. `prefix` leads from the message that has the attributes to `message`."""
+    return [one for field in TABLES[kind] for one in _with_secret(field, _from_field(kind, field, message, prefix))]
+
+
+def _from_field(table: str, field: Field, message: Descriptor, prefix: str) -> Attribute:
+    *outer, last = field.proto.split(".")
+    for name in outer:
+        message = message.fields_by_name[name].message_type
+    there = message.fields_by_name[last]
+    found = attribute(field.name, field.kind, OUTPUTS.get(field.name, field.help), proto=prefix + field.proto)
+    if field.name in OUTPUTS:
+        return found | {"output": True}
+    if field.kind in TABLES:
+        found |= {"kind": OBJECT, "attributes": from_table(field.kind, there.message_type)}
+        if table == "DeliveryPolicy" and field.default is None:
+            found["empty_is_unset"] = True
+    elif field.kind == kinds.TENANTS:
+        found |= {"kind": OBJECT_MAP, "default": {}, "attributes": from_table("TenantPolicy", pb.TenantPolicy.DESCRIPTOR)}
+    elif field.kind == kinds.NACK_POLICY:
+        found |= {"kind": kinds.CHOICE, "numbers": enum_numbers(there), "choices": list(enum_numbers(there))}
+    elif field.kind == kinds.STATUSES:
+        found["numbers"] = enum_numbers(there.message_type.fields_by_name["value"])
+    elif field.kind == kinds.SWITCH and there.enum_type is not None:
+        found["numbers"] = {"true": 1, "false": 2}  # as `put` has it
+    elif field.kind == kinds.COUNT_OR_AUTO:
+        found["auto"] = field.proto.removesuffix("max") + "auto"
+    elif field.name == "secrets":
+        found["node_entries"] = [GUARD, ECHO]
+    if field.default is not None:
+        found["default"] = _spelled(field)
+    extras = {"choices": list(field.choices), "required": field.required, "range": "" if field.choices else field.range,
+              "default_at_least": field.least if isinstance(field.least, str) else ""}
+    return found | {key: value for key, value in extras.items() if value}
+
+
+def _spelled(field: Field) -> Any:
+    """Returns a default with the type of its attribute."""
+    if field.kind == kinds.SECONDS:
+        return re.sub(r" (ms|[smhd]).*", r"\1", kinds.duration_text(field.default))
+    return str(field.default) if field.kind in (kinds.BYTES, kinds.COUNT_OR_AUTO) else field.default
+
+
+def _with_secret(field: Field, found: Attribute) -> list[Attribute]:
+    """Makes a secret write-only. A text that only may have a secret gets a write-only twin."""
+    if not field.secret:
+        return [found]
+    if field.kind != kinds.TEXT or field.secret == http.KEY:
+        return [found | {"write_only": True} | ({"made_by_nodes": True} if field.name == "signing_secrets" else {})]
+    rule, words = SOMETIMES[field.secret]
+    found.pop("required", None)
+    twin = attribute(f"{field.name}_wo", field.kind, f"Replaces `{field.name}` if that has a secret, and always if it has {words}",
+                     proto=found["proto"], write_only=True)
+    return [found | rule | {"twin": twin["name"]}, twin]
+
+
+# From the protocol
+
+
+def from_protocol(message: Descriptor, special: dict[str, Attribute | list[Attribute]]) -> list[Attribute]:
+    """Returns the attributes for a message without a table. `special` has, by field, keys to add, or the attributes that replace it."""
+    found: list[Attribute] = []
+    for field in message.fields:
+        own = special.get(field.name, {})
+        found += own if isinstance(own, list) else [_from_descriptor(field) | own]
+    return found
+
+
+def _from_descriptor(field: FieldDescriptor) -> Attribute:
+    found = attribute(field.name, kinds.COUNT, _comment(field), proto=field.name)
+    if field.enum_type is not None:
+        return found | {"kind": kinds.CHOICE, "numbers": enum_numbers(field), "choices": list(enum_numbers(field))}
+    if field.message_type is not None:
+        kind = OBJECT_MAP if field.message_type.GetOptions().map_entry else OBJECT_LIST if field.is_repeated else OBJECT
+        return found | {"kind": kinds.SECONDS if field.message_type.name == "Duration" else kind}
+    if field.type == field.TYPE_BOOL:
+        return found | {"kind": kinds.SWITCH, "default": False}
+    return found | {"kind": kinds.TEXT if field.type == field.TYPE_STRING else kinds.BYTES if "bytes" in field.name else kinds.COUNT}
+
+
+def _comment(field: FieldDescriptor) -> str:
+    """Returns the first sentence of a field's comment."""
+    source = (ROOT / "protos" / field.file.name).read_text().partition(f"\nmessage {field.containing_type.name} {{\n")[2]
+    found = re.search(rf"((?:  //.*\n)+)  [^/\n]* {field.name} = ", source)
+    assert found, f"{field.full_name} has no comment"
+    return re.split(r"(?<=\.) (?=[A-Z0-9\"])", " ".join(found[1].replace("//", "").split()))[0]
+
+
+# The resources
+
+
+def resources() -> dict[str, Attribute]:
+    """Returns each resource as an object."""
+    key = {"required": True, "replaces": True}
+    secrets = [attribute("secrets_version", kinds.COUNT, "Change this to store the write-only attributes again, and to remove secrets "
+                         "that the configuration no longer has", default=1),
+               attribute("secret_names", kinds.TEXTS, "The secrets that are stored, such as `http.headers.X-Api-Key`", output=True)]
+
+    def force_destroy(what: str) -> Attribute:
+        return attribute("force_destroy", kinds.SWITCH, f"Let a destroy also delete {what}. Apply it before you destroy", default=False)
+
+    destination = from_protocol(pb.Destination.DESCRIPTOR, {
+        "name": key, "etag": [], "policy": from_table("DeliveryPolicy", pb.DeliveryPolicy.DESCRIPTOR, "policy."),
+        "http": {"attributes": from_table("HttpTarget", pb.HttpTarget.DESCRIPTOR)}})
+
+    target = from_protocol(pb.RouteTarget.DESCRIPTOR, {"destination": {"required": True}, "over_budget": [attribute(
+        "skip_over_budget", kinds.SWITCH, "While this target is over its retention budget, leave it out instead of refusing the message",
+        proto="over_budget", numbers={"true": pb.OVER_BUDGET_SKIP, "false": pb.OVER_BUDGET_REFUSE}, default_from="by_subscription")],
+        "by_subscription": {"description": "Copy only the messages of tenants that subscribe to this target."}})
+    route = from_protocol(pb.Route.DESCRIPTOR, {"source": key, "etag": [], "targets": {"required": True, "attributes": target}})
+
+    # A tenant without a weight has that of the destination's `tenants`, which need not be the default.
+    limits = [{name: value for name, value in one.items() if name != "default"}
+              for one in from_table("TenantPolicy", pb.TenantPolicy.DESCRIPTOR, "policy.")]
+    tenant = from_protocol(pb.Tenant.DESCRIPTOR, {
+        "name": key, "etag": [], "disabled_time": [], "disabled_reason": [], "policy": limits,
+        "filter": {"description": "Deliver only the messages that pass this filter, and delete the others."},
+        "http": {"empty_is_unset": True, "attributes": from_table("Endpoint", pb.Tenant.DESCRIPTOR.fields_by_name["http"].message_type)},
+        "subscriptions": {"default": {}, "attributes": from_protocol(pb.Subscription.DESCRIPTOR, {
+            "http": [], "filter": {"description": "Copy only the messages that pass this filter, and that of the target."}})}})
+
+    scope = from_protocol(token_pb2.TokenScope.DESCRIPTOR,
+                          {"action": {"required": True}, "destinations": {"default": "*"}, "tenants": {"default": "*"}})
+    token = from_protocol(token_pb2.CreateTokenRequest.DESCRIPTOR, {
+        "scopes": {"required": True, "attributes": scope},
+        "limits": {"empty_is_unset": True, "attributes": from_protocol(token_pb2.TokenLimits.DESCRIPTOR, {})}})
+
+    return {one["name"]: one for one in (
+        attribute("destination", OBJECT, "A destination, with its policy and its HTTP target. Import it by its name", attributes=[
+            *destination, *secrets, force_destroy("its messages, its dead letters and the settings of its tenants")]),
+        attribute("route", OBJECT, "A route, which copies messages from its source to its targets. Import it by its source", attributes=[
+            *route, force_destroy("the subscriptions of its tenants")]),
+        attribute("tenant", OBJECT, "A tenant's settings in a destination, or its subscriptions on a route. Import it as "
+                  "`DESTINATION/TENANT`, with `%2F` for a slash and `%25` for a percent sign in the destination", attributes=[
+            attribute("destination", kinds.TEXT, "The name of a destination, or the source of a route", **key), *tenant, *secrets]),
+        attribute("token", OBJECT, "A token for clients. Any change replaces it, and so does the first apply after it has expired. "
+                  "Import it by its id", attributes=[
+            *(one | {"replaces": True} for one in token),
+            attribute("id", kinds.TEXT, "The token's id", output=True),
+            attribute("secret", kinds.TEXT, "What clients send. It is stored in the state; an imported token has none", output=True,
+                      sensitive=True),
+            attribute("expire_time", kinds.TEXT, "When the token expires, in RFC 3339", output=True)]))}
+
+
+def provider() -> list[Attribute]:
+    """Returns the provider's settings, each with the environment variable that it overrides."""
+    found = [attribute("addresses", kinds.TEXTS, "Some nodes, as `HOST:PORT`; by default `127.0.0.1:7070`", variable="SPILLWAY_ADDRESS"),
+             attribute("token", kinds.TEXT, "A token with an `admin` scope", sensitive=True),
+             attribute("token_file", kinds.TEXT, "A file with that token"),
+             attribute("tls_ca", kinds.TEXT, "Use TLS, and trust the CAs in this PEM file; `default` means the system's"),
+             attribute("tls_cert", kinds.TEXT, "A PEM file with a client certificate (mTLS)"),
+             attribute("tls_key", kinds.TEXT, "A PEM file with its private key"),
+             attribute("tls_server_name", kinds.TEXT, "The name that the nodes' certificates have")]
+    return [*({"variable": f"SPILLWAY_{one['name'].upper()}"} | one for one in found),
+            attribute("timeout", kinds.SECONDS, "Give up on reading or changing one resource after this time", default="2m")]
+
+
+# The page
+
+
+def rows(attributes: list[Attribute], prefix: str = "") -> Iterator[str]:
+    """Yields a row for each attribute, and for those inside it."""
+    for one in attributes:
+        marks = [TYPES[one["kind"]], *(word for key, word in (("required", "required"), ("write_only", "write-only"),
+                                                               ("output", "read-only")) if one.get(key))]
+        default = (f"`{one['default_from']}`" if "default_from" in one else f"`${one['variable']}`" if "variable" in one else
+                   "" if one.get("default", {}) == {} else f"`{json.dumps(one['default'])}`")
+        allowed = one.get("range") or ", ".join(f"`{choice}`" for choice in one.get("choices", ()))
+        yield f"| `{prefix}{one['name']}` | {', '.join(marks)} | {default} | {allowed} | {one['description'].removesuffix('.')} |\n"
+        step = {OBJECT_LIST: "[N].", OBJECT_MAP: "[NAME]."}.get(one["kind"], ".")
+        yield from rows(one.get("attributes", []), prefix + one["name"] + step)
+
+
+def page() -> str:
+    """Returns the reference page."""
+    head = "| attribute | type | default | range | effect |\n| --- | --- | --- | --- | --- |\n"
+    return "".join((
+        "# Terraform resources\n\n<!-- Written by `make policies`. -->\n\n"
+        "[terraform.md](../operate/terraform.md) says how to install and use the provider. Attributes have the names and values of\n"
+        '[policy files](policies.md). A duration is `"250ms"`, `"1h30m"`, `"7d"` or a number of seconds. A size is `"10MiB"`, `"1GB"` or\n'
+        "a number of bytes.\n\n## Provider\n\n", head, *rows(provider()),
+        *(f"\n## spillway_{name}\n\n{one['description']}\n\n{head}{''.join(rows(one['attributes']))}"
+          for name, one in resources().items())))
+
+
+def wanted() -> dict[Path, str]:
+    """Returns path -> what the file should say."""
+    schema = {"sealed_prefix": SEALED_PREFIX, "provider": provider(), "resources": resources()}
+    return {SCHEMA: json.dumps(schema, indent=1) + "\n", PAGE: page()}
+
+
+def main(argv: list[str]) -> int:
+    """Writes the files, or checks them. Returns 1 if a check finds one that is not up to date."""
+    wrong = {path: text for path, text in wanted().items() if not path.exists() or path.read_text() != text}
+    for path, text in wrong.items():
+        if "--check" in argv:
+            print(f"{path.relative_to(ROOT)} is not up to date with the tables of fields: run make policies")
+        else:
+            path.write_text(text)
+    return bool(wrong) if "--check" in argv else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

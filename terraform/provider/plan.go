@@ -1,0 +1,96 @@
+package provider
+
+import (
+	"fmt"
+
+	"github.com/hashicorp/terraform-plugin-framework/diag"
+	"github.com/hashicorp/terraform-plugin-framework/path"
+)
+
+// planned returns the attribute's value after an apply. It is the prior one if the configuration means the same.
+func (a *attribute) planned(config, prior any, siblings object) any {
+	if a.WriteOnly {
+		return nil
+	}
+	if config == nil {
+		config = a.fallback(siblings)
+	}
+	if config == nil || config == (unknown{}) {
+		return config
+	}
+	switch a.Kind {
+	case kindObject:
+		return a.plannedObject(config, prior)
+	case kindObjectList:
+		found := []any{}
+		for i, one := range listOf(config) {
+			found = append(found, a.plannedObject(one, element(prior, i)))
+		}
+		return found
+	case kindObjectMap:
+		found := object{}
+		for key, one := range objectOf(config) {
+			found[key] = a.plannedObject(one, objectOf(prior)[key])
+		}
+		return found
+	}
+	if prior != nil && equal(a.normal(config, siblings), a.normal(prior, siblings)) {
+		return prior
+	}
+	return config
+}
+
+func (a *attribute) plannedObject(config, prior any) any {
+	given, ok := config.(object)
+	if !ok {
+		return config
+	}
+	found, before, changed := object{}, objectOf(prior), prior == nil
+	for _, child := range a.Attributes {
+		if !child.Output {
+			found[child.Name] = child.planned(given[child.Name], before[child.Name], given)
+			changed = changed || !equal(found[child.Name], before[child.Name])
+		}
+	}
+	for _, child := range a.Attributes {
+		if child.Output && changed {
+			found[child.Name] = unknown{}
+		} else if child.Output {
+			found[child.Name] = before[child.Name]
+		}
+	}
+	return found
+}
+
+// validate reports what is wrong in an object without asking a node. Ranges and rules across fields are left to nodes.
+func (a *attribute) validate(config any, at path.Path, diags *diag.Diagnostics) {
+	if config == nil {
+		addError(at, "Invalid value", "is null; give an object such as {}, or leave it out", diags)
+	}
+	for _, child := range a.Attributes {
+		value, at := objectOf(config)[child.Name], at.AtName(child.Name)
+		switch {
+		case value == nil || child.Proto == "":
+		case child.Kind == kindObject:
+			child.validate(value, at, diags)
+		case child.Kind == kindObjectList:
+			for i, one := range listOf(value) {
+				child.validate(one, at.AtListIndex(i), diags)
+			}
+		case child.Kind == kindObjectMap:
+			for key, one := range objectOf(value) {
+				child.validate(one, at.AtMapKey(key), diags)
+			}
+		case !known(value):
+		case child.Twin != "" && objectOf(config)[child.Twin] != nil && known(objectOf(config)[child.Twin]):
+			addError(at, "Conflicting attributes", "cannot be combined with "+child.Twin, diags)
+		case child.hasSecret(textOf(value)):
+			addError(at, "A secret would be stored in the state",
+				fmt.Sprintf("give this value as %s, which is write-only. %s", child.Twin, child.twin().Description), diags)
+		default:
+			if err := child.set(child.owner.New(), value); err != nil {
+				addError(at, "Invalid value", err.Error(), diags)
+			}
+		}
+	}
+}

@@ -1,0 +1,109 @@
+package provider
+
+import (
+	"slices"
+
+	"google.golang.org/protobuf/reflect/protoreflect"
+)
+
+// A reading turns what a node has into a state. It keeps the prior state's spellings, and leaves out secrets and customers' parts.
+type reading struct {
+	imported bool
+	before   []any // secret_names of the prior state
+	names    []string
+}
+
+// state returns the state of a resource.
+func (a *attribute) state(found *stored, prior object) object {
+	r := reading{imported: prior[secretsVersion] == nil, before: listOf(prior[secretNames])}
+	state := r.object(a, found.message.ProtoReflect(), prior)
+	for name, value := range found.beside {
+		state[name] = value
+	}
+	if a.child(secretNames) != nil {
+		state[secretNames] = sortedNames(r.names)
+	}
+	return state
+}
+
+func (r *reading) object(a *attribute, message protoreflect.Message, prior object) object {
+	values, found := object{}, object{}
+	for _, child := range a.Attributes {
+		if child.Proto != "" && child.Attributes == nil {
+			values[child.Name] = child.get(message)
+		}
+	}
+	for _, child := range a.Attributes {
+		value, before := values[child.Name], prior[child.Name]
+		switch {
+		case child.Proto == "":
+			found[child.Name] = child.normal(before, prior)
+		case child.WriteOnly && child.plain() == nil:
+			for name, key := range child.names(value) {
+				if slices.Contains(r.before, any(name)) || !setByCustomer(message, child, key) {
+					r.names = append(r.names, name)
+				}
+			}
+		case child.WriteOnly: // its plain twin decides
+		case child.Twin != "" && value != nil && slices.Contains(r.before, any(child.twin().path)):
+			r.names = append(r.names, child.twin().path)
+		case before == nil && setByCustomer(message, child, ""):
+		case child.hasSecret(textOf(value)):
+			r.names = append(r.names, child.twin().path)
+		case child.Attributes != nil:
+			found[child.Name] = r.nested(child, message, before)
+		case before != nil && equal(child.normal(before, values), child.normal(value, values)):
+			found[child.Name] = before
+		case value == nil:
+			found[child.Name] = child.fallback(values)
+		default:
+			found[child.Name] = value
+		}
+	}
+	return found
+}
+
+func (r *reading) nested(a *attribute, message protoreflect.Message, prior any) any {
+	value := a.holder(message, false).Get(a.field())
+	switch a.Kind {
+	case kindObjectList:
+		found := []any{}
+		for i := range value.List().Len() {
+			found = append(found, r.object(a, value.List().Get(i).Message(), objectOf(element(prior, i))))
+		}
+		return found
+	case kindObjectMap:
+		found := object{}
+		for key, one := range value.Map().Range {
+			found[key.String()] = r.object(a, one.Message(), objectOf(objectOf(prior)[key.String()]))
+		}
+		return found
+	}
+	if !a.has(message) && !a.EmptyIsUnset && a.Default == nil {
+		return nil
+	}
+	first := len(r.names)
+	found := r.object(a, value.Message(), objectOf(prior))
+	if !a.EmptyIsUnset || prior != nil {
+		return found
+	}
+	// Secrets alone do not make the object appear, or the next apply would remove it with them. But an import must expect it.
+	for _, child := range a.Attributes {
+		if !child.Output && found[child.Name] != nil ||
+			r.imported && child.WriteOnly && !child.MadeByNodes && slices.ContainsFunc(r.names[first:], child.owns) {
+			return found
+		}
+	}
+	return nil
+}
+
+// drifted says whether two states of an object differ in what Terraform manages.
+func (a *attribute) drifted(one, other object) bool {
+	return slices.ContainsFunc(a.Attributes, func(child *attribute) bool {
+		x, y := one[child.Name], other[child.Name]
+		if child.Kind == kindObject && x != nil && y != nil {
+			return child.drifted(objectOf(x), objectOf(y))
+		}
+		return !child.Output && child.Proto != "" && !equal(x, y)
+	})
+}

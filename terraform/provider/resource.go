@@ -1,0 +1,249 @@
+package provider
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/hashicorp/terraform-plugin-framework/path"
+	"github.com/hashicorp/terraform-plugin-framework/resource"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+)
+
+// An api makes the calls for one type of resource. `values` is a plan or a state, and says which one is meant.
+type api interface {
+	message() proto.Message
+	// identify returns the attributes that an import's id stands for.
+	identify(id string) (object, error)
+	// get returns NotFound if it does not exist.
+	get(ctx context.Context, c *cluster, values object) (*stored, error)
+	create(ctx context.Context, c *cluster, values object, message proto.Message) (*stored, error)
+	// update returns Aborted if the message's etag is not current.
+	update(ctx context.Context, c *cluster, values object, message proto.Message) (*stored, error)
+	remove(ctx context.Context, c *cluster, values object) error
+}
+
+// A sealing api has resources whose secrets nodes may seal.
+type sealing interface {
+	// unchanged says whether storing `inClear` would leave `present` as it is.
+	unchanged(ctx context.Context, c *cluster, values object, present, inClear proto.Message) (bool, error)
+}
+
+var apis = map[string]api{"destination": destinations{}, "route": routes{}, "tenant": tenants{}, "token": tokens{}}
+
+// stored is what a node has of a resource.
+type stored struct {
+	message  proto.Message
+	beside   object // attributes that are not in the message
+	warnings []string
+}
+
+// Before an update is tried again. The node that was read may have been behind.
+const conflictPause = 100 * time.Millisecond
+
+var errChangedSincePlan = errors.New("it was changed outside of Terraform since it was last read, so nothing was stored; plan again")
+
+// managed is a type of resource.
+type managed struct {
+	schema  *attribute
+	api     api
+	cluster *cluster
+}
+
+func (r *managed) Metadata(_ context.Context, req resource.MetadataRequest, resp *resource.MetadataResponse) {
+	resp.TypeName = req.ProviderTypeName + "_" + r.schema.Name
+}
+
+func (r *managed) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.SchemaResponse) {
+	resp.Schema = schema.Schema{MarkdownDescription: r.schema.Description, Attributes: r.schema.terraformAttributes()}
+}
+
+func (r *managed) Configure(_ context.Context, req resource.ConfigureRequest, _ *resource.ConfigureResponse) {
+	r.cluster, _ = req.ProviderData.(*cluster)
+}
+
+func (r *managed) ValidateConfig(_ context.Context, req resource.ValidateConfigRequest, resp *resource.ValidateConfigResponse) {
+	r.schema.validate(fromTerraform(req.Config.Raw), path.Empty(), &resp.Diagnostics)
+}
+
+func (r *managed) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
+	if req.Plan.Raw.IsNull() {
+		return
+	}
+	config, before := objectOf(fromTerraform(req.Config.Raw)), fromTerraform(req.State.Raw)
+	prior := objectOf(before)
+	if err := r.keepSealed(ctx, config, prior); err != nil {
+		r.schema.report("read", err, config, &resp.Diagnostics)
+		return
+	}
+	plan := objectOf(r.schema.plannedObject(config, before))
+	if r.schema.child(secretNames) != nil {
+		plan[secretNames] = r.schema.plannedSecrets(config, prior, plan, &resp.Diagnostics)
+	}
+	for _, child := range r.schema.Attributes {
+		if prior != nil && child.Replaces && !equal(plan[child.Name], prior[child.Name]) {
+			resp.RequiresReplace.Append(path.Root(child.Name))
+		}
+	}
+	if expired(prior) {
+		plan[expireTime] = unknown{}
+		resp.RequiresReplace.Append(path.Root(expireTime))
+	}
+	resp.Plan.Raw = toTerraform(req.Plan.Raw.Type(), plan)
+}
+
+// keepSealed gives the configuration the sealed text of an imported state, where that stands for the configured value.
+func (r *managed) keepSealed(ctx context.Context, config, prior object) error {
+	if !slices.ContainsFunc(r.schema.secrets(), func(secret *attribute) bool {
+		return secret.plain() != nil && isSealed(lookUp(prior, secret.plain().path))
+	}) {
+		return nil
+	}
+	return r.cluster.call(ctx, func(ctx context.Context) error {
+		found, err := r.api.get(ctx, r.cluster, prior)
+		if err != nil {
+			return err
+		}
+		_, same, err := r.unsealed(ctx, found, prior, config)
+		for _, one := range same {
+			if sealed := lookUp(prior, one.path); isSealed(sealed) {
+				objectOf(lookUp(config, one.path[:strings.LastIndex(one.path, ".")]))[one.Name] = sealed
+			}
+		}
+		return err
+	})
+}
+
+// unsealed replaces sealed text with the given values, if the node confirms that it stands for them. It also returns their attributes.
+func (r *managed) unsealed(ctx context.Context, found *stored, prior, values object) (*stored, []*attribute, error) {
+	inClear, replaced := r.schema.inClear(found.message, values)
+	if replaced == nil {
+		return found, nil, nil
+	}
+	if same, err := r.api.(sealing).unchanged(ctx, r.cluster, prior, found.message, inClear); !same {
+		return found, nil, err
+	}
+	return &stored{message: inClear, beside: found.beside}, replaced, nil
+}
+
+// stateOf returns the state for what a node has, in the spellings of `values`.
+func (r *managed) stateOf(ctx context.Context, found *stored, values object) (object, error) {
+	found, _, err := r.unsealed(ctx, found, values, values)
+	return r.schema.state(found, values), err
+}
+
+func (r *managed) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
+	prior := objectOf(fromTerraform(req.State.Raw))
+	var state object
+	err := r.cluster.call(ctx, func(ctx context.Context) error {
+		found, err := r.api.get(ctx, r.cluster, prior)
+		if err == nil {
+			state, err = r.stateOf(ctx, found, prior)
+		}
+		return err
+	})
+	switch status.Code(err) {
+	case codes.OK:
+		resp.State.Raw = toTerraform(req.State.Raw.Type(), state)
+	case codes.NotFound:
+		resp.State.RemoveResource(ctx)
+	default:
+		r.schema.report("read", err, prior, &resp.Diagnostics)
+	}
+}
+
+func (r *managed) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
+	config, plan := objectOf(fromTerraform(req.Config.Raw)), objectOf(fromTerraform(req.Plan.Raw))
+	var made *stored
+	err := r.cluster.change(ctx, func(ctx context.Context) error {
+		message, err := r.schema.request(r.api.message(), config, nil, plan)
+		if err == nil {
+			made, err = r.api.create(ctx, r.cluster, plan, message)
+		}
+		return err
+	})
+	if err != nil {
+		r.schema.report("create", err, config, &resp.Diagnostics)
+		return
+	}
+	r.schema.warn(made.warnings, config, &resp.Diagnostics)
+	resp.State.Raw = toTerraform(req.Plan.Raw.Type(), r.applied(plan, made))
+}
+
+func (r *managed) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
+	config, plan := objectOf(fromTerraform(req.Config.Raw)), objectOf(fromTerraform(req.Plan.Raw))
+	prior := objectOf(fromTerraform(req.State.Raw))
+	var made *stored
+	err := r.cluster.change(ctx, func(ctx context.Context) (err error) {
+		for {
+			if made, err = r.replace(ctx, config, prior, plan); status.Code(err) != codes.Aborted {
+				return err
+			}
+			select {
+			case <-ctx.Done():
+				return err
+			case <-time.After(conflictPause):
+			}
+		}
+	})
+	if err != nil {
+		r.schema.report("update", err, config, &resp.Diagnostics)
+		return
+	}
+	r.schema.warn(made.warnings, config, &resp.Diagnostics)
+	resp.State.Raw = toTerraform(req.Plan.Raw.Type(), r.applied(plan, made))
+}
+
+// replace reads a resource, and stores the plan with the etag that it has read. The state's etag would not do: a customer's change, or a
+// rotated secret, is no reason to fail. A change of what Terraform manages is one, since the plan did not show that it would be undone.
+func (r *managed) replace(ctx context.Context, config, prior, plan object) (*stored, error) {
+	found, err := r.api.get(ctx, r.cluster, prior)
+	if err != nil {
+		return nil, err
+	}
+	expected := false
+	for _, values := range []object{prior, plan} { // it is as planned if the response to an earlier attempt was lost
+		now, err := r.stateOf(ctx, found, values)
+		if err != nil {
+			return nil, err
+		}
+		if expected = !r.schema.drifted(now, values); expected {
+			break
+		}
+	}
+	if !expected {
+		return nil, errChangedSincePlan
+	}
+	message, err := r.schema.request(found.message, config, prior, plan)
+	if err != nil {
+		return nil, err
+	}
+	return r.api.update(ctx, r.cluster, plan, message)
+}
+
+// applied returns the state after a change: the plan, with the outputs that the node gave.
+func (r *managed) applied(plan object, made *stored) any {
+	return resolved(plan, r.schema.state(made, objectOf(resolved(plan, nil))))
+}
+
+func (r *managed) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
+	prior := objectOf(fromTerraform(req.State.Raw))
+	err := r.cluster.call(ctx, func(ctx context.Context) error { return r.api.remove(ctx, r.cluster, prior) })
+	if err != nil && status.Code(err) != codes.NotFound {
+		r.schema.report("destroy", err, prior, &resp.Diagnostics)
+	}
+}
+
+func (r *managed) ImportState(_ context.Context, req resource.ImportStateRequest, resp *resource.ImportStateResponse) {
+	values, err := r.api.identify(req.ID)
+	if err != nil {
+		r.schema.report("import", err, nil, &resp.Diagnostics)
+		return
+	}
+	resp.State.Raw = toTerraform(resp.State.Raw.Type(), values)
+}

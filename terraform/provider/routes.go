@@ -1,0 +1,74 @@
+package provider
+
+import (
+	"context"
+	"fmt"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	pb "spillway.example/go/spillwayv1"
+)
+
+type routes struct{}
+
+func (routes) message() proto.Message { return &pb.Route{} }
+
+func (routes) identify(id string) (object, error) { return object{"source": id}, nil }
+
+func (routes) get(ctx context.Context, c *cluster, values object) (*stored, error) {
+	response, err := c.admin.GetRoute(ctx, &pb.GetRouteRequest{Source: textOf(values["source"])})
+	return &stored{message: response.GetRoute()}, err
+}
+
+func (routes) create(ctx context.Context, c *cluster, _ object, message proto.Message) (*stored, error) {
+	response, err := c.admin.CreateRoute(ctx, &pb.CreateRouteRequest{Route: message.(*pb.Route)})
+	return &stored{message: response.GetRoute()}, err
+}
+
+func (routes) update(ctx context.Context, c *cluster, _ object, message proto.Message) (*stored, error) {
+	response, err := c.admin.UpdateRoute(ctx, &pb.UpdateRouteRequest{Route: message.(*pb.Route)})
+	return &stored{message: response.GetRoute()}, err
+}
+
+func (routes) remove(ctx context.Context, c *cluster, values object) error {
+	request := &pb.DeleteRouteRequest{Source: textOf(values["source"])}
+	_, err := c.admin.DeleteRoute(ctx, request)
+	if status.Code(err) != codes.InvalidArgument {
+		return err
+	}
+	if err := checkNoTarget(ctx, c, request.Source); err != nil {
+		return err
+	}
+	if values[forceDestroy] != true {
+		return notEmpty(err)
+	}
+	if err := removeAllTenants(ctx, c, request.Source); err != nil {
+		return err
+	}
+	_, err = c.admin.DeleteRoute(ctx, request)
+	return err
+}
+
+// checkNoTarget fails if a route leads to a name. Nodes say so only once it is empty, and nothing may be purged for a destroy that fails.
+func checkNoTarget(ctx context.Context, c *cluster, name string) error {
+	request := &pb.ListRoutesRequest{PageSize: pageSize}
+	for {
+		page, err := c.admin.ListRoutes(ctx, request)
+		if err != nil {
+			return err
+		}
+		for _, route := range page.GetRoutes() {
+			for _, target := range route.GetTargets() {
+				if target.GetDestination() == name {
+					return fmt.Errorf("%q is a target of the route %q. Remove it there in an apply of its own, or give it "+
+						"lifecycle { create_before_destroy = true }, with which Terraform changes the route first", name, route.GetSource())
+				}
+			}
+		}
+		if request.PageToken = page.GetNextPageToken(); request.PageToken == "" {
+			return nil
+		}
+	}
+}

@@ -1,0 +1,87 @@
+package provider
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "spillway.example/go/spillwayv1"
+)
+
+const expireTime = "expire_time"
+
+type tokens struct{}
+
+// tokenList has all tokens by id. Nodes can only list them, so that is done once for all resources. Terraform starts the provider anew
+// for each plan and each apply.
+type tokenList struct {
+	sync.Mutex
+	byID map[string]*pb.Token
+}
+
+func (tokens) message() proto.Message { return &pb.CreateTokenRequest{} }
+
+func (tokens) identify(id string) (object, error) { return object{"id": id}, nil }
+
+func (tokens) get(ctx context.Context, c *cluster, values object) (*stored, error) {
+	c.tokens.Lock()
+	defer c.tokens.Unlock()
+	for request, found := (&pb.ListTokensRequest{PageSize: pageSize}), (map[string]*pb.Token{}); c.tokens.byID == nil; {
+		page, err := c.admin.ListTokens(ctx, request)
+		if err != nil {
+			return nil, err
+		}
+		for _, token := range page.GetTokens() {
+			found[token.GetTokenId()] = token
+		}
+		if request.PageToken = page.GetNextPageToken(); request.PageToken == "" {
+			c.tokens.byID = found
+		}
+	}
+	token := c.tokens.byID[textOf(values["id"])]
+	if token == nil {
+		return nil, status.Error(codes.NotFound, "the token does not exist")
+	}
+	return storedToken(token), nil
+}
+
+func (tokens) create(ctx context.Context, c *cluster, _ object, message proto.Message) (*stored, error) {
+	response, err := c.admin.CreateToken(ctx, message.(*pb.CreateTokenRequest))
+	if err != nil {
+		return nil, err
+	}
+	made := storedToken(response.GetToken())
+	made.beside["secret"] = response.GetSecret()
+	return made, nil
+}
+
+func (tokens) update(context.Context, *cluster, object, proto.Message) (*stored, error) {
+	return nil, errors.New("a token cannot be changed; replace it")
+}
+
+func (tokens) remove(ctx context.Context, c *cluster, values object) error {
+	_, err := c.admin.RevokeToken(ctx, &pb.RevokeTokenRequest{TokenId: textOf(values["id"])})
+	return err
+}
+
+// storedToken returns a token as the request that makes it.
+func storedToken(token *pb.Token) *stored {
+	request := &pb.CreateTokenRequest{Name: token.GetName(), Scopes: token.GetScopes(), Limits: token.GetLimits()}
+	beside := object{"id": token.GetTokenId()}
+	if end := token.GetExpireTime(); end != nil {
+		request.Ttl = durationpb.New(end.AsTime().Sub(token.GetCreateTime().AsTime()))
+		beside[expireTime] = end.AsTime().Format(time.RFC3339)
+	}
+	return &stored{message: request, beside: beside}
+}
+
+func expired(state object) bool {
+	end, err := time.Parse(time.RFC3339, textOf(state[expireTime]))
+	return err == nil && end.Before(time.Now())
+}

@@ -1,0 +1,116 @@
+package provider
+
+import (
+	"fmt"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+)
+
+// A writing changes a copy of what a node has into what is planned. What it does not touch stays: secrets, sealed or not, customers'
+// parts, and fields of newer nodes.
+type writing struct {
+	config        object
+	before, after []any // secret_names
+	rotates       bool
+}
+
+// request returns the message that makes a resource what is planned. It has the etag of `base`.
+func (a *attribute) request(base proto.Message, config, prior, plan object) (proto.Message, error) {
+	w := writing{config, listOf(prior[secretNames]), listOf(plan[secretNames]), !equal(prior[secretsVersion], plan[secretsVersion])}
+	message := proto.Clone(base)
+	return message, w.object(a, message.ProtoReflect(), plan)
+}
+
+func (w *writing) object(a *attribute, message protoreflect.Message, plan object) error {
+	for _, child := range a.Attributes {
+		var err error
+		switch value := plan[child.Name]; {
+		case child.Proto == "" || child.Output:
+		case child.WriteOnly:
+			err = w.secret(child, message)
+		case value == nil && setByCustomer(message, child, ""):
+		case value == nil && child.Twin != "" && slices.Contains(w.after, any(child.twin().path)):
+		case child.Attributes != nil:
+			err = w.nested(child, message, value)
+		default:
+			if err = child.set(message, value); err != nil {
+				err = fmt.Errorf("%s: %w", child.path, err)
+			}
+		}
+		if err != nil {
+			return err
+		}
+	}
+	// Nodes fill these in again. A mark that was sent back would make a part the customer's even after Terraform has replaced it.
+	for _, child := range a.Attributes {
+		if child.Output && child.Proto != "" {
+			child.clear(message)
+		}
+	}
+	return nil
+}
+
+func (w *writing) nested(a *attribute, message protoreflect.Message, plan any) error {
+	if a.Kind != kindObject || plan == nil && !(a.EmptyIsUnset && a.has(message)) {
+		a.clear(message)
+		if plan == nil {
+			return nil
+		}
+	}
+	value := a.holder(message, true).Mutable(a.field())
+	switch a.Kind {
+	case kindObjectList:
+		for _, one := range listOf(plan) {
+			if err := w.object(a, value.List().AppendMutable().Message(), objectOf(one)); err != nil {
+				return err
+			}
+		}
+	case kindObjectMap:
+		for key, one := range objectOf(plan) {
+			if err := w.object(a, value.Map().Mutable(protoreflect.ValueOfString(key).MapKey()).Message(), objectOf(one)); err != nil {
+				return err
+			}
+		}
+	default:
+		if err := w.object(a, value.Message(), objectOf(plan)); err != nil {
+			return err
+		}
+		if a.EmptyIsUnset && proto.Size(value.Message().Interface()) == 0 {
+			a.clear(message)
+		}
+	}
+	return nil
+}
+
+// secret stores what is new or rotated of a write-only attribute, and removes what the plan removes.
+func (w *writing) secret(a *attribute, message protoreflect.Message) error {
+	value, given := a.get(message), lookUp(w.config, a.path)
+	put := func(key string, secret any) {
+		if a.Kind != kindTable {
+			value = secret
+			return
+		}
+		if value == nil {
+			value = object{}
+		}
+		objectOf(value)[key] = secret
+	}
+	for name, key := range a.names(value) {
+		removed := slices.Contains(w.before, any(name)) && !slices.Contains(w.after, any(name))
+		if removed && a.plain() == nil && !setByCustomer(message, a, key) { // a plain twin has cleared or replaced the field
+			put(key, nil)
+		}
+	}
+	for name, key := range a.names(given) {
+		switch {
+		case !slices.Contains(w.after, any(name)) || !w.rotates && slices.Contains(w.before, any(name)):
+		case a.Kind == kindTable:
+			put(key, objectOf(given)[key])
+		default:
+			put(key, given)
+		}
+	}
+	return a.set(message, value)
+}
