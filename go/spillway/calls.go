@@ -14,10 +14,15 @@ import (
 
 const retryTime = 10 * time.Second // for calls without a deadline
 
-// Repeating these would make a second secret.
-var once = map[string]bool{
-	pb.AdminService_CreateToken_FullMethodName:         true,
-	pb.AdminService_RotateSigningSecret_FullMethodName: true,
+// once says whether repeating a request would make a second secret, or queue messages twice.
+func once(request any) bool {
+	switch r := request.(type) {
+	case *pb.CreateTokenRequest, *pb.RotateSigningSecretRequest:
+		return true
+	case *pb.ReplayMessagesRequest:
+		return r.GetRequestId() == ""
+	}
+	return false
 }
 
 // calls is what generated clients take for a connection.
@@ -30,7 +35,7 @@ func (c *calls) Invoke(ctx context.Context, method string, request, response any
 		defer l.watch(ctx, cancel)()
 		var node peer.Peer
 		err := because(ctx, l.Invoke(ctx, method, request, response, append([]grpc.CallOption{grpc.Peer(&node)}, options...)...))
-		return !once[method] || node.Addr == nil || status.Code(err) == codes.ResourceExhausted, err
+		return !once(request) || node.Addr == nil || status.Code(err) == codes.ResourceExhausted, err
 	})
 }
 

@@ -42,6 +42,7 @@ func TestBadInputNamesItsField(t *testing.T) {
 		{"Headers", p.Produce(t.Context(), Record{Destination: "d", Headers: map[string]string{"a": "\xff"}}, nil)},
 		{"Payload", p.Produce(t.Context(), Record{Destination: "d", Payload: make([]byte, 4<<20)}, nil)},
 		{"Destination", c.Consume(t.Context(), ConsumerConfig{}, handler)},
+		{"Name", c.Consume(t.Context(), ConsumerConfig{Destination: "d", Name: "\xff"}, handler)},
 		{"Concurrency", c.Consume(t.Context(), ConsumerConfig{Destination: "d", Concurrency: -1}, handler)},
 	} {
 		if Field(one.err) != one.field {

@@ -7,6 +7,7 @@ import (
 	"os"
 	"sync"
 	"time"
+	"unicode/utf8"
 
 	pb "spillway.example/go/spillwayv1"
 )
@@ -39,7 +40,7 @@ type ConsumerConfig struct {
 	// DrainTimeout limits the wait for handlers and settlements when Consume stops. The default is 10 s.
 	DrainTimeout time.Duration
 	// OnSettled is told when the cluster has confirmed the outcome of a handled message, or else gets an error. It must
-	// not block. Without it, errors are logged.
+	// not block, and calls may be concurrent. Without it, errors are logged.
 	OnSettled func(message *Message, outcome pb.Outcome, err error)
 }
 
@@ -157,6 +158,11 @@ func (c *ConsumerConfig) complete() error {
 	if c.Name == "" {
 		c.Name, _ = os.Hostname()
 	}
+	for field, value := range map[string]string{"Destination": c.Destination, "Name": c.Name} {
+		if !utf8.ValidString(value) {
+			return invalid(field, "is not valid UTF-8")
+		}
+	}
 	c.Concurrency = cmp.Or(c.Concurrency, 16)
 	c.Prefetch = cmp.Or(c.Prefetch, min(16*c.Concurrency, prefetchMax))
 	c.HandlerTimeout, c.DrainTimeout = cmp.Or(c.HandlerTimeout, time.Hour), cmp.Or(c.DrainTimeout, 10*time.Second)
@@ -175,26 +181,38 @@ func (c *consumer) fail(err error) {
 
 // work handles one run after another.
 func (c *consumer) work(ctx context.Context) {
+	var r *run
+	var m *Message // while its handler runs
+	defer func() {
+		if m != nil {
+			c.mu.Lock()
+			defer c.mu.Unlock()
+			r.add(step{outcome: pb.Outcome_OUTCOME_RETRY, reason: "the handler called runtime.Goexit"}, m)
+			r.cancel(nil)
+			c.report(r)
+			go c.work(ctx)
+		}
+	}()
 	c.mu.Lock()
 	for c.ready.wait() {
-		r := c.ready.pop()
-		if r.taken {
+		if r = c.ready.pop(); r.taken {
 			continue
 		}
 		runCtx, cancel := context.WithCancelCause(ctx)
 		r.taken, r.cancel = true, cancel
 		for !r.ended {
 			now := time.Now()
-			if c.taking.Err() != nil || r.stopped || now.After(r.deadline) {
+			if c.taking.Err() != nil || r.stopped || r.capped && r.next > 0 || now.After(r.deadline) {
 				r.add(step{outcome: pb.Outcome_OUTCOME_RELEASE}, nil)
 				break
 			}
 			r.since = now
-			m := r.message()
+			m = r.message()
 			c.mu.Unlock()
 			s := c.handle(runCtx, m)
 			c.mu.Lock()
 			r.add(s, m)
+			m = nil
 		}
 		cancel(nil)
 		c.report(r)
@@ -224,7 +242,7 @@ func (c *consumer) keepLeases(now time.Time) {
 		case now.Sub(r.since) > c.HandlerTimeout:
 			r.halt(context.DeadlineExceeded)
 			c.giveBack(r)
-		case r.deadline.Sub(now) < r.length/2:
+		case r.deadline.Sub(now) < r.length/2 && !r.capped:
 			r.extend = true
 		}
 		if r.extend || len(r.steps) > 0 {

@@ -40,6 +40,8 @@ type Producer struct {
 	pending           *sync.WaitGroup // the records that the next Flush waits for
 	buffered          int64
 	unseen            error // of a record without a callback
+	unlogged          int   // such failures since the last line in the log
+	logged            time.Time
 	closed            bool
 }
 
@@ -60,7 +62,8 @@ func (c *Client) Producer(config ProducerConfig) *Producer {
 // buffer. It does not cancel a record that is buffered, so a request's context is fine.
 //
 // Unless Produce returns an error, done is called once with the outcome. It runs on the producer's goroutines, and must
-// not block. If done is nil, a failure is logged, and returned by the next Flush or Close.
+// not block: call the producer's methods from another goroutine. If done is nil, the next Flush or Close returns the first
+// failure, and failures are logged once a second at most.
 func (p *Producer) Produce(ctx context.Context, record Record, done func(Receipt, error)) error {
 	e, err := p.client.encode(ctx, &record)
 	if err != nil {
@@ -221,9 +224,13 @@ func (p *Producer) finish(entries []*entry) {
 	}
 	p.mu.Lock()
 	p.buffered, p.unseen = p.buffered-room, cmp.Or(p.unseen, cmp.Or(unseen...))
+	var count int
+	if p.unlogged += len(unseen); unseen != nil && time.Since(p.logged) > time.Second {
+		count, p.unlogged, p.logged = p.unlogged, 0, time.Now()
+	}
 	p.mu.Unlock()
-	if p.room.Release(room); unseen != nil {
-		p.client.log.Error("spillway: records failed", "count", len(unseen), "error", unseen[0])
+	if p.room.Release(room); count > 0 {
+		p.client.log.Error("spillway: records failed", "count", count, "error", unseen[0])
 	}
 	for _, e := range entries {
 		if endSpan(e.span, e.receipt.Shard, e.receipt.Sequence, e.err); e.done != nil {

@@ -26,6 +26,7 @@ type run struct {
 
 	doubtful bool // it may have expired on its way, so it waits for an extension
 	taken    bool // by a handler, or to give it back
+	capped   bool // the policy allows no further extension, so one message at most may use the rest
 	stopped  bool // no further message may begin
 	ended    bool // it has its last step
 	next     int  // the message to handle
@@ -52,6 +53,9 @@ func newRun(lease *pb.LeasedRun, now time.Time) *run {
 	}
 	// By the leader's clock, which may be wrong, so this can only shorten the lease.
 	left := time.UnixMilli(int64(lease.ExpireUnixMs)).Sub(now)
+	if r.length == 0 { // nodes before 0.4.0 do not say
+		r.length = max(left, time.Second)
+	}
 	if r.deadline = now.Add(min(r.length, left)); left < r.length/2 {
 		r.deadline, r.doubtful, r.extend = now.Add(r.length), true, true
 	}

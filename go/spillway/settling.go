@@ -110,19 +110,29 @@ func fatesOf(count int, response *pb.AckResponse, failed *failure) []fate {
 	return fates
 }
 
+func isInvalid(err error) bool {
+	refusal, ok := err.(*Error)
+	return ok && refusal.Code == pb.ErrorCode_ERROR_CODE_INVALID_ARGUMENT
+}
+
 // extended applies the response to an extension. It returns an error if that must be sent again.
 func (c *consumer) extended(r *run, began time.Time, f fate) error {
 	if f.passing && time.Now().Before(r.deadline) {
 		return f.err
 	}
-	if r.extend = false; f.err != nil {
+	switch r.extend = false; {
+	case f.err == nil:
+		r.deadline = began.Add(r.length) // the leader counts from then, or later
+	case isInvalid(f.err):
+		r.capped = true
+	default:
 		r.halt(ErrLeaseLost)
-		c.giveBack(r)
-		return nil
 	}
-	if r.deadline = began.Add(r.length); r.doubtful { // the leader counts from then, or later
+	if r.doubtful && !r.stopped {
 		r.doubtful = false
 		c.ready.push(r)
+	} else if f.err != nil {
+		c.giveBack(r)
 	}
 	return nil
 }
@@ -134,6 +144,9 @@ func (r *run) confirm(fates []fate, finished *[]settled) error {
 	for _, f := range fates {
 		if f.passing && time.Now().Before(r.deadline) {
 			return f.err
+		} else if r.steps[0].outcome == pb.Outcome_OUTCOME_SKIP && isInvalid(f.err) {
+			r.steps[0].outcome = pb.Outcome_OUTCOME_ACK // for nodes before 0.5.0
+			return nil
 		} else if f.err != nil {
 			r.halt(ErrLeaseLost)
 		}

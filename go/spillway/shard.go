@@ -76,15 +76,15 @@ func (s *shard) answered(results []result) (v verdict) {
 		return v
 	}
 	for i, r := range results {
-		if !isDefinite(r.refusal.Code) {
+		if !isDefinite(r.refusal) {
 			s.doubt = max(s.doubt, s.stored+uint64(i)+1)
 		}
 	}
 
-	switch first := results[0].refusal; first.Code {
-	case pb.ErrorCode_ERROR_CODE_UNAVAILABLE, pb.ErrorCode_ERROR_CODE_RESOURCE_EXHAUSTED:
+	switch first := results[0].refusal; {
+	case first.Code == pb.ErrorCode_ERROR_CODE_UNAVAILABLE, first.Code == pb.ErrorCode_ERROR_CODE_RESOURCE_EXHAUSTED && !isPermanent(first):
 		v.trouble = recordError(first)
-	case pb.ErrorCode_ERROR_CODE_OUT_OF_SEQUENCE:
+	case first.Code == pb.ErrorCode_ERROR_CODE_OUT_OF_SEQUENCE:
 		// Behind stored records, a part of the batch has just overtaken another one between nodes.
 		if count == 0 {
 			v.finished, v.newID, v.trouble = s.abandon(errForgotten), true, recordError(first)
@@ -103,13 +103,17 @@ func (s *shard) answered(results []result) (v verdict) {
 }
 
 // isDefinite says whether a record with this error was certainly not stored by that attempt.
-func isDefinite(code pb.ErrorCode) bool {
-	return isPermanent(code) || code == pb.ErrorCode_ERROR_CODE_RESOURCE_EXHAUSTED || code == pb.ErrorCode_ERROR_CODE_OUT_OF_SEQUENCE
+func isDefinite(refusal *pb.ItemError) bool {
+	code := refusal.Code
+	return isPermanent(refusal) || code == pb.ErrorCode_ERROR_CODE_RESOURCE_EXHAUSTED || code == pb.ErrorCode_ERROR_CODE_OUT_OF_SEQUENCE
 }
 
-// Waiting for a budget would hold up all other tenants of the shard, so that counts as permanent.
-func isPermanent(code pb.ErrorCode) bool {
-	switch code {
+// Waiting for a budget, or for room for a new destination, would hold up all other tenants of the shard, so these count
+// as permanent.
+func isPermanent(refusal *pb.ItemError) bool {
+	switch refusal.Code {
+	case pb.ErrorCode_ERROR_CODE_RESOURCE_EXHAUSTED:
+		return refusal.Field != "" // a full disk blames no field
 	case pb.ErrorCode_ERROR_CODE_INVALID_ARGUMENT, pb.ErrorCode_ERROR_CODE_DESTINATION_NOT_FOUND,
 		pb.ErrorCode_ERROR_CODE_PERMISSION_DENIED, pb.ErrorCode_ERROR_CODE_OVER_BUDGET:
 		return true
@@ -117,13 +121,14 @@ func isPermanent(code pb.ErrorCode) bool {
 	return false
 }
 
-// dropRefused fails the records that are refused for good, and the others move up. A record over a budget takes the rest
+// dropRefused fails the records that are refused for good, and the others move up. A record without room takes the rest
 // of its queue along, which would otherwise overtake it when its caller sends it again.
 func (s *shard) dropRefused(results []result) (finished []*entry) {
 	held := map[queueName]error{}
 	for i, e := range s.queue {
-		if i < len(results) && isPermanent(results[i].refusal.Code) {
-			if e.err = recordError(results[i].refusal); errors.Is(e.err, ErrOverBudget) {
+		if i < len(results) && isPermanent(results[i].refusal) {
+			e.err = recordError(results[i].refusal)
+			if code := results[i].refusal.Code; code == pb.ErrorCode_ERROR_CODE_OVER_BUDGET || code == pb.ErrorCode_ERROR_CODE_RESOURCE_EXHAUSTED {
 				held[e.queue] = e.err
 			}
 		} else if len(held) > 0 {

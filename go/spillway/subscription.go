@@ -67,7 +67,7 @@ func (c *consumer) stream(talking context.Context, l *link, session string, numb
 		return because(ctx, err)
 	}
 	if err := stream.Send(c.subscription(session, number)); err != nil && err != io.EOF {
-		return invalid("Destination", "%v", err) // it or the name cannot be encoded
+		return because(ctx, err)
 	}
 	helpers.Go(func() { c.giveCredit(ctx, stream) })
 
