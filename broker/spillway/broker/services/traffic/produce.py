@@ -45,6 +45,7 @@ from spillway.contract.limits import (
 from spillway.contract.telemetry.context import sampled
 from spillway.peer.v1.queue_view_pb2 import ProduceRequestView
 from spillway.v1.message_pb2 import (
+    ERROR_CODE_OVER_BUDGET,
     ERROR_CODE_RESOURCE_EXHAUSTED,
     ERROR_CODE_UNAVAILABLE,
     Message,
@@ -226,6 +227,14 @@ class Intake:
 async def call_of(taken: Taken) -> Call:
     """Waits until records are taken in, and returns their call."""
     return taken if isinstance(taken, Call) else await taken
+
+
+def in_doubt_if_repeated(error: tuple[int, int, str, str], repeated: bool) -> tuple[int, int, str, str]:
+    """Turns a refusal for lack of room into UNAVAILABLE if the record was sent twice, because the previous leader may have stored it."""
+    position, code, _, description = error
+    if repeated and code in (ERROR_CODE_RESOURCE_EXHAUSTED, ERROR_CODE_OVER_BUDGET):
+        return position, ERROR_CODE_UNAVAILABLE, "", f"it may be stored, as its leader changed; the new leader reports: {description}"
+    return error
 
 
 def _parse(data: bytes) -> tuple[ProduceRequest, ProduceRequestView]:

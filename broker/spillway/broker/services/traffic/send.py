@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from spillway.broker.core.access import Grants
 from spillway.broker.runtime.base.calls import REPETITION, Call
-from spillway.broker.services.traffic.produce import Intake, call_of
+from spillway.broker.services.traffic.produce import Intake, call_of, in_doubt_if_repeated
 from spillway.broker.services.traffic.sorting import Request
 from spillway.contract.hashing import shards_of
 from spillway.contract.ids import unique_id
@@ -16,8 +16,6 @@ from spillway.contract.limits import RECORDS_PER_REQUEST_MAX
 from spillway.peer.v1.queue_view_pb2 import ProduceRecordView, SendRequestView
 from spillway.v1.message_pb2 import (
     ERROR_CODE_OUT_OF_SEQUENCE,
-    ERROR_CODE_OVER_BUDGET,
-    ERROR_CODE_RESOURCE_EXHAUSTED,
     ERROR_CODE_UNAVAILABLE,
     ItemError,
 )
@@ -120,7 +118,7 @@ def _sort_out(call: Call, sent: list[int], records: list[ProduceRecordView], sha
     A shard stores nothing behind a refused record, so those go again with new numbers. Those of its own queue do not, if the refusal may
     pass: the caller will send it again, and they would have overtaken it.
     """
-    errors = [_in_doubt_if_repeated(error, call.repeated) for error in sorted(call.errors)]
+    errors = [in_doubt_if_repeated(error, call.repeated) for error in sorted(call.errors)]
     unsure = {shards[sent[position]] for position, code, _, _ in errors if code == ERROR_CODE_UNAVAILABLE}
     again = []
     held: dict[tuple[str, str, str, bool], tuple[int, str]] = {}  # by queue: the first refusal that may pass
@@ -138,14 +136,6 @@ def _sort_out(call: Call, sent: list[int], records: list[ProduceRecordView], sha
             code, field, description = ERROR_CODE_UNAVAILABLE, "", "an earlier record of its shard failed; send it again"
         refused.append(ItemError(index=i, code=code, field=moved(field, "records", i), description=description))  # type: ignore[arg-type]
     return again
-
-
-def _in_doubt_if_repeated(error: tuple[int, int, str, str], repeated: bool) -> tuple[int, int, str, str]:
-    """Turns a refusal for lack of room into UNAVAILABLE if the record was sent twice, because the previous leader may have stored it."""
-    position, code, _, description = error
-    if repeated and code in (ERROR_CODE_RESOURCE_EXHAUSTED, ERROR_CODE_OVER_BUDGET):
-        return position, ERROR_CODE_UNAVAILABLE, "", f"it may be stored, as its leader changed; the new leader reports: {description}"
-    return error
 
 
 def _numbers_are_known(call: Call) -> bool:

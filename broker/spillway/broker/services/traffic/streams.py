@@ -27,7 +27,7 @@ from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.redaction import tell
 from spillway.broker.services.rpc.status import abort
 from spillway.broker.services.traffic.acks import Acks
-from spillway.broker.services.traffic.produce import Intake
+from spillway.broker.services.traffic.produce import Intake, in_doubt_if_repeated
 from spillway.broker.services.traffic.subscriptions import Subscriber, Subscriptions
 from spillway.contract.limits import (
     FRAME_BYTES_SOFT_MAX,
@@ -150,6 +150,8 @@ class QueueService:
             self._audit.refused(current().name, context, "QueueService/" + method, "", "PERMISSION_DENIED", why, times)
 
     def _produced(self, call: Call) -> bytes:
+        if call.repeated and not self.peer:
+            call.errors = [in_doubt_if_repeated(error, True) for error in call.errors]
         meters = self._context.instruments.meters
         if call.errors and meters is not None and not self.peer:  # the node that passed a request on counts its errors
             for error in call.errors:

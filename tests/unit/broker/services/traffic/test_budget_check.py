@@ -12,7 +12,7 @@ from spillway.broker.services.traffic.send import Sent
 from spillway.broker.serving import simple_service
 from spillway.cluster.machine import Role
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_OVER_BUDGET, ERROR_CODE_UNAVAILABLE
-from spillway.v1.queue_service_pb2 import LANE_BULK, ProduceRecord
+from spillway.v1.queue_service_pb2 import LANE_BULK, ProduceRecord, ProduceResponse
 from spillway.v1.simple_service_pb2 import SendRequest, SendResponse
 
 from tests.unit.broker.node_world import Context, Problem
@@ -69,6 +69,15 @@ async def test_a_repeated_record_takes_no_room(world, destination, producer_id):
     for some in (records[:1], records, records):
         assert not any(await codes(world, world.ingest(*some, producer_id=producer_id)))
     assert world.totals("tight").messages == 2
+
+
+async def test_a_stream_does_not_call_a_record_refused_whose_first_copy_took_the_room(world):
+    """A node passes a record on again when its link breaks. A producer that hears of a refusal gives the number to its next record, which
+    the shard would then drop as a repetition."""
+    first, second = (world.ingest(record(600, producer_sequence=1), producer_id="p") for _ in range(2))
+    second.repeated = True
+    assert (await codes(world, first), await codes(world, second)) == ([0], [ERROR_CODE_OVER_BUDGET])
+    assert [error.code for error in ProduceResponse.FromString(world.service._produced(second)).errors] == [ERROR_CODE_UNAVAILABLE]
 
 
 async def test_what_one_target_refuses_takes_no_room_in_the_others(world):

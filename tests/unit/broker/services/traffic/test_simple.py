@@ -11,7 +11,8 @@ from spillway.broker.runtime.base.calls import Call
 from spillway.broker.services.auth.quotas import Quotas, enter_quota, share_of
 from spillway.broker.services.rpc.principal import Limits, Principal, enter
 from spillway.broker.services.traffic import gathering, simple, workers
-from spillway.broker.services.traffic.send import _in_doubt_if_repeated, _numbers_are_known
+from spillway.broker.services.traffic.produce import in_doubt_if_repeated
+from spillway.broker.services.traffic.send import _numbers_are_known
 from spillway.broker.serving import simple_service
 from spillway.cluster.machine import Role
 from spillway.v1 import message_pb2 as codes
@@ -111,7 +112,7 @@ async def test_a_number_that_may_be_stored_is_never_used_again(code, repeated, k
     (codes.ERROR_CODE_OVER_BUDGET, True, codes.ERROR_CODE_UNAVAILABLE),
     (codes.ERROR_CODE_INVALID_ARGUMENT, True, codes.ERROR_CODE_INVALID_ARGUMENT)])
 def test_a_record_that_may_be_stored_is_not_called_refused(code, repeated, told):
-    assert _in_doubt_if_repeated((0, code, "", "why"), repeated)[1] == told
+    assert in_doubt_if_repeated((0, code, "", "why"), repeated)[1] == told
 
 
 async def test_a_queue_gives_one_message_at_a_time_and_a_call_waits_for_the_next(leader, call):
