@@ -1,4 +1,4 @@
-"""Provides real nodes as fixtures."""
+"""Provides real nodes and an S3 server as fixtures."""
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.cluster_process import ClusterProcesses
+from tests.integration.s3_server import S3Server, s3_server
 
 
 @pytest.fixture
@@ -26,3 +27,16 @@ def cluster(tmp_path: Path) -> Iterator[Callable[..., ClusterProcesses]]:
     yield make
     for processes in made:
         processes.end()
+
+
+@pytest.fixture(scope="session")
+def shared_s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
+    with s3_server(tmp_path_factory.mktemp("s3")) as server:
+        yield server
+
+
+@pytest.fixture
+def s3(shared_s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> S3Server:
+    """The S3 server, at which this process and those that it starts are logged in."""
+    shared_s3.log_in(monkeypatch)
+    return shared_s3

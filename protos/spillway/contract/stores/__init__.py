@@ -1,0 +1,31 @@
+"""Keeps objects in S3, Google Cloud Storage, Azure Blob Storage or a directory, for archives and backups.
+
+    store.py      what every store promises, and its errors
+    directory.py  a store in a directory
+    bucket.py     a store in a cloud; the only user of obstore
+    clouds.py     each cloud's endpoint and credentials, and what its errors mean
+"""
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from spillway.contract.stores.bucket import Bucket
+from spillway.contract.stores.directory import Directory
+from spillway.contract.stores.store import Missing, Store, StoreError
+
+__all__ = ["Bucket", "Directory", "Missing", "Store", "StoreError", "locate", "open_store"]
+
+
+def open_store(url: str) -> Store:
+    """Returns the store at `s3://bucket/prefix`, `gs://bucket/prefix`, `az://container/prefix` or a directory's path. Does no I/O.
+    Raises ValueError."""
+    if not url:
+        raise ValueError("the store is empty; name a directory, or a URL such as s3://BUCKET/PREFIX")
+    place = locate(url)
+    return place if isinstance(place, Bucket) else Directory(place)
+
+
+def locate(url: str | os.PathLike[str]) -> Bucket | Path:
+    """Returns the bucket or the directory that `url` names. Raises ValueError."""
+    return Bucket(url) if isinstance(url, str) and "://" in url and "/" not in url.partition("://")[0] else Path(url)

@@ -1,0 +1,103 @@
+"""Keeps objects in a cloud's bucket, through obstore.
+
+It makes obstore's blocking calls in threads. The asynchronous ones call back into Python from threads that the interpreter does not
+wait for when it exits.
+"""
+from __future__ import annotations
+
+import asyncio
+import builtins
+import contextlib
+import re
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from spillway.contract.stores import clouds
+from spillway.contract.stores.store import Missing, Store, StoreError, checked_folder, checked_path
+
+if TYPE_CHECKING:
+    from obstore.store import AzureStore, GCSStore, S3Store
+
+REQUESTS_MAX = 32  # at once in a process; each has a thread
+_URL = re.compile(r"(s3|gs|az)://([A-Za-z0-9][\w.-]*)(?:/([^?#]*))?", re.ASCII)
+_THREADS = ThreadPoolExecutor(REQUESTS_MAX, "store")  # its own, so that a store that hangs holds up nothing else
+_T = TypeVar("_T")
+
+
+class Bucket(Store):
+    """A store under a prefix of a bucket, which must exist."""
+
+    def __init__(self, url: str) -> None:
+        """Raises ValueError, which does not repeat the URL: a wrong one may have a secret."""
+        if not (found := _URL.fullmatch(url)):
+            raise ValueError("a store's URL must be s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX, or else a directory's "
+                             "path; credentials and endpoints come from environment variables, such as AWS_ENDPOINT_URL")
+        self._scheme, self._bucket, self._prefix = found[1], found[2], checked_folder(found[3] or "")
+        self.url = url.removesuffix("/")
+        self._connecting = threading.Lock()
+        self._client: S3Store | GCSStore | AzureStore | None = None
+
+    async def put(self, path: str, data: bytes) -> None:
+        await _in_thread(self._put, checked_path(path), data)
+
+    async def get(self, path: str, start: int = 0, end: int | None = None) -> bytes:
+        return await _in_thread(self._get, checked_path(path), start, end)
+
+    async def list(self, folder: str) -> dict[str, int]:
+        return await _in_thread(self._list, checked_folder(folder))
+
+    async def folders(self, folder: str) -> builtins.list[str]:
+        return await _in_thread(self._folders, checked_folder(folder))
+
+    async def delete(self, path: str) -> None:
+        with contextlib.suppress(Missing):
+            await _in_thread(self._delete, checked_path(path))
+
+    def _put(self, path: str, data: bytes) -> None:
+        with self._request(path, "written") as client:
+            client.put(path, data, use_multipart=False)
+
+    def _get(self, path: str, start: int, end: int | None) -> bytes:
+        with self._request(path, "read") as client:
+            if not start and end is None:
+                return bytes(client.get(path).bytes())
+            try:
+                if end is None or start < end:
+                    return bytes(client.get(path, options={"range": {"offset": start} if end is None else (start, end)}).bytes())
+            except Exception as error:
+                if not clouds.is_beyond_the_end(error):
+                    raise
+                return b""
+            client.get(path, options={"head": True})  # an empty range of a missing object is missing, too
+            return b""
+
+    def _list(self, folder: str) -> dict[str, int]:
+        with self._request(folder, "listed") as client:
+            return dict(sorted((found["path"], found["size"]) for page in client.list(folder or None, chunk_size=1000) for found in page))
+
+    def _folders(self, folder: str) -> builtins.list[str]:
+        with self._request(folder, "listed") as client:
+            return sorted(path.rpartition("/")[2] for path in client.list_with_delimiter(folder or None)["common_prefixes"])
+
+    def _delete(self, path: str) -> None:
+        with self._request(path, "deleted") as client:
+            client.delete(path)
+
+    @contextlib.contextmanager
+    def _request(self, path: str, verb: str) -> Iterator[S3Store | GCSStore | AzureStore]:
+        """Yields the client, which the first request makes, and translates its errors."""
+        try:
+            with self._connecting:
+                if self._client is None:
+                    self._client = clouds.connect(self._scheme, self._bucket, self._prefix)
+            yield self._client
+        except Exception as error:  # obstore raises its own and many built-in ones, and passes on those of botocore
+            if verb in ("read", "deleted") and clouds.is_missing_object(error):
+                raise Missing(f"{self.where(path)} does not exist") from None
+            raise StoreError(f"{self.where(path)} cannot be {verb}: {clouds.reason(error)}") from None
+
+
+async def _in_thread(work: Callable[..., _T], *arguments: Any) -> _T:
+    return await asyncio.get_running_loop().run_in_executor(_THREADS, work, *arguments)

@@ -1,0 +1,156 @@
+"""Finds each cloud's endpoint and credentials, and tells what its errors mean. Libraries are imported on first use."""
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+
+if TYPE_CHECKING:
+    from obstore.store import AzureStore, ClientConfig, GCSStore, RetryConfig, S3Credential, S3Store
+
+# No retry begins after the first of these, and none takes longer than the second. So a request ends within 30 s.
+RETRY_SECONDS = 3.0
+REQUEST_SECONDS = 25.0
+# obstore asks again five minutes before credentials expire, and botocore renews them ten minutes before they really do.
+_CREDENTIALS_KEPT = timedelta(minutes=6)
+_ENDPOINTS = {"s3": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"), "gs": ("GOOGLE_BASE_URL",),
+              "az": ("AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT")}
+_ALLOW_HTTP = {"s3": "AWS_ALLOW_HTTP", "gs": "GOOGLE_ALLOW_HTTP", "az": "AZURE_ALLOW_HTTP"}
+
+# obstore's errors are long texts. They quote URLs and responses, which may have signatures and tokens, so only these parts are shown.
+_STATUS = re.compile(r"status code: (\d{3})")
+_CODE = re.compile(r"<Code>(\w{1,64})</Code>")
+_NO_BUCKET = re.compile(r"<Code>(NoSuchBucket|ContainerNotFound)<|specified bucket does not exist")
+_FULL = re.compile(r"status code: 507|<Code>\w*(StorageFull|QuotaExceeded)\w*<")
+_OTHER_REGION = re.compile(r"redirect without LOCATION|<Code>(PermanentRedirect|IllegalLocationConstraintException)<|"
+                           r"the region '[\w-]+' is wrong")
+_NO_TOKEN = re.compile(r"TokenRequest|token request")
+_TOO_SLOW = re.compile(r"\bTimedOut\b|kind: Timeout")
+_UNREACHABLE = re.compile(r"HTTP error|HttpError")
+
+
+class Misconfigured(Exception):
+    """The environment does not say how to reach the store. The text has the remedy, and no secret."""
+
+
+def connect(scheme: str, bucket: str, prefix: str) -> S3Store | GCSStore | AzureStore:
+    """Returns obstore's client. May block while it looks for credentials."""
+    from obstore.store import AzureStore, GCSStore, S3Store
+
+    options: ClientConfig = {"timeout": timedelta(seconds=REQUEST_SECONDS), "allow_http": _allows_http(scheme)}
+    patience = timedelta(seconds=RETRY_SECONDS)
+    retries: RetryConfig = {"max_retries": 4, "retry_timeout": patience,
+                            "backoff": {"init_backoff": patience / 30, "max_backoff": patience / 3, "base": 2}}
+    shared: dict[str, Any] = {"prefix": prefix or None, "client_options": options, "retry_config": retries}
+    if scheme == "gs":
+        return GCSStore(bucket, **shared)
+    if scheme == "az":
+        if not os.environ.get("AZURE_STORAGE_ACCOUNT_NAME"):
+            raise Misconfigured("set AZURE_STORAGE_ACCOUNT_NAME")
+        return AzureStore(bucket, **shared)
+
+    session = _aws_session()
+    if authorities := session.get_config_variable("ca_bundle"):
+        options["root_certificate"] = Path(authorities).read_bytes()
+    region = os.environ.get("AWS_REGION") or session.get_config_variable("region") or "us-east-1"
+    # Deleting in bulk needs a call that some compatible servers lack.
+    return S3Store(bucket, region=region, disable_bulk_delete=True, credential_provider=_aws_credentials(session), **shared)
+
+
+def _allows_http(scheme: str) -> bool:
+    name = next((name for name in _ENDPOINTS[scheme] if os.environ.get(name)), None)
+    if name is None:
+        return False
+    endpoint = urlsplit(os.environ[name])
+    if endpoint.scheme not in ("http", "https") or not endpoint.hostname or re.search(r"[^!-~]", os.environ[name]):
+        raise Misconfigured(f"{name} must be a URL such as https://HOST:PORT")
+    if endpoint.scheme == "http" and not _is_loopback(endpoint.hostname) and os.environ.get(_ALLOW_HTTP[scheme]) != "true":
+        raise Misconfigured(f"{name} is not encrypted; use https, or set {_ALLOW_HTTP[scheme]}=true")
+    return endpoint.scheme == "http"
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def _aws_session() -> Any:
+    from botocore.config import Config
+    from botocore.session import Session
+
+    session = Session()
+    session.set_default_client_config(Config(connect_timeout=5, read_timeout=5, retries={"total_max_attempts": 2}))
+    return session
+
+
+def _aws_credentials(session: Any) -> Callable[[], S3Credential]:
+    """botocore finds them, as for the dispatcher: obstore knows no profiles and no SSO, and ignores AWS_EC2_METADATA_DISABLED."""
+    found = session.get_credentials()
+    if found is None:
+        raise Misconfigured("no AWS credentials were found; give this program a role, or set AWS_PROFILE or AWS_ACCESS_KEY_ID")
+
+    def current() -> S3Credential:
+        keys = found.get_frozen_credentials()
+        return {"access_key_id": keys.access_key, "secret_access_key": keys.secret_key, "token": keys.token,
+                "expires_at": datetime.now(UTC) + _CREDENTIALS_KEPT}
+
+    current()  # here botocore's errors still have their types
+    return current
+
+
+def is_missing_object(error: Exception) -> bool:
+    """Tells whether the store responded that an object does not exist."""
+    return isinstance(error, FileNotFoundError) and _status(error) == "404" and not _NO_BUCKET.search(str(error))
+
+
+def is_beyond_the_end(error: Exception) -> bool:
+    """Tells whether a range begins after the end of its object."""
+    return _status(error) == "416"
+
+
+def reason(error: Exception) -> str:
+    """Returns why a request failed, in a few words and without secrets."""
+    text, kind = str(error), type(error).__name__
+    if isinstance(error, Misconfigured):
+        return text
+    if isinstance(error, ImportError):
+        return f"{error.name} is not installed; install Spillway with the extra 'all'"
+    if type(error).__module__.startswith("botocore"):
+        refusal = (getattr(error, "response", None) or {}).get("Error", {}).get("Code")
+        return f"the login failed: no AWS credentials could be obtained ({refusal or kind})"
+    if isinstance(error, OSError) and error.filename:
+        return f"{error.filename}: {error.strerror}"
+
+    status, code = _status(error), _CODE.search(text)
+    detail = f" (HTTP {status}{', ' + code[1] if code else ''})" if status else ""
+    if _NO_BUCKET.search(text):
+        return "the bucket does not exist"
+    if _OTHER_REGION.search(text):
+        return "the bucket is in another region; set AWS_REGION"
+    if _FULL.search(text):
+        return f"the store is full{detail}"
+    if status in ("401", "403") or (code and "Token" in code[1]):
+        return f"the login was refused, or lacks the permission{detail}"
+    if _NO_TOKEN.search(text) or kind == "UnauthenticatedError":
+        return f"the login failed: no credentials could be obtained{detail}"
+    if status:
+        return f"the store failed{detail}"
+    if "InvalidCertificate" in text:
+        return "the store's TLS certificate is not trusted; name its CA in SSL_CERT_FILE"
+    if _TOO_SLOW.search(text):
+        return "the store is too slow: the request timed out"
+    if _UNREACHABLE.search(text):
+        return "the store is unreachable"
+    return f"its settings are invalid, or its response is not understood ({kind}); check the cloud's environment variables"
+
+
+def _status(error: Exception) -> str:
+    found = _STATUS.search(str(error))
+    return found[1] if found else ""

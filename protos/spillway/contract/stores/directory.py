@@ -1,0 +1,124 @@
+"""Keeps objects as files that only their owner can read. Several processes may share the directory."""
+from __future__ import annotations
+
+import asyncio
+import builtins
+import contextlib
+import errno
+import os
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TypeVar
+
+from spillway.contract.stores.store import Missing, Store, StoreError, checked_folder, checked_path
+
+UNFINISHED = ".unfinished"  # the folder of files that are being written, where no listing and no warehouse looks
+ABANDONED_SECONDS = 3600  # a file there that has not changed for so long was left by a writer that was killed
+_T = TypeVar("_T")
+
+
+class Directory(Store):
+    """A store in a directory, which the first write makes."""
+
+    def __init__(self, root: Path) -> None:
+        self.url = str(root)
+        self._root = root.absolute()
+
+    async def put(self, path: str, data: bytes) -> None:
+        await self._in_thread(checked_path(path), "written", lambda file: self._put(file, data))
+
+    async def get(self, path: str, start: int = 0, end: int | None = None) -> bytes:
+        def read(file: Path) -> bytes:
+            try:
+                with file.open("rb") as opened:
+                    size = os.fstat(opened.fileno()).st_size
+                    opened.seek(min(start, size))
+                    return opened.read(max(0, (size if end is None else min(end, size)) - start))
+            except (FileNotFoundError, IsADirectoryError):
+                raise Missing(f"{self.where(path)} does not exist") from None
+
+        return await self._in_thread(checked_path(path), "read", read)
+
+    async def list(self, folder: str) -> dict[str, int]:
+        folder = checked_folder(folder)
+        return await self._in_thread(folder, "listed", lambda top: dict(sorted(_files(top, folder and folder + "/"))))
+
+    async def folders(self, folder: str) -> builtins.list[str]:
+        return await self._in_thread(checked_folder(folder), "listed", lambda top: sorted(
+            entry.name for entry in _entries(top) if entry.is_dir() and any(_files(Path(entry), ""))))
+
+    async def delete(self, path: str) -> None:
+        def remove(file: Path) -> None:
+            # Empty folders stay, since another process may be about to write there.
+            with contextlib.suppress(FileNotFoundError):
+                file.unlink()
+                sync_folder(file.parent)
+
+        await self._in_thread(checked_path(path), "deleted", remove)
+
+    async def _in_thread(self, path: str, verb: str, work: Callable[[Path], _T]) -> _T:
+        try:
+            return await asyncio.to_thread(work, self._root / path)
+        except OSError as error:
+            why = "the disk is full" if error.errno in (errno.ENOSPC, errno.EDQUOT) else error.strerror or str(error)
+            raise StoreError(f"{self.where(path)} cannot be {verb}: {why}") from None
+
+    def _put(self, file: Path, data: bytes) -> None:
+        unfinished = self._root / UNFINISHED
+        _make_folder(unfinished)
+        _remove_abandoned(unfinished)
+        descriptor, name = tempfile.mkstemp(dir=unfinished)
+        try:
+            with os.fdopen(descriptor, "wb") as opened:
+                opened.write(data)
+                opened.flush()
+                os.fsync(descriptor)
+            _make_folder(file.parent)
+            Path(name).replace(file)
+        except OSError:
+            Path(name).unlink(missing_ok=True)
+            raise
+        for folder in file.relative_to(self._root).parents:  # all of them: another writer may have made one, and not synced it yet
+            sync_folder(self._root / folder)
+
+
+def sync_folder(folder: Path) -> None:
+    """Makes the names in a folder durable."""
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _make_folder(folder: Path) -> None:
+    if not folder.exists():
+        _make_folder(folder.parent)
+        folder.mkdir(mode=0o700, exist_ok=True)
+        sync_folder(folder.parent)
+
+
+def _remove_abandoned(unfinished: Path) -> None:
+    for entry in _entries(unfinished):
+        with contextlib.suppress(FileNotFoundError):
+            if entry.stat().st_mtime < time.time() - ABANDONED_SECONDS:
+                Path(entry).unlink()
+
+
+def _entries(folder: Path) -> list[os.DirEntry[str]]:
+    try:
+        with os.scandir(folder) as entries:
+            return [entry for entry in entries if entry.name not in (UNFINISHED, "lost+found")]  # only root may read the latter
+    except FileNotFoundError:
+        return []
+
+
+def _files(folder: Path, prefix: str) -> Iterator[tuple[str, int]]:
+    for entry in _entries(folder):
+        if entry.is_dir():
+            yield from _files(Path(entry), f"{prefix}{entry.name}/")
+        else:
+            with contextlib.suppress(FileNotFoundError):  # deleted meanwhile
+                yield prefix + entry.name, entry.stat().st_size
