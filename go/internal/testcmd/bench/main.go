@@ -77,7 +77,7 @@ func (j *job) produce(client *spillway.Client) map[string]int64 {
 	return map[string]int64{"produced": produced.Load(), "failed": failed.Load()}
 }
 
-// consume acknowledges every message until FINISH. A message counts as settled when its acknowledgement is confirmed.
+// consume acknowledges every message until FINISH, with one handler as in Python. A message counts as settled when its acknowledgement is confirmed.
 func (j *job) consume(client *spillway.Client) map[string]int64 {
 	delivered, settled, refused, finish := j.cell("DELIVERED"), j.cell("SETTLED"), j.cell("REFUSED"), j.cell("FINISH")
 	ctx, cancel := context.WithCancel(context.Background())
@@ -87,7 +87,7 @@ func (j *job) consume(client *spillway.Client) map[string]int64 {
 		}
 		cancel()
 	}()
-	config := spillway.ConsumerConfig{Destination: "*", Prefetch: j.Credit, OnSettled: func(_ *spillway.Message, _ spillwayv1.Outcome, err error) {
+	config := spillway.ConsumerConfig{Destination: "*", Concurrency: 1, Prefetch: j.Credit, OnSettled: func(_ *spillway.Message, _ spillwayv1.Outcome, err error) {
 		if err != nil {
 			refused.Add(1)
 		} else {
