@@ -8534,7 +8534,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"OverBudget\x12\x1b\n" +
 	"\x17OVER_BUDGET_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12OVER_BUDGET_REFUSE\x10\x01\x12\x14\n" +
-	"\x10OVER_BUDGET_SKIP\x10\x022\xad\"\n" +
+	"\x10OVER_BUDGET_SKIP\x10\x022\x82#\n" +
 	"\fAdminService\x12b\n" +
 	"\x11CreateDestination\x12%.spillway.v1.CreateDestinationRequest\x1a&.spillway.v1.CreateDestinationResponse\x12b\n" +
 	"\x11UpdateDestination\x12%.spillway.v1.UpdateDestinationRequest\x1a&.spillway.v1.UpdateDestinationResponse\x12e\n" +
@@ -8573,7 +8573,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x12ListDeliveryCounts\x12&.spillway.v1.ListDeliveryCountsRequest\x1a'.spillway.v1.ListDeliveryCountsResponse\x12Y\n" +
 	"\x0eReplayMessages\x12\".spillway.v1.ReplayMessagesRequest\x1a#.spillway.v1.ReplayMessagesResponse\x12>\n" +
 	"\x05Erase\x12\x19.spillway.v1.EraseRequest\x1a\x1a.spillway.v1.EraseResponse\x12P\n" +
-	"\vGetErasures\x12\x1f.spillway.v1.GetErasuresRequest\x1a .spillway.v1.GetErasuresResponse\x12_\n" +
+	"\vGetErasures\x12\x1f.spillway.v1.GetErasuresRequest\x1a .spillway.v1.GetErasuresResponse\x12S\n" +
+	"\fListErasures\x12 .spillway.v1.ListErasuresRequest\x1a!.spillway.v1.ListErasuresResponse\x12_\n" +
 	"\x10LiftSuppressions\x12$.spillway.v1.LiftSuppressionsRequest\x1a%.spillway.v1.LiftSuppressionsResponse\x12P\n" +
 	"\vCreateRoute\x12\x1f.spillway.v1.CreateRouteRequest\x1a .spillway.v1.CreateRouteResponse\x12P\n" +
 	"\vUpdateRoute\x12\x1f.spillway.v1.UpdateRouteRequest\x1a .spillway.v1.UpdateRouteResponse\x12G\n" +
@@ -8740,25 +8741,27 @@ var file_spillway_v1_admin_service_proto_goTypes = []any{
 	(*ReplayMessagesRequest)(nil),         // 133: spillway.v1.ReplayMessagesRequest
 	(*EraseRequest)(nil),                  // 134: spillway.v1.EraseRequest
 	(*GetErasuresRequest)(nil),            // 135: spillway.v1.GetErasuresRequest
-	(*LiftSuppressionsRequest)(nil),       // 136: spillway.v1.LiftSuppressionsRequest
-	(*RotateSigningSecretRequest)(nil),    // 137: spillway.v1.RotateSigningSecretRequest
-	(*CreateTokenRequest)(nil),            // 138: spillway.v1.CreateTokenRequest
-	(*ListTokensRequest)(nil),             // 139: spillway.v1.ListTokensRequest
-	(*RevokeTokenRequest)(nil),            // 140: spillway.v1.RevokeTokenRequest
-	(*GetCallerRequest)(nil),              // 141: spillway.v1.GetCallerRequest
-	(*RecordAttemptsResponse)(nil),        // 142: spillway.v1.RecordAttemptsResponse
-	(*SwapLoginStateResponse)(nil),        // 143: spillway.v1.SwapLoginStateResponse
-	(*ListAttemptsResponse)(nil),          // 144: spillway.v1.ListAttemptsResponse
-	(*ListDeliveryCountsResponse)(nil),    // 145: spillway.v1.ListDeliveryCountsResponse
-	(*ReplayMessagesResponse)(nil),        // 146: spillway.v1.ReplayMessagesResponse
-	(*EraseResponse)(nil),                 // 147: spillway.v1.EraseResponse
-	(*GetErasuresResponse)(nil),           // 148: spillway.v1.GetErasuresResponse
-	(*LiftSuppressionsResponse)(nil),      // 149: spillway.v1.LiftSuppressionsResponse
-	(*RotateSigningSecretResponse)(nil),   // 150: spillway.v1.RotateSigningSecretResponse
-	(*CreateTokenResponse)(nil),           // 151: spillway.v1.CreateTokenResponse
-	(*ListTokensResponse)(nil),            // 152: spillway.v1.ListTokensResponse
-	(*RevokeTokenResponse)(nil),           // 153: spillway.v1.RevokeTokenResponse
-	(*GetCallerResponse)(nil),             // 154: spillway.v1.GetCallerResponse
+	(*ListErasuresRequest)(nil),           // 136: spillway.v1.ListErasuresRequest
+	(*LiftSuppressionsRequest)(nil),       // 137: spillway.v1.LiftSuppressionsRequest
+	(*RotateSigningSecretRequest)(nil),    // 138: spillway.v1.RotateSigningSecretRequest
+	(*CreateTokenRequest)(nil),            // 139: spillway.v1.CreateTokenRequest
+	(*ListTokensRequest)(nil),             // 140: spillway.v1.ListTokensRequest
+	(*RevokeTokenRequest)(nil),            // 141: spillway.v1.RevokeTokenRequest
+	(*GetCallerRequest)(nil),              // 142: spillway.v1.GetCallerRequest
+	(*RecordAttemptsResponse)(nil),        // 143: spillway.v1.RecordAttemptsResponse
+	(*SwapLoginStateResponse)(nil),        // 144: spillway.v1.SwapLoginStateResponse
+	(*ListAttemptsResponse)(nil),          // 145: spillway.v1.ListAttemptsResponse
+	(*ListDeliveryCountsResponse)(nil),    // 146: spillway.v1.ListDeliveryCountsResponse
+	(*ReplayMessagesResponse)(nil),        // 147: spillway.v1.ReplayMessagesResponse
+	(*EraseResponse)(nil),                 // 148: spillway.v1.EraseResponse
+	(*GetErasuresResponse)(nil),           // 149: spillway.v1.GetErasuresResponse
+	(*ListErasuresResponse)(nil),          // 150: spillway.v1.ListErasuresResponse
+	(*LiftSuppressionsResponse)(nil),      // 151: spillway.v1.LiftSuppressionsResponse
+	(*RotateSigningSecretResponse)(nil),   // 152: spillway.v1.RotateSigningSecretResponse
+	(*CreateTokenResponse)(nil),           // 153: spillway.v1.CreateTokenResponse
+	(*ListTokensResponse)(nil),            // 154: spillway.v1.ListTokensResponse
+	(*RevokeTokenResponse)(nil),           // 155: spillway.v1.RevokeTokenResponse
+	(*GetCallerResponse)(nil),             // 156: spillway.v1.GetCallerResponse
 }
 var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	11,  // 0: spillway.v1.Destination.policy:type_name -> spillway.v1.DeliveryPolicy
@@ -8921,69 +8924,71 @@ var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	133, // 157: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
 	134, // 158: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
 	135, // 159: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
-	136, // 160: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
-	97,  // 161: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
-	99,  // 162: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
-	104, // 163: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
-	106, // 164: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
-	108, // 165: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
-	101, // 166: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
-	137, // 167: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
-	138, // 168: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
-	139, // 169: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
-	140, // 170: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
-	141, // 171: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
-	19,  // 172: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
-	21,  // 173: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
-	23,  // 174: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
-	26,  // 175: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
-	28,  // 176: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
-	30,  // 177: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
-	32,  // 178: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
-	36,  // 179: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
-	40,  // 180: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
-	44,  // 181: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
-	46,  // 182: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
-	48,  // 183: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
-	51,  // 184: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
-	54,  // 185: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
-	56,  // 186: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
-	58,  // 187: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
-	61,  // 188: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
-	64,  // 189: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
-	66,  // 190: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
-	68,  // 191: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
-	70,  // 192: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
-	72,  // 193: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
-	74,  // 194: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
-	77,  // 195: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
-	79,  // 196: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
-	85,  // 197: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
-	87,  // 198: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
-	90,  // 199: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
-	92,  // 200: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
-	94,  // 201: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
-	142, // 202: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
-	143, // 203: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
-	144, // 204: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
-	145, // 205: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
-	146, // 206: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
-	147, // 207: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
-	148, // 208: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
-	149, // 209: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
-	98,  // 210: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
-	100, // 211: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
-	105, // 212: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
-	107, // 213: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
-	109, // 214: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
-	102, // 215: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
-	150, // 216: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
-	151, // 217: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
-	152, // 218: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
-	153, // 219: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
-	154, // 220: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
-	172, // [172:221] is the sub-list for method output_type
-	123, // [123:172] is the sub-list for method input_type
+	136, // 160: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
+	137, // 161: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
+	97,  // 162: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
+	99,  // 163: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
+	104, // 164: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
+	106, // 165: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
+	108, // 166: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
+	101, // 167: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
+	138, // 168: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
+	139, // 169: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
+	140, // 170: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
+	141, // 171: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
+	142, // 172: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
+	19,  // 173: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
+	21,  // 174: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
+	23,  // 175: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
+	26,  // 176: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
+	28,  // 177: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
+	30,  // 178: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
+	32,  // 179: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
+	36,  // 180: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
+	40,  // 181: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
+	44,  // 182: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
+	46,  // 183: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
+	48,  // 184: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
+	51,  // 185: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
+	54,  // 186: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
+	56,  // 187: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
+	58,  // 188: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
+	61,  // 189: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
+	64,  // 190: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
+	66,  // 191: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
+	68,  // 192: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
+	70,  // 193: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
+	72,  // 194: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
+	74,  // 195: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
+	77,  // 196: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
+	79,  // 197: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
+	85,  // 198: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
+	87,  // 199: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
+	90,  // 200: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
+	92,  // 201: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
+	94,  // 202: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
+	143, // 203: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
+	144, // 204: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
+	145, // 205: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
+	146, // 206: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
+	147, // 207: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
+	148, // 208: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
+	149, // 209: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
+	150, // 210: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
+	151, // 211: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
+	98,  // 212: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
+	100, // 213: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
+	105, // 214: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
+	107, // 215: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
+	109, // 216: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
+	102, // 217: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
+	152, // 218: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
+	153, // 219: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
+	154, // 220: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
+	155, // 221: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
+	156, // 222: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
+	173, // [173:223] is the sub-list for method output_type
+	123, // [123:173] is the sub-list for method input_type
 	123, // [123:123] is the sub-list for extension type_name
 	123, // [123:123] is the sub-list for extension extendee
 	0,   // [0:123] is the sub-list for field type_name

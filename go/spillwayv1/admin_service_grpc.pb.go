@@ -56,6 +56,7 @@ const (
 	AdminService_ReplayMessages_FullMethodName        = "/spillway.v1.AdminService/ReplayMessages"
 	AdminService_Erase_FullMethodName                 = "/spillway.v1.AdminService/Erase"
 	AdminService_GetErasures_FullMethodName           = "/spillway.v1.AdminService/GetErasures"
+	AdminService_ListErasures_FullMethodName          = "/spillway.v1.AdminService/ListErasures"
 	AdminService_LiftSuppressions_FullMethodName      = "/spillway.v1.AdminService/LiftSuppressions"
 	AdminService_CreateRoute_FullMethodName           = "/spillway.v1.AdminService/CreateRoute"
 	AdminService_UpdateRoute_FullMethodName           = "/spillway.v1.AdminService/UpdateRoute"
@@ -186,10 +187,13 @@ type AdminServiceClient interface {
 	ReplayMessages(ctx context.Context, in *ReplayMessagesRequest, opts ...grpc.CallOption) (*ReplayMessagesResponse, error)
 	// Removes a tenant, or some of its users, from all destinations: waiting and leased messages,
 	// dead letters, kept messages and attempts. Returns when that is recorded; the cluster completes
-	// it. May be repeated. This call and the next two exist since 0.5.0.
+	// it. May be repeated. This call and the next three exist since 0.5.0.
 	Erase(ctx context.Context, in *EraseRequest, opts ...grpc.CallOption) (*EraseResponse, error)
 	// Says how far erasures have come.
 	GetErasures(ctx context.Context, in *GetErasuresRequest, opts ...grpc.CallOption) (*GetErasuresResponse, error)
+	// Lists the erasures of all tenants, or those since a cursor, so that copies outside the cluster
+	// can follow them. Cheap if little has changed. UNAVAILABLE while any shard has no leader.
+	ListErasures(ctx context.Context, in *ListErasuresRequest, opts ...grpc.CallOption) (*ListErasuresResponse, error)
 	// Lets the messages of suppressed users, or of a suppressed tenant, in again.
 	LiftSuppressions(ctx context.Context, in *LiftSuppressionsRequest, opts ...grpc.CallOption) (*LiftSuppressionsResponse, error)
 	// Creates a route. ALREADY_EXISTS if its source has one; INVALID_ARGUMENT if a filter does not
@@ -612,6 +616,16 @@ func (c *adminServiceClient) GetErasures(ctx context.Context, in *GetErasuresReq
 	return out, nil
 }
 
+func (c *adminServiceClient) ListErasures(ctx context.Context, in *ListErasuresRequest, opts ...grpc.CallOption) (*ListErasuresResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListErasuresResponse)
+	err := c.cc.Invoke(ctx, AdminService_ListErasures_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) LiftSuppressions(ctx context.Context, in *LiftSuppressionsRequest, opts ...grpc.CallOption) (*LiftSuppressionsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(LiftSuppressionsResponse)
@@ -848,10 +862,13 @@ type AdminServiceServer interface {
 	ReplayMessages(context.Context, *ReplayMessagesRequest) (*ReplayMessagesResponse, error)
 	// Removes a tenant, or some of its users, from all destinations: waiting and leased messages,
 	// dead letters, kept messages and attempts. Returns when that is recorded; the cluster completes
-	// it. May be repeated. This call and the next two exist since 0.5.0.
+	// it. May be repeated. This call and the next three exist since 0.5.0.
 	Erase(context.Context, *EraseRequest) (*EraseResponse, error)
 	// Says how far erasures have come.
 	GetErasures(context.Context, *GetErasuresRequest) (*GetErasuresResponse, error)
+	// Lists the erasures of all tenants, or those since a cursor, so that copies outside the cluster
+	// can follow them. Cheap if little has changed. UNAVAILABLE while any shard has no leader.
+	ListErasures(context.Context, *ListErasuresRequest) (*ListErasuresResponse, error)
 	// Lets the messages of suppressed users, or of a suppressed tenant, in again.
 	LiftSuppressions(context.Context, *LiftSuppressionsRequest) (*LiftSuppressionsResponse, error)
 	// Creates a route. ALREADY_EXISTS if its source has one; INVALID_ARGUMENT if a filter does not
@@ -1005,6 +1022,9 @@ func (UnimplementedAdminServiceServer) Erase(context.Context, *EraseRequest) (*E
 }
 func (UnimplementedAdminServiceServer) GetErasures(context.Context, *GetErasuresRequest) (*GetErasuresResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetErasures not implemented")
+}
+func (UnimplementedAdminServiceServer) ListErasures(context.Context, *ListErasuresRequest) (*ListErasuresResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListErasures not implemented")
 }
 func (UnimplementedAdminServiceServer) LiftSuppressions(context.Context, *LiftSuppressionsRequest) (*LiftSuppressionsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method LiftSuppressions not implemented")
@@ -1722,6 +1742,24 @@ func _AdminService_GetErasures_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_ListErasures_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListErasuresRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ListErasures(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_ListErasures_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ListErasures(ctx, req.(*ListErasuresRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AdminService_LiftSuppressions_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(LiftSuppressionsRequest)
 	if err := dec(in); err != nil {
@@ -2088,6 +2126,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetErasures",
 			Handler:    _AdminService_GetErasures_Handler,
+		},
+		{
+			MethodName: "ListErasures",
+			Handler:    _AdminService_ListErasures_Handler,
 		},
 		{
 			MethodName: "LiftSuppressions",

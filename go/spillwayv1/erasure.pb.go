@@ -558,6 +558,196 @@ func (x *LiftSuppressionsResponse) GetErasures() []*Erasure {
 	return nil
 }
 
+// Request of ListErasures.
+type ListErasuresRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty for all erasures that the cluster has a record of. With the `cursor` of a response, lists
+	// at least those that were requested or finished since. The cursor of another cluster, or of the
+	// one that this was restored from, counts as empty.
+	Cursor        string `protobuf:"bytes,1,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListErasuresRequest) Reset() {
+	*x = ListErasuresRequest{}
+	mi := &file_spillway_v1_erasure_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListErasuresRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListErasuresRequest) ProtoMessage() {}
+
+func (x *ListErasuresRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_erasure_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListErasuresRequest.ProtoReflect.Descriptor instead.
+func (*ListErasuresRequest) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_erasure_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *ListErasuresRequest) GetCursor() string {
+	if x != nil {
+		return x.Cursor
+	}
+	return ""
+}
+
+// Response of ListErasures.
+type ListErasuresResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// In no particular order. Some may come more than once.
+	Erasures []*ListedErasure `protobuf:"bytes,1,rep,name=erasures,proto3" json:"erasures,omitempty"`
+	// For the next call, which may come weeks later. Records last 30 days unless they suppress.
+	Cursor string `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	// Whether to call again at once, even if this page is empty. If false, the pages so far cover
+	// every Erase that had returned when this call began.
+	More          bool `protobuf:"varint,3,opt,name=more,proto3" json:"more,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListErasuresResponse) Reset() {
+	*x = ListErasuresResponse{}
+	mi := &file_spillway_v1_erasure_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListErasuresResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListErasuresResponse) ProtoMessage() {}
+
+func (x *ListErasuresResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_erasure_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListErasuresResponse.ProtoReflect.Descriptor instead.
+func (*ListErasuresResponse) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_erasure_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *ListErasuresResponse) GetErasures() []*ListedErasure {
+	if x != nil {
+		return x.Erasures
+	}
+	return nil
+}
+
+func (x *ListErasuresResponse) GetCursor() string {
+	if x != nil {
+		return x.Cursor
+	}
+	return ""
+}
+
+func (x *ListErasuresResponse) GetMore() bool {
+	if x != nil {
+		return x.More
+	}
+	return false
+}
+
+// Names the last erasure of a user or a tenant. It covers their earlier ones.
+//
+// When a tenant's erasure finishes, it may replace those of its users that were requested no later.
+// They are then not listed again, so take its `erase_time` for those that you know without one.
+type ListedErasure struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The tenant's name.
+	Tenant string `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// BLAKE2b with 16 bytes of output, of the tenant's name, a zero byte and the user's key. Empty
+	// for the whole tenant. JSON has it in base64.
+	Digest []byte `protobuf:"bytes,2,opt,name=digest,proto3" json:"digest,omitempty"`
+	// When it was requested.
+	RequestTime *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=request_time,json=requestTime,proto3" json:"request_time,omitempty"`
+	// As in Erasure. Once that is known, the erasure is listed again.
+	EraseTime     *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=erase_time,json=eraseTime,proto3" json:"erase_time,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListedErasure) Reset() {
+	*x = ListedErasure{}
+	mi := &file_spillway_v1_erasure_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListedErasure) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListedErasure) ProtoMessage() {}
+
+func (x *ListedErasure) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_erasure_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListedErasure.ProtoReflect.Descriptor instead.
+func (*ListedErasure) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_erasure_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *ListedErasure) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *ListedErasure) GetDigest() []byte {
+	if x != nil {
+		return x.Digest
+	}
+	return nil
+}
+
+func (x *ListedErasure) GetRequestTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.RequestTime
+	}
+	return nil
+}
+
+func (x *ListedErasure) GetEraseTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.EraseTime
+	}
+	return nil
+}
+
 var File_spillway_v1_erasure_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_erasure_proto_rawDesc = "" +
@@ -597,7 +787,19 @@ const file_spillway_v1_erasure_proto_rawDesc = "" +
 	"\x04keys\x18\x02 \x03(\tR\x04keys\x12!\n" +
 	"\fwhole_tenant\x18\x03 \x01(\bR\vwholeTenant\"L\n" +
 	"\x18LiftSuppressionsResponse\x120\n" +
-	"\berasures\x18\x01 \x03(\v2\x14.spillway.v1.ErasureR\berasures*b\n" +
+	"\berasures\x18\x01 \x03(\v2\x14.spillway.v1.ErasureR\berasures\"-\n" +
+	"\x13ListErasuresRequest\x12\x16\n" +
+	"\x06cursor\x18\x01 \x01(\tR\x06cursor\"z\n" +
+	"\x14ListErasuresResponse\x126\n" +
+	"\berasures\x18\x01 \x03(\v2\x1a.spillway.v1.ListedErasureR\berasures\x12\x16\n" +
+	"\x06cursor\x18\x02 \x01(\tR\x06cursor\x12\x12\n" +
+	"\x04more\x18\x03 \x01(\bR\x04more\"\xb9\x01\n" +
+	"\rListedErasure\x12\x16\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x16\n" +
+	"\x06digest\x18\x02 \x01(\fR\x06digest\x12=\n" +
+	"\frequest_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\vrequestTime\x129\n" +
+	"\n" +
+	"erase_time\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\teraseTime*b\n" +
 	"\fErasureState\x12\x1d\n" +
 	"\x19ERASURE_STATE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15ERASURE_STATE_ERASING\x10\x01\x12\x18\n" +
@@ -616,7 +818,7 @@ func file_spillway_v1_erasure_proto_rawDescGZIP() []byte {
 }
 
 var file_spillway_v1_erasure_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_spillway_v1_erasure_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_spillway_v1_erasure_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_spillway_v1_erasure_proto_goTypes = []any{
 	(ErasureState)(0),                // 0: spillway.v1.ErasureState
 	(*Erasure)(nil),                  // 1: spillway.v1.Erasure
@@ -626,20 +828,26 @@ var file_spillway_v1_erasure_proto_goTypes = []any{
 	(*GetErasuresResponse)(nil),      // 5: spillway.v1.GetErasuresResponse
 	(*LiftSuppressionsRequest)(nil),  // 6: spillway.v1.LiftSuppressionsRequest
 	(*LiftSuppressionsResponse)(nil), // 7: spillway.v1.LiftSuppressionsResponse
-	(*timestamppb.Timestamp)(nil),    // 8: google.protobuf.Timestamp
+	(*ListErasuresRequest)(nil),      // 8: spillway.v1.ListErasuresRequest
+	(*ListErasuresResponse)(nil),     // 9: spillway.v1.ListErasuresResponse
+	(*ListedErasure)(nil),            // 10: spillway.v1.ListedErasure
+	(*timestamppb.Timestamp)(nil),    // 11: google.protobuf.Timestamp
 }
 var file_spillway_v1_erasure_proto_depIdxs = []int32{
-	0, // 0: spillway.v1.Erasure.state:type_name -> spillway.v1.ErasureState
-	8, // 1: spillway.v1.Erasure.request_time:type_name -> google.protobuf.Timestamp
-	8, // 2: spillway.v1.Erasure.erase_time:type_name -> google.protobuf.Timestamp
-	1, // 3: spillway.v1.EraseResponse.erasures:type_name -> spillway.v1.Erasure
-	1, // 4: spillway.v1.GetErasuresResponse.erasures:type_name -> spillway.v1.Erasure
-	1, // 5: spillway.v1.LiftSuppressionsResponse.erasures:type_name -> spillway.v1.Erasure
-	6, // [6:6] is the sub-list for method output_type
-	6, // [6:6] is the sub-list for method input_type
-	6, // [6:6] is the sub-list for extension type_name
-	6, // [6:6] is the sub-list for extension extendee
-	0, // [0:6] is the sub-list for field type_name
+	0,  // 0: spillway.v1.Erasure.state:type_name -> spillway.v1.ErasureState
+	11, // 1: spillway.v1.Erasure.request_time:type_name -> google.protobuf.Timestamp
+	11, // 2: spillway.v1.Erasure.erase_time:type_name -> google.protobuf.Timestamp
+	1,  // 3: spillway.v1.EraseResponse.erasures:type_name -> spillway.v1.Erasure
+	1,  // 4: spillway.v1.GetErasuresResponse.erasures:type_name -> spillway.v1.Erasure
+	1,  // 5: spillway.v1.LiftSuppressionsResponse.erasures:type_name -> spillway.v1.Erasure
+	10, // 6: spillway.v1.ListErasuresResponse.erasures:type_name -> spillway.v1.ListedErasure
+	11, // 7: spillway.v1.ListedErasure.request_time:type_name -> google.protobuf.Timestamp
+	11, // 8: spillway.v1.ListedErasure.erase_time:type_name -> google.protobuf.Timestamp
+	9,  // [9:9] is the sub-list for method output_type
+	9,  // [9:9] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_erasure_proto_init() }
@@ -653,7 +861,7 @@ func file_spillway_v1_erasure_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_spillway_v1_erasure_proto_rawDesc), len(file_spillway_v1_erasure_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   7,
+			NumMessages:   10,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

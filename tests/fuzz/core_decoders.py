@@ -60,7 +60,7 @@ from spillway.broker.runtime.base.lease_frames import run_parts
 from spillway.broker.services.admin.convert.destination import destination_proto
 from spillway.broker.services.admin.routes import route_proto
 from spillway.broker.services.admin.tokens import token_proto
-from spillway.contract.hashing import BULK, PART
+from spillway.contract.hashing import BULK, PART, digest_of
 from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import LeaseResponse
 
@@ -136,7 +136,7 @@ def _erasing() -> bytes:
     steps: list[x.Step] = []
     dead, kept = ([key for key in stored() if key.startswith(kind)] for kind in (rows.DEAD, rows.KEPT))
     for key in (b"k", x.WHOLE):
-        order = x.Order(x.digest_of(b"t", key), INDEX, bool(key))
+        order = x.Order(digest_of(b"t", key), INDEX, bool(key))
         steps += [x.File(b"t", [key], True), x.Block(b"t", [order]),
                   x.Remove(b"t", order, [QUEUE], dead, kept, [(b"d\0t", b"1")], [b"d\0t"], 0, [b"d\0t"], [b"d\0t"]),
                   x.Unblock(b"t", [order]), x.Finish(b"t", [(order, 5, x.no_counts())]), x.Lift(b"t", [order.digest])]

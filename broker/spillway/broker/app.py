@@ -262,7 +262,8 @@ class App:
         admin_service(self.node, peer=True).add_to(self.peer_server)
         add_ClusterServiceServicer_to_server(cluster_service(self.node, peer=True), self.peer_server)
         add_SettingsServiceServicer_to_server(SettingsService(self.node.settings, self.node.subscribed, self.node.meta), self.peer_server)
-        add_ErasureServiceServicer_to_server(ErasureService(self.node.erasure_steps, self.node.meta), self.peer_server)
+        add_ErasureServiceServicer_to_server(ErasureService(self.node.erasure_steps, self.node.erasure_feed, self.node.meta),
+                                             self.peer_server)
         add_ShareServiceServicer_to_server(ShareService(self.node.reports), self.peer_server)
         add_IncidentServiceServicer_to_server(self.events, self.peer_server)
         add_MemberServiceServicer_to_server(member_service(self.node), self.peer_server)

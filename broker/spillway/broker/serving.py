@@ -100,7 +100,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         SigningSecrets(leader, shards, store, sealer, now_ms),
         Destinations(leader, sealer, node.context.config.payload_bytes_max, destination_list.report, tenants.exist, node.erasure_steps,
                      node.mapping_checks, node.context.searches),
-        Erasure(node.context, leader, shards, node.erasure_steps), stats, destination_list,
+        Erasure(node.context, leader, shards, node.erasure_steps, node.erasure_feed), stats, destination_list,
         explain, Find(leader, shards, explain, node.spare_time, now_ms), Messages(leader, shards), Queues(leader, shards),
         StuckQueues(leader, shards, gates, node.levels, now_ms), DeadLetters(node.context, leader, shards, node.budgets),
         TopTenants(leader, shards), DeliveryCounts(leader, shards, now_ms),

@@ -185,6 +185,28 @@ class Erasure:
 
 
 @dataclass(frozen=True, slots=True)
+class ListedErasure:
+    """Names the last erasure of a user or a tenant. It covers their earlier ones.
+
+    When a tenant's erasure finishes, it may replace those of its users that were requested no later. They are then not listed again, so
+    take its `erase_time` for those that you know without one."""
+
+    tenant: str
+    digest: bytes  # `spillway.contract.hashing.digest_of` the user; b"": the whole tenant
+    request_time: datetime
+    erase_time: datetime | None  # as in Erasure; once it is known, the erasure is listed again
+
+
+@dataclass(frozen=True, slots=True)
+class ErasurePage:
+    """Holds what `Admin.list_erasures` returns."""
+
+    erasures: list[ListedErasure]  # in no particular order; some may come more than once
+    cursor: str  # for the next call, which may come weeks later
+    more: bool  # whether to call again at once, even if this page is empty
+
+
+@dataclass(frozen=True, slots=True)
 class RouteTarget:
     """Says who gets copies of a route's messages, and of which.
 

@@ -228,6 +228,11 @@ class AdminServiceStub:
                 request_serializer=spillway_dot_v1_dot_erasure__pb2.GetErasuresRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_erasure__pb2.GetErasuresResponse.FromString,
                 _registered_method=True)
+        self.ListErasures = channel.unary_unary(
+                '/spillway.v1.AdminService/ListErasures',
+                request_serializer=spillway_dot_v1_dot_erasure__pb2.ListErasuresRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_erasure__pb2.ListErasuresResponse.FromString,
+                _registered_method=True)
         self.LiftSuppressions = channel.unary_unary(
                 '/spillway.v1.AdminService/LiftSuppressions',
                 request_serializer=spillway_dot_v1_dot_erasure__pb2.LiftSuppressionsRequest.SerializeToString,
@@ -580,7 +585,7 @@ class AdminServiceServicer:
     def Erase(self, request, context):
         """Removes a tenant, or some of its users, from all destinations: waiting and leased messages,
         dead letters, kept messages and attempts. Returns when that is recorded; the cluster completes
-        it. May be repeated. This call and the next two exist since 0.5.0.
+        it. May be repeated. This call and the next three exist since 0.5.0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -588,6 +593,14 @@ class AdminServiceServicer:
 
     def GetErasures(self, request, context):
         """Says how far erasures have come.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListErasures(self, request, context):
+        """Lists the erasures of all tenants, or those since a cursor, so that copies outside the cluster
+        can follow them. Cheap if little has changed. UNAVAILABLE while any shard has no leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -873,6 +886,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.GetErasures,
                     request_deserializer=spillway_dot_v1_dot_erasure__pb2.GetErasuresRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_erasure__pb2.GetErasuresResponse.SerializeToString,
+            ),
+            'ListErasures': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListErasures,
+                    request_deserializer=spillway_dot_v1_dot_erasure__pb2.ListErasuresRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_erasure__pb2.ListErasuresResponse.SerializeToString,
             ),
             'LiftSuppressions': grpc.unary_unary_rpc_method_handler(
                     servicer.LiftSuppressions,
@@ -1937,6 +1955,33 @@ class AdminService:
             '/spillway.v1.AdminService/GetErasures',
             spillway_dot_v1_dot_erasure__pb2.GetErasuresRequest.SerializeToString,
             spillway_dot_v1_dot_erasure__pb2.GetErasuresResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListErasures(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/ListErasures',
+            spillway_dot_v1_dot_erasure__pb2.ListErasuresRequest.SerializeToString,
+            spillway_dot_v1_dot_erasure__pb2.ListErasuresResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -172,10 +172,14 @@ class AdminServiceStub:
     Erase: _grpc.UnaryUnaryMultiCallable[_erasure_pb2.EraseRequest, _erasure_pb2.EraseResponse]
     """Removes a tenant, or some of its users, from all destinations: waiting and leased messages,
     dead letters, kept messages and attempts. Returns when that is recorded; the cluster completes
-    it. May be repeated. This call and the next two exist since 0.5.0.
+    it. May be repeated. This call and the next three exist since 0.5.0.
     """
     GetErasures: _grpc.UnaryUnaryMultiCallable[_erasure_pb2.GetErasuresRequest, _erasure_pb2.GetErasuresResponse]
     """Says how far erasures have come."""
+    ListErasures: _grpc.UnaryUnaryMultiCallable[_erasure_pb2.ListErasuresRequest, _erasure_pb2.ListErasuresResponse]
+    """Lists the erasures of all tenants, or those since a cursor, so that copies outside the cluster
+    can follow them. Cheap if little has changed. UNAVAILABLE while any shard has no leader.
+    """
     LiftSuppressions: _grpc.UnaryUnaryMultiCallable[_erasure_pb2.LiftSuppressionsRequest, _erasure_pb2.LiftSuppressionsResponse]
     """Lets the messages of suppressed users, or of a suppressed tenant, in again."""
     CreateRoute: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.CreateRouteRequest, _admin_service_pb2.CreateRouteResponse]
@@ -355,10 +359,14 @@ class AdminServiceAsyncStub(AdminServiceStub):
     Erase: _aio.UnaryUnaryMultiCallable[_erasure_pb2.EraseRequest, _erasure_pb2.EraseResponse]  # type: ignore[assignment]
     """Removes a tenant, or some of its users, from all destinations: waiting and leased messages,
     dead letters, kept messages and attempts. Returns when that is recorded; the cluster completes
-    it. May be repeated. This call and the next two exist since 0.5.0.
+    it. May be repeated. This call and the next three exist since 0.5.0.
     """
     GetErasures: _aio.UnaryUnaryMultiCallable[_erasure_pb2.GetErasuresRequest, _erasure_pb2.GetErasuresResponse]  # type: ignore[assignment]
     """Says how far erasures have come."""
+    ListErasures: _aio.UnaryUnaryMultiCallable[_erasure_pb2.ListErasuresRequest, _erasure_pb2.ListErasuresResponse]  # type: ignore[assignment]
+    """Lists the erasures of all tenants, or those since a cursor, so that copies outside the cluster
+    can follow them. Cheap if little has changed. UNAVAILABLE while any shard has no leader.
+    """
     LiftSuppressions: _aio.UnaryUnaryMultiCallable[_erasure_pb2.LiftSuppressionsRequest, _erasure_pb2.LiftSuppressionsResponse]  # type: ignore[assignment]
     """Lets the messages of suppressed users, or of a suppressed tenant, in again."""
     CreateRoute: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.CreateRouteRequest, _admin_service_pb2.CreateRouteResponse]  # type: ignore[assignment]
@@ -751,7 +759,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_erasure_pb2.EraseResponse, _abc.Awaitable[_erasure_pb2.EraseResponse]]:
         """Removes a tenant, or some of its users, from all destinations: waiting and leased messages,
         dead letters, kept messages and attempts. Returns when that is recorded; the cluster completes
-        it. May be repeated. This call and the next two exist since 0.5.0.
+        it. May be repeated. This call and the next three exist since 0.5.0.
         """
 
     @_abc_1.abstractmethod
@@ -761,6 +769,16 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_erasure_pb2.GetErasuresResponse, _abc.Awaitable[_erasure_pb2.GetErasuresResponse]]:
         """Says how far erasures have come."""
+
+    @_abc_1.abstractmethod
+    def ListErasures(
+        self,
+        request: _erasure_pb2.ListErasuresRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_erasure_pb2.ListErasuresResponse, _abc.Awaitable[_erasure_pb2.ListErasuresResponse]]:
+        """Lists the erasures of all tenants, or those since a cursor, so that copies outside the cluster
+        can follow them. Cheap if little has changed. UNAVAILABLE while any shard has no leader.
+        """
 
     @_abc_1.abstractmethod
     def LiftSuppressions(

@@ -6,7 +6,8 @@ import random
 from collections.abc import Callable
 from pathlib import Path
 
-from spillway.client import Client, DeliveryPolicy, Destination, ErasureState, Record, Route, RouteTarget
+from spillway.client import Client, DeliveryPolicy, Destination, ErasureState, ListedErasure, Record, Route, RouteTarget
+from spillway.contract.hashing import digest_of
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.traffic import until
@@ -36,9 +37,19 @@ async def settle_all(client: Client, count: int, reject: bool = False) -> list[b
     return found
 
 
+async def listed_since(client: Client, cursor: str) -> tuple[set[ListedErasure], str]:
+    """Returns the erasures of all pages, and the last cursor."""
+    page = await client.admin.list_erasures(cursor)
+    found = set(page.erasures)
+    while page.more:
+        page = await client.admin.list_erasures(page.cursor)
+        found.update(page.erasures)
+    return found, page.cursor
+
+
 async def test_no_byte_of_an_erased_user_stays(cluster: Callable[..., ClusterProcesses], tmp_path: Path) -> None:
     """The user has kept messages, dead letters and waiting messages in two destinations, through a route. One node misses the erasure, and
-    the node that was asked for it dies."""
+    the node that was asked for it dies. A cursor from before all that still leads to the erasure."""
     nodes = cluster(3, ["--shards", "3", "--erase-within-seconds", "2"])
     n1, n2, n3 = nodes.nodes.values()
     async with Client(nodes.addresses) as client, client.producer() as producer:
@@ -50,6 +61,8 @@ async def test_no_byte_of_an_erased_user_stays(cluster: Callable[..., ClusterPro
             await producer.send_many(records(what))
             if what != "waiting":
                 await settle_all(client, 4 * len(KEYS), reject=what == "dead")
+        before = await admin.list_erasures()
+        assert not before.erasures
         await client.cluster.back_up(tmp_path / "before")
         assert files_with(tmp_path / "before", SECRET)
 
@@ -74,6 +87,9 @@ async def test_no_byte_of_an_erased_user_stays(cluster: Callable[..., ClusterPro
         await until("the user is erased", erased)
         found, = await admin.erasures("acme", USER)
         assert (found.messages, found.dead_letters, found.kept_messages, found.suppressed) == (4, 4, 4, True)
+        listed, cursor = await listed_since(client, before.cursor)
+        assert listed == {ListedErasure("acme", digest_of(b"acme", USER.encode()), found.request_time, found.erase_time)}
+        assert (await listed_since(client, ""))[0] == listed and (await listed_since(client, cursor))[0] <= listed
         await producer.send_many(records("later"))
         n3.start()
 

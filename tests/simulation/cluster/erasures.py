@@ -11,7 +11,7 @@ from spillway.broker.core import erasure as x
 from spillway.broker.core.entry import Entry, HeadsEntry
 from spillway.broker.core.outbox import OUTBOX, decode_promise
 from spillway.broker.core.shard import Shard
-from spillway.contract.hashing import PART
+from spillway.contract.hashing import PART, digest_of
 from spillway.v1 import erasure_pb2 as pb
 from spillway.v1.message_pb2 import Message
 
@@ -65,7 +65,7 @@ class Eraser(Operator):
     async def _erase(self, tenant: str, key: str, suppress: bool) -> None:
         world = self.world
         who = {"tenant": tenant, "keys": [key] if key else [], "whole_tenant": not key}
-        self._asked[tenant.encode(), x.digest_of(tenant.encode(), key.encode())] = tenant, key
+        self._asked[tenant.encode(), digest_of(tenant.encode(), key.encode())] = tenant, key
         before = {_payload(*stored) for observer in world.observers.values() for stored in observer.bodies.values()
                   if _user(*stored)[0] == tenant and key in ("", _user(*stored)[1])}
         if await self._call("Erase", pb.EraseRequest(**who, suppress=suppress)) is None:
@@ -109,7 +109,7 @@ class Eraser(Operator):
         now = self.world.loop.now
         if isinstance(step, x.File):
             for key in step.keys:
-                user = self._asked[step.tenant, x.digest_of(step.tenant, key)]
+                user = self._asked[step.tenant, digest_of(step.tenant, key)]
                 self._filed[user] = index
                 if not key:  # which takes the suppressions of its users along
                     self._suppressed = {one for one in self._suppressed if one[0] != user[0]}

@@ -351,7 +351,7 @@ class SimNode:
         admin_service(node, peer=True).add_to(peers)
         add_ClusterServiceServicer_to_server(cluster_service(node, peer=True), peers)
         add_SettingsServiceServicer_to_server(SettingsService(node.settings, node.subscribed, node.meta), peers)
-        add_ErasureServiceServicer_to_server(ErasureService(node.erasure_steps, node.meta), peers)
+        add_ErasureServiceServicer_to_server(ErasureService(node.erasure_steps, node.erasure_feed, node.meta), peers)
         add_ShareServiceServicer_to_server(ShareService(node.reports), peers)
         add_ProcessServiceServicer_to_server(ProcessService(node.siblings), peers)
         add_MemberServiceServicer_to_server(member_service(node), peers)

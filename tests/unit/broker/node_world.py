@@ -64,6 +64,14 @@ class Host:
                                         configuration=SimpleNamespace(voters=["n1"], learners=[]))
                 for number, machine in self.machines.items()}
 
+    def terms(self) -> dict[int, int]:
+        """See RaftHost."""
+        return {number: self.term.get(number, 1) for number in self.machines}
+
+    def voters_of(self, group: int) -> tuple[str, ...]:
+        """See RaftHost."""
+        return ("n1",)
+
     @property
     def connected(self) -> set[str]:
         """See RaftHost. No peer steps aside here."""

@@ -15,23 +15,17 @@ Only the record of a running erasure has the user's key. All other rows have a d
 """
 from __future__ import annotations
 
-import hashlib
 from typing import Annotated, Literal
 
 import msgspec
 from spillway.broker.core.bounds import Number, Time
+from spillway.contract.hashing import DIGEST_BYTES
 
 WHOLE = b""  # in place of a key or its digest: the tenant itself
-DIGEST_BYTES = 16
 DROPPED = b"\3"  # with a destination, replaces the queue of a dropped message, which still uses up its producer's number
 MESSAGES, DEAD_LETTERS, KEPT, ATTEMPTS, SETTINGS = range(5)  # the places in `Counts`
 Counts = Annotated[list[Number], msgspec.Meta(min_length=5, max_length=5)]
 Digest = Annotated[bytes, msgspec.Meta(max_length=DIGEST_BYTES)]
-
-
-def digest_of(tenant: bytes, key: bytes) -> bytes:
-    """Returns what stands for a user's key in rows."""
-    return key and hashlib.blake2b(b"%b\0%b" % (tenant, key), digest_size=DIGEST_BYTES).digest()
 
 
 def no_counts() -> list[int]:

@@ -25,6 +25,7 @@ from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.runtime.base.topology import Topology
 from spillway.broker.runtime.jobs.backup import Backups
 from spillway.broker.runtime.jobs.erasure.driver import Driver
+from spillway.broker.runtime.jobs.erasure.feed import Feed
 from spillway.broker.runtime.jobs.erasure.scrubber import Scrubber
 from spillway.broker.runtime.jobs.erasure.steps import Steps
 from spillway.broker.runtime.jobs.upkeep import Upkeep
@@ -138,6 +139,7 @@ class Node:
         self.backups = Backups(context, store, meta, shards)
         self.erasure_steps = Steps(context, meta, shards, gates, leaders, links, self.subscribed)
         self.erasures = Driver(context, shards, self.erasure_steps)
+        self.erasure_feed = Feed(context, host, shards, members, leaders, links)
         self.scrubber = Scrubber(context, store, host, shards, self.checkpoints, self.disk)
         self.upkeep = Upkeep(context, store, host, meta, shards, scheduler, self.timers, self.granting, self.on_demand, self.checkpoints,
                              self.disk, self.disk_share, gates)

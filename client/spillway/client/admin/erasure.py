@@ -8,8 +8,8 @@ from typing import Any
 
 from spillway.client.admin.calls import ATTEMPT_SECONDS_MAX, Calls
 from spillway.client.admin.convert import moment
-from spillway.client.errors import InvalidArgument, PermissionDenied, Unavailable, wrong_type
-from spillway.client.model import Erasure, ErasureState
+from spillway.client.errors import InternalError, InvalidArgument, PermissionDenied, Unavailable, is_unknown_call, wrong_type
+from spillway.client.model import Erasure, ErasurePage, ErasureState, ListedErasure
 from spillway.client.net.retry import Backoff
 from spillway.contract.limits import ERASURES_PER_REQUEST_MAX, NAME_BYTES_MAX
 from spillway.v1 import erasure_pb2 as pb
@@ -39,6 +39,25 @@ class ErasureCalls(Calls):
                        timeout: float = ERASURE_CALL_SECONDS) -> list[Erasure]:
         """Returns how far the last erasure of each user has come, or without `keys` that of the whole tenant."""
         return await self._for_all("GetErasures", tenant, None if keys is None else _listed(keys), timeout)
+
+    async def list_erasures(self, cursor: str = "", *, timeout: float = ERASURE_CALL_SECONDS) -> ErasurePage:
+        """Returns a page of all erasures that the cluster has a record of, or of at least those that were requested or finished since the
+        page that had `cursor`. Cheap if little has changed.
+
+        Once `more` is false, the pages cover every erasure whose request had returned when this call began. A cursor of another cluster
+        counts as empty. A cluster that is too old to erase has none."""
+        if not isinstance(cursor, str):
+            raise wrong_type("cursor", cursor, "a str")
+        request = pb.ListErasuresRequest(cursor=cursor.encode(errors="replace").decode())
+        try:
+            page = await self._call(lambda stub, seconds: stub.ListErasures(request, timeout=seconds), timeout)
+        except InternalError as error:
+            if is_unknown_call(error):
+                return ErasurePage([], cursor, False)
+            raise
+        return ErasurePage([ListedErasure(one.tenant, one.digest, moment(one.request_time),
+                                          moment(one.erase_time) if one.HasField("erase_time") else None) for one in page.erasures],
+                           page.cursor, page.more)
 
     async def lift_suppressions(self, tenant: str, keys: str | Iterable[str] | None = None, *,
                                 timeout: float = ERASE_TIMEOUT_SECONDS) -> list[Erasure]:

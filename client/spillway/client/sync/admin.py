@@ -25,6 +25,7 @@ from spillway.client.model import (
     DestinationsReport,
     DestinationStats,
     Erasure,
+    ErasurePage,
     Explanation,
     FoundMessage,
     Gate,
@@ -282,6 +283,14 @@ class Admin:
     def erasures(self, tenant: str, keys: str | Iterable[str] | None = None, *, timeout: float = ERASURE_CALL_SECONDS) -> list[Erasure]:
         """Returns how far the last erasure of each user has come, or without `keys` that of the whole tenant."""
         return self._loop.run(self._admin.erasures(tenant, keys, timeout=timeout))
+
+    def list_erasures(self, cursor: str = "", *, timeout: float = ERASURE_CALL_SECONDS) -> ErasurePage:
+        """Returns a page of all erasures that the cluster has a record of, or of at least those that were requested or finished since the
+        page that had `cursor`. Cheap if little has changed.
+
+        Once `more` is false, the pages cover every erasure whose request had returned when this call began. A cursor of another cluster
+        counts as empty. A cluster that is too old to erase has none."""
+        return self._loop.run(self._admin.list_erasures(cursor, timeout=timeout))
 
     def lift_suppressions(self, tenant: str, keys: str | Iterable[str] | None = None, *,
                           timeout: float = ERASE_TIMEOUT_SECONDS) -> list[Erasure]:

@@ -314,6 +314,14 @@ class RaftHost:
         replica = self.groups.get(group)
         return None if replica is None else _status(replica)
 
+    def terms(self) -> dict[int, int]:
+        """Returns the terms of the replicas here, by group. Leaves out those that recover, as they may have forgotten a later one."""
+        return {number: replica.engine.term for number, replica in self.groups.items() if replica.recovery is None}
+
+    def voters_of(self, group: int) -> tuple[str, ...]:
+        """Returns the node ids of a group's voters, as its replica here has them."""
+        return self.groups[group].configuration.voters
+
     @property
     def connected(self) -> Set[str]:
         """Node ids of the connected peers."""

@@ -186,3 +186,151 @@ class StepResult(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StepResult: _TypeAlias = StepResult  # noqa: Y015
+
+@_typing.final
+class ReadFeedRequest(_message.Message):
+    """Request of ReadFeed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PLACES_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    limit: _builtins.int
+    """About how many erasures to list from scans, and how many from recent changes."""
+    @_builtins.property
+    def places(self) -> _containers.RepeatedCompositeFieldContainer[Global___FeedPlace]:
+        """One for each shard to read; none to ask only for terms."""
+
+    def __init__(
+        self,
+        *,
+        places: _abc.Iterable[Global___FeedPlace] | None = ...,
+        limit: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "places", b"places"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadFeedRequest: _TypeAlias = ReadFeedRequest  # noqa: Y015
+
+@_typing.final
+class ReadFeedResponse(_message.Message):
+    """Response of ReadFeed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PAGE_FIELD_NUMBER: _builtins.int
+    PLACES_FIELD_NUMBER: _builtins.int
+    LED_TERMS_FIELD_NUMBER: _builtins.int
+    VOTERS_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    TERMS_FIELD_NUMBER: _builtins.int
+    page: _builtins.bytes
+    """A serialized spillway.v1.ListErasuresResponse, without a cursor."""
+    node_id: _builtins.str
+    """Who responds."""
+    @_builtins.property
+    def places(self) -> _containers.RepeatedCompositeFieldContainer[Global___FeedPlace]:
+        """The places of the request, moved on."""
+
+    @_builtins.property
+    def led_terms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For each place, the term in which this process leads the shard."""
+
+    @_builtins.property
+    def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For each place, the node ids of the shard's voters, with spaces between them."""
+
+    @_builtins.property
+    def terms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For each shard from 1 on, the term of its replica here; 0 if there is none, or it recovers."""
+
+    def __init__(
+        self,
+        *,
+        page: _builtins.bytes = ...,
+        places: _abc.Iterable[Global___FeedPlace] | None = ...,
+        led_terms: _abc.Iterable[_builtins.int] | None = ...,
+        voters: _abc.Iterable[_builtins.str] | None = ...,
+        node_id: _builtins.str = ...,
+        terms: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["led_terms", b"led_terms", "node_id", b"node_id", "page", b"page", "places", b"places", "terms", b"terms", "voters", b"voters"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadFeedResponse: _TypeAlias = ReadFeedResponse  # noqa: Y015
+
+@_typing.final
+class FeedCursor(_message.Message):
+    """Is what a cursor of ListErasures encodes. Callers store it, so its fields never change."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    PLACES_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.str
+    """Whose it is."""
+    @_builtins.property
+    def places(self) -> _containers.RepeatedCompositeFieldContainer[Global___FeedPlace]:
+        """One for each shard, in order."""
+
+    def __init__(
+        self,
+        *,
+        cluster_id: _builtins.str = ...,
+        places: _abc.Iterable[Global___FeedPlace] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "places", b"places"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FeedCursor: _TypeAlias = FeedCursor  # noqa: Y015
+
+@_typing.final
+class FeedPlace(_message.Message):
+    """Says which erasures of a shard a caller has seen."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    UNIX_MS_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    SCANNING_FIELD_NUMBER: _builtins.int
+    SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
+    """The shard's number."""
+    unix_ms: _builtins.int
+    """The shard's time at `index`."""
+    index: _builtins.int
+    """It has seen all changes up to this entry, except for what a scan has yet to find."""
+    scanning: _builtins.bool
+    """Whether a scan is due or under way."""
+    since_unix_ms: _builtins.int
+    """The scan leaves out records that have not changed since this time."""
+    after: _builtins.bytes
+    """The last row that the scan has read."""
+    def __init__(
+        self,
+        *,
+        shard: _builtins.int = ...,
+        unix_ms: _builtins.int = ...,
+        index: _builtins.int = ...,
+        scanning: _builtins.bool = ...,
+        since_unix_ms: _builtins.int = ...,
+        after: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "index", b"index", "scanning", b"scanning", "shard", b"shard", "since_unix_ms", b"since_unix_ms", "unix_ms", b"unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FeedPlace: _TypeAlias = FeedPlace  # noqa: Y015

@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class ErasureServiceStub:
-    """Lets one node take the shards of others through the steps that `core/erasure.py` describes.
+    """Lets one node take the shards of others through the steps that `core/erasure.py` describes, and
+    read their records.
     """
 
     def __init__(self, channel):
@@ -40,14 +41,27 @@ class ErasureServiceStub:
                 request_serializer=spillway_dot_peer_dot_v1_dot_erasure__service__pb2.TakeStepRequest.SerializeToString,
                 response_deserializer=spillway_dot_peer_dot_v1_dot_erasure__service__pb2.TakeStepResponse.FromString,
                 _registered_method=True)
+        self.ReadFeed = channel.unary_unary(
+                '/spillway.peer.v1.ErasureService/ReadFeed',
+                request_serializer=spillway_dot_peer_dot_v1_dot_erasure__service__pb2.ReadFeedRequest.SerializeToString,
+                response_deserializer=spillway_dot_peer_dot_v1_dot_erasure__service__pb2.ReadFeedResponse.FromString,
+                _registered_method=True)
 
 
 class ErasureServiceServicer:
-    """Lets one node take the shards of others through the steps that `core/erasure.py` describes.
+    """Lets one node take the shards of others through the steps that `core/erasure.py` describes, and
+    read their records.
     """
 
     def TakeStep(self, request, context):
         """Takes a step in shards that this node leads. It may be repeated.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadFeed(self, request, context):
+        """Lists erasures of shards that this process leads, and tells the terms of all its replicas.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -61,6 +75,11 @@ def add_ErasureServiceServicer_to_server(servicer, server):
                     request_deserializer=spillway_dot_peer_dot_v1_dot_erasure__service__pb2.TakeStepRequest.FromString,
                     response_serializer=spillway_dot_peer_dot_v1_dot_erasure__service__pb2.TakeStepResponse.SerializeToString,
             ),
+            'ReadFeed': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadFeed,
+                    request_deserializer=spillway_dot_peer_dot_v1_dot_erasure__service__pb2.ReadFeedRequest.FromString,
+                    response_serializer=spillway_dot_peer_dot_v1_dot_erasure__service__pb2.ReadFeedResponse.SerializeToString,
+            ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
             'spillway.peer.v1.ErasureService', rpc_method_handlers)
@@ -70,7 +89,8 @@ def add_ErasureServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ErasureService:
-    """Lets one node take the shards of others through the steps that `core/erasure.py` describes.
+    """Lets one node take the shards of others through the steps that `core/erasure.py` describes, and
+    read their records.
     """
 
     @staticmethod
@@ -90,6 +110,33 @@ class ErasureService:
             '/spillway.peer.v1.ErasureService/TakeStep',
             spillway_dot_peer_dot_v1_dot_erasure__service__pb2.TakeStepRequest.SerializeToString,
             spillway_dot_peer_dot_v1_dot_erasure__service__pb2.TakeStepResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadFeed(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.peer.v1.ErasureService/ReadFeed',
+            spillway_dot_peer_dot_v1_dot_erasure__service__pb2.ReadFeedRequest.SerializeToString,
+            spillway_dot_peer_dot_v1_dot_erasure__service__pb2.ReadFeedResponse.FromString,
             options,
             channel_credentials,
             insecure,

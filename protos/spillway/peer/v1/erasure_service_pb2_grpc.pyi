@@ -27,7 +27,9 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ErasureServiceStub:
-    """Lets one node take the shards of others through the steps that `core/erasure.py` describes."""
+    """Lets one node take the shards of others through the steps that `core/erasure.py` describes, and
+    read their records.
+    """
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -35,17 +37,25 @@ class ErasureServiceStub:
     def __new__(cls, channel: _aio.Channel) -> ErasureServiceAsyncStub: ...
     TakeStep: _grpc.UnaryUnaryMultiCallable[_erasure_service_pb2.TakeStepRequest, _erasure_service_pb2.TakeStepResponse]
     """Takes a step in shards that this node leads. It may be repeated."""
+    ReadFeed: _grpc.UnaryUnaryMultiCallable[_erasure_service_pb2.ReadFeedRequest, _erasure_service_pb2.ReadFeedResponse]
+    """Lists erasures of shards that this process leads, and tells the terms of all its replicas."""
 
 @_typing.type_check_only
 class ErasureServiceAsyncStub(ErasureServiceStub):
-    """Lets one node take the shards of others through the steps that `core/erasure.py` describes."""
+    """Lets one node take the shards of others through the steps that `core/erasure.py` describes, and
+    read their records.
+    """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     TakeStep: _aio.UnaryUnaryMultiCallable[_erasure_service_pb2.TakeStepRequest, _erasure_service_pb2.TakeStepResponse]  # type: ignore[assignment]
     """Takes a step in shards that this node leads. It may be repeated."""
+    ReadFeed: _aio.UnaryUnaryMultiCallable[_erasure_service_pb2.ReadFeedRequest, _erasure_service_pb2.ReadFeedResponse]  # type: ignore[assignment]
+    """Lists erasures of shards that this process leads, and tells the terms of all its replicas."""
 
 class ErasureServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Lets one node take the shards of others through the steps that `core/erasure.py` describes."""
+    """Lets one node take the shards of others through the steps that `core/erasure.py` describes, and
+    read their records.
+    """
 
     @_abc_1.abstractmethod
     def TakeStep(
@@ -54,5 +64,13 @@ class ErasureServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_erasure_service_pb2.TakeStepResponse, _abc.Awaitable[_erasure_service_pb2.TakeStepResponse]]:
         """Takes a step in shards that this node leads. It may be repeated."""
+
+    @_abc_1.abstractmethod
+    def ReadFeed(
+        self,
+        request: _erasure_service_pb2.ReadFeedRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_erasure_service_pb2.ReadFeedResponse, _abc.Awaitable[_erasure_service_pb2.ReadFeedResponse]]:
+        """Lists erasures of shards that this process leads, and tells the terms of all its replicas."""
 
 def add_ErasureServiceServicer_to_server(servicer: ErasureServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -175,6 +175,8 @@ def _item_writer(field: Any, base64: bool) -> Callable[[Any], Any]:
     if field.enum_type is not None:
         names = {one.number: one.name for one in field.enum_type.values}
         return lambda number: names.get(number, number)
+    if field.type == FieldDescriptor.TYPE_BYTES:
+        return lambda value: b64encode(value).decode()
     return str if field.cpp_type in _LONG else lambda value: value  # JavaScript would round a long number
 
 

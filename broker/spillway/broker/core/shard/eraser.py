@@ -17,7 +17,7 @@ from spillway.broker.core.shard.kept import Kept
 from spillway.broker.core.shard.logins import StoredLogins
 from spillway.broker.core.shard.queues import Queues
 from spillway.broker.core.shard.usage import Usage
-from spillway.contract.hashing import PART
+from spillway.contract.hashing import PART, digest_of
 
 
 class Eraser:
@@ -46,7 +46,7 @@ class Eraser:
             case x.File():
                 erasures.file(step, index, now)
             case x.Lift():
-                erasures.lift(step, index)
+                erasures.lift(step, index, now)
             case x.Block():
                 erasures.block(step)
             case x.Remove():
@@ -92,7 +92,7 @@ class Eraser:
         def erased(subject: bytes) -> bool:
             _, name, key = (*subject.partition(PART)[0].split(b"\0"), b"")[:3]
             # Without the policy, `acme#2` is taken for an endpoint. At worst another tenant's last failure is not shown.
-            return (name == tenant or name.startswith(tenant + b"#")) and (x.WHOLE in digests or x.digest_of(tenant, key) in digests)
+            return (name == tenant or name.startswith(tenant + b"#")) and (x.WHOLE in digests or digest_of(tenant, key) in digests)
 
         if digests:
             self._failures.forget(lambda subject: b"\0" + tenant in subject and erased(subject))

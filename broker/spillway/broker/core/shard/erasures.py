@@ -7,10 +7,12 @@ from typing import TypeVar
 
 from spillway.broker.core import erasure as x
 from spillway.broker.core import rows
-from spillway.broker.core.erasure import WHOLE, Forgotten, Mark, Marked, Order, Record, digest_of
+from spillway.broker.core.erasure import WHOLE, Forgotten, Mark, Marked, Order, Record
 from spillway.broker.core.errors import CorruptEntry
+from spillway.broker.core.shard.erasure_changes import ErasureChanges, Moment
 from spillway.broker.core.shard.overlay import Overlay
 from spillway.broker.core.view import Checkpoint, View
+from spillway.contract.hashing import digest_of
 from spillway.contract.limits import DEDUP_MS_MAX
 
 MARK_MS = 3_600_000  # how long a mark outlasts its erasure, to catch late steps, attempts and replays
@@ -22,10 +24,12 @@ _KINDS: dict[bytes, type[Record | Mark | Forgotten]] = {rows.MARK: Mark, rows.FI
 
 
 class Erasures:
-    """Memory has only the names of tenants with marks or pending records, and of destinations that were deleted lately."""
+    """Memory has only the names of tenants with marks or pending records, those of destinations that were deleted lately, and
+    `changes`."""
 
     def __init__(self) -> None:
         self.rows = Overlay()
+        self.changes = ErasureChanges()
 
     def load(self, view: View) -> None:
         """Starts with what is in the store."""
@@ -74,6 +78,12 @@ class Erasures:
         for key, value in self.rows.scan(prefix, b"" if after is None else prefix + after):
             yield key[len(prefix):], rows.decode_row(Record, value)
 
+    def records(self, after: bytes) -> Iterator[tuple[bytes, Record]]:
+        """Yields (row key, record) of all erasures, from after a row key on. `named_by` reads the key."""
+        for kind in (rows.PENDING, rows.FINISHED) if self.pending else (rows.FINISHED,):  # spares a walk over deleted rows
+            for key, value in self.rows.scan(kind, after):
+                yield key, rows.decode_row(Record, value)
+
     def floor(self, destination: bytes) -> int:
         """Returns the lowest sequence whose dedup id counts for a destination."""
         forgotten = self.forgotten.get(destination)
@@ -88,15 +98,15 @@ class Erasures:
             old = self.record(step.tenant, digest)
             suppress = step.suppress or (old is not None and old.suppress)
             lifting = old is not None and old.lifting and not suppress
-            self._put_record(step.tenant, digest, Record(1, 0, index, key, True, lifting, suppress, now, 0, x.no_counts()))
+            self._put_record(step.tenant, digest, Record(1, 0, index, key, True, lifting, suppress, now, 0, x.no_counts()), (now, index))
 
-    def lift(self, step: x.Lift, index: int) -> None:
+    def lift(self, step: x.Lift, index: int, now: int) -> None:
         """Gives the records a new number, so that steps under way cannot finish them."""
         for digest in step.digests:
             record = self.record(step.tenant, digest)
             if record is not None and record.suppress:
                 record.number, record.suppress, record.lifting = index, False, True
-                self._put_record(step.tenant, digest, record)
+                self._put_record(step.tenant, digest, record, (now, index))
 
     def finish(self, step: x.Finish, index: int, now: int) -> None:
         """Removes the user's key from the record. Erasing a whole tenant also removes its users' records."""
@@ -111,9 +121,10 @@ class Erasures:
                     self.rows.drop(_key(rows.FINISHED, step.tenant, b""))
             record.erasing = record.lifting = False
             record.until_ms = 0 if record.suppress else now + RECORD_MS
-            self._put_record(step.tenant, order.digest, record)
+            self._put_record(step.tenant, order.digest, record, (now, index))
 
-    def _put_record(self, tenant: bytes, digest: bytes, record: Record) -> None:
+    def _put_record(self, tenant: bytes, digest: bytes, record: Record, at: Moment) -> None:
+        self.changes.note(at, tenant, digest)  # also for a lift, which may move the row to where a scan has already been
         pending, finished = _key(rows.PENDING, tenant, digest), _key(rows.FINISHED, tenant, digest)
         waits = record.erasing or record.lifting
         self._count(tenant, waits - bool(self.rows.get(pending)))
@@ -204,8 +215,7 @@ class Erasures:
             if (value := self.rows.get(key)) and rows.decode_row(kind, value).until_ms == until:
                 self.rows.put(key, b"")
                 if kind is Mark:
-                    tenant, _, digest = key[2:].partition(b"\0")
-                    self._count_mark(tenant, digest, -1)
+                    self._count_mark(*named_by(key), -1)
                 elif kind is Forgotten:
                     self.forgotten.pop(key[2:], None)
         self._find_lapse()
@@ -223,6 +233,12 @@ class Erasures:
     def _get(self, kind: type[Row], key: bytes) -> Row | None:
         value = self.rows.get(key)
         return rows.decode_row(kind, value) if value else None
+
+
+def named_by(key: bytes) -> tuple[bytes, bytes]:
+    """Returns the tenant and the digest in the key of a record or mark."""
+    tenant, _, digest = key[2:].partition(b"\0")
+    return tenant, digest
 
 
 def _key(kind: bytes, tenant: bytes, digest: bytes) -> bytes:

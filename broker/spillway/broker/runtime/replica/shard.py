@@ -125,6 +125,7 @@ class ShardRuntime:
         self.state = Shard(rows)
         self.applied = rows.applied_index
         self.applied_term = rows.applied_term
+        self.state.erasures.changes.begin((self.state.now_ms, self.applied))
         self.log_bytes = 0  # applied since the last checkpoint
         self.leading = False
         self.term = 0
@@ -392,6 +393,7 @@ class ShardRuntime:
         self._resign()
         self.state.reload()
         self.applied, self.applied_term = self.rows.applied_index, self.rows.applied_term
+        self.state.erasures.changes.begin((self.state.now_ms, self.applied))
         self.log_bytes = 0
 
     # Leader

@@ -1,24 +1,29 @@
 """Serves AdminService's calls that erase tenants and users. They only read and write records, which `runtime.jobs.erasure` acts on."""
 from __future__ import annotations
 
+import base64
+from contextlib import suppress
 from typing import Any
 
+from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 from spillway.broker.core import erasure as x
 from spillway.broker.core import features
 from spillway.broker.errors import RequestError, TooMuch
 from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.jobs.erasure.feed import Feed
 from spillway.broker.runtime.jobs.erasure.steps import ORDERS_AT_ONCE, Led, Steps
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, LONG_CALL_SECONDS, ShardLeaders
-from spillway.contract.hashing import shard_of_tenant
+from spillway.contract.hashing import digest_of, shard_of_tenant
 from spillway.contract.limits import ERASURES_PER_REQUEST_MAX
-from spillway.peer.v1.erasure_service_pb2 import STEP_COUNT, StepOrder
+from spillway.peer.v1.erasure_service_pb2 import STEP_COUNT, FeedCursor, StepOrder
 from spillway.v1 import erasure_pb2 as pb
 
 PENDING_MAX = 100_000  # erasures of a tenant that wait; a new leader reads their rows
+CURSOR_CHARACTERS_MAX = 1 << 20  # more than if a scan were half done in each of 1,024 shards
 
 Request = pb.EraseRequest | pb.GetErasuresRequest | pb.LiftSuppressionsRequest
 
@@ -26,11 +31,12 @@ Request = pb.EraseRequest | pb.GetErasuresRequest | pb.LiftSuppressionsRequest
 class Erasure:
     """Handles the calls."""
 
-    def __init__(self, context: Context, leader: MetaLeader, shards: ShardLeaders, steps: Steps) -> None:
+    def __init__(self, context: Context, leader: MetaLeader, shards: ShardLeaders, steps: Steps, feed: Feed) -> None:
         self._context = context
         self._meta = leader.meta
         self._shards = shards
         self._steps = steps
+        self._feed = feed
 
     async def Erase(self, request: pb.EraseRequest, context: Any) -> pb.EraseResponse:
         """See admin_service.proto."""
@@ -60,6 +66,14 @@ class Erasure:
         await home.shard.barrier()  # a leader that was deposed might take an earlier erasure for the last one
         return pb.GetErasuresResponse(erasures=await self._described(home, tenant, keys))
 
+    async def ListErasures(self, request: pb.ListErasuresRequest, context: Any) -> pb.ListErasuresResponse:
+        """See admin_service.proto."""
+        if self._shards.peer:
+            raise RequestError("request", "ListErasures is for the clients' port")
+        page, cursor = await self._feed.everywhere(_cursor(request.cursor))
+        page.cursor = base64.urlsafe_b64encode(cursor.SerializeToString()).decode()
+        return page
+
     async def LiftSuppressions(self, request: pb.LiftSuppressionsRequest, context: Any) -> pb.LiftSuppressionsResponse:
         """See admin_service.proto."""
         keys, tenant = self._keys(request), request.tenant.encode()
@@ -70,7 +84,7 @@ class Erasure:
 
         home = self._led(tenant)
         for i in range(0, len(keys), ORDERS_AT_ONCE):
-            await home.propose(x.Lift(tenant, [x.digest_of(tenant, key) for key in keys[i:i + ORDERS_AT_ONCE]]))
+            await home.propose(x.Lift(tenant, [digest_of(tenant, key) for key in keys[i:i + ORDERS_AT_ONCE]]))
         return pb.LiftSuppressionsResponse(erasures=await self._described(home, tenant, keys))
 
     def _keys(self, request: Request) -> list[bytes]:
@@ -97,7 +111,7 @@ class Erasure:
         return shard_of_tenant(b"\0" + tenant, self._shards.count)
 
     async def _count(self, tenant: str, keys: list[bytes]) -> list[pb.Erasure]:
-        orders = {key: StepOrder(key=key.decode(), digest=x.digest_of(tenant.encode(), key)) for key in keys}
+        orders = {key: StepOrder(key=key.decode(), digest=digest_of(tenant.encode(), key)) for key in keys}
         found: dict[bytes, list[int]] = {}
 
         async def once() -> None:
@@ -116,14 +130,21 @@ class Erasure:
                 records = home.state.erasures
                 whole = records.record(tenant, x.WHOLE)  # covers the users, and takes their records along
                 covering = whole and replace(whole, suppress=False, lifting=False, counts=x.no_counts())
-                found += [_erasure(key, records.record(tenant, x.digest_of(tenant, key)) or covering, now) for key in some]
+                found += [_erasure(key, records.record(tenant, digest_of(tenant, key)) or covering, now) for key in some]
         return found
+
+
+def _cursor(text: str) -> FeedCursor:
+    if len(text) <= CURSOR_CHARACTERS_MAX:
+        with suppress(ValueError, DecodeError):
+            return FeedCursor.FromString(base64.b64decode(text, b"-_", validate=True))
+    raise RequestError("cursor", "is not from a response of ListErasures; leave it empty to start from the beginning")
 
 
 def _note(tenant: bytes, keys: list[bytes]) -> None:
     """The audit log proves who was erased without naming them."""
     if keys != [x.WHOLE]:
-        note(users=len(keys), digests=[x.digest_of(tenant, key).hex() for key in keys])
+        note(users=len(keys), digests=[digest_of(tenant, key).hex() for key in keys])
 
 
 def _counted(key: bytes, counts: list[int]) -> pb.Erasure:

@@ -131,6 +131,7 @@ _SERVICES = {
         # Erasure. A tenant that could erase itself would shed its limits, and could lift an operator's suppression.
         "Erase": EVERYTHING,
         "GetErasures": Rule(_tenant_everywhere, READ, reads=True, scans=True),
+        "ListErasures": Rule(_everything, READ, reads=True, scans=True),
         "LiftSuppressions": EVERYTHING,
         # Routes
         "CreateRoute": Rule(_route),

@@ -1,28 +1,31 @@
-"""Serves ErasureService, by which one node takes the shards of others through an erasure. On the peers' port only."""
+"""Serves ErasureService, by which one node takes the shards of others through an erasure, and reads their records. On the peers' port
+only."""
 from __future__ import annotations
 
 from typing import Any
 
 from spillway.broker.core import features
 from spillway.broker.core.bounds import NUMBER_MAX
-from spillway.broker.core.erasure import DIGEST_BYTES, digest_of
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.jobs.erasure.feed import Feed
 from spillway.broker.runtime.jobs.erasure.steps import Steps
 from spillway.broker.services.rpc.fields import check_name, count
 from spillway.broker.services.rpc.status import guard
+from spillway.contract.hashing import DIGEST_BYTES, digest_of
 from spillway.contract.limits import ERASURES_PER_REQUEST_MAX, SHARDS_MAX
 from spillway.peer.v1 import erasure_service_pb2 as pb
 from spillway.peer.v1.erasure_service_pb2_grpc import ErasureServiceServicer
 
 
 class ErasureService(ErasureServiceServicer):
-    """Handles the call."""
+    """Handles the calls."""
 
-    def __init__(self, steps: Steps, meta: MetaRuntime) -> None:
+    def __init__(self, steps: Steps, feed: Feed, meta: MetaRuntime) -> None:
         self._steps = steps
+        self._feed = feed
         self._meta = meta
-        guard(self, "TakeStep")
+        guard(self, "TakeStep", "ReadFeed")
 
     async def TakeStep(self, request: pb.TakeStepRequest, context: Any) -> pb.TakeStepResponse:
         """See erasure_service.proto."""
@@ -39,3 +42,8 @@ class ErasureService(ErasureServiceServicer):
             if not fits or order.number > NUMBER_MAX or (not order.digest and len(request.orders) > 1):
                 raise RequestError(f"orders[{i}]", "names no erasure")
         return await self._steps.here(request)
+
+    async def ReadFeed(self, request: pb.ReadFeedRequest, context: Any) -> pb.ReadFeedResponse:
+        """See erasure_service.proto."""
+        count("places", len(request.places), SHARDS_MAX)
+        return await self._feed.here(request)

@@ -14,6 +14,7 @@ from spillway.broker.runtime.jobs.erasure import driver
 from spillway.broker.runtime.jobs.erasure.finder import Finder
 from spillway.broker.services.admin import erasure, replay
 from spillway.broker.serving import admin_service
+from spillway.contract.hashing import digest_of
 from spillway.peer.v1.erasure_service_pb2 import STEP_BLOCK, STEP_REMOVE, StepOrder, TakeStepRequest
 from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1 import erasure_pb2 as pb
@@ -240,7 +241,7 @@ async def test_a_redrive_puts_nothing_back_during_an_erasure(world):
     await world.put("d", b"dead", key=ADA)
     await deliver(world, OUTCOME_REJECT)
     shard = world.node.shards[world.node.context.shard_of(f"d\0t\0{ADA}".encode())]
-    await finish(world, shard.erasing.propose([x.Block(b"t", [x.Order(x.digest_of(b"t", ADA.encode()), 1, False)])]))
+    await finish(world, shard.erasing.propose([x.Block(b"t", [x.Order(digest_of(b"t", ADA.encode()), 1, False)])]))
     (key, _), = shard.state.dead_letters(b"d", None, b"", 1)
     assert not await finish(world, shard.chores.redrive(key, 1))
 
@@ -248,7 +249,7 @@ async def test_a_redrive_puts_nothing_back_during_an_erasure(world):
 async def test_steps_that_come_late_harm_no_new_message(world):
     await erase(world, ADA)
     await world.put("d", b"before", key=ADA)
-    digest = x.digest_of(b"t", ADA.encode())
+    digest = digest_of(b"t", ADA.encode())
     order = StepOrder(key=ADA, digest=digest, number=world.node.shards[1].state.erasures.mark(b"t", digest).number)
     for step in (STEP_BLOCK, STEP_REMOVE):
         await finish(world, world.node.erasure_steps.here(TakeStepRequest(step=step, shards=[1, 2], name="t", orders=[order],
@@ -392,7 +393,7 @@ async def test_a_round_that_is_cancelled_is_taken_again(world, monkeypatch):
 
 async def test_a_users_block_that_comes_after_the_tenants_erasure_does_nothing(world):
     await erase(world, ADA)
-    digest = x.digest_of(b"t", ADA.encode())
+    digest = digest_of(b"t", ADA.encode())
     order = x.Order(digest, world.node.shards[1].state.erasures.mark(b"t", digest).number, False)
     await erase(world, "")
     for shard in world.node.shards.values():

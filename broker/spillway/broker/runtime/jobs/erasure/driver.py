@@ -13,6 +13,7 @@ from itertools import islice
 import grpc
 from spillway.broker.core import erasure as x
 from spillway.broker.core.bounds import TIME_MS_MAX
+from spillway.broker.core.shard.erasure_changes import trim
 from spillway.broker.errors import BrokerError
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.jobs.erasure.steps import ORDERS_AT_ONCE, Led, Steps
@@ -54,6 +55,7 @@ class Driver:
         async with asyncio.TaskGroup() as tasks:
             while True:
                 await self._context.idle_timer.pause(LOOK_SECONDS)
+                trim([shard.state.erasures.changes for shard in self._shards.values()])
                 for number, tenant, turn in self._due():
                     turn.running = True
                     tasks.create_task(self._take_turn(number, tenant, turn))

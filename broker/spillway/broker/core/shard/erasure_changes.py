@@ -1,0 +1,68 @@
+"""Remembers which records of erasures have changed lately, so that those who follow them need no scan. Pure.
+
+It is in memory only, and no decision of a shard depends on it. Every replica has one, so a new leader can go on where the last one was.
+"""
+from __future__ import annotations
+
+from bisect import bisect_right
+from typing import NamedTuple
+
+BYTES_MAX = 16 << 20  # for all replicas of a process: 40,000 changes of single users, or 240,000 in batches
+CHANGE_BYTES, DIGEST_BYTES = 350, 60  # in memory, roughly
+
+Moment = tuple[int, int]
+"""A shard's time and log index. The time comes first, as it also goes on after all disks were set back to an earlier state."""
+
+
+class Change(NamedTuple):
+    """Names the records of a tenant that one entry has written."""
+
+    at: Moment
+    tenant: bytes
+    digests: list[bytes]
+
+
+class ErasureChanges:
+    """Has all changes of one shard after `floor`."""
+
+    def __init__(self) -> None:
+        self.begin((0, 0))
+
+    def begin(self, at: Moment) -> None:
+        """Starts anew, with a state that was loaded."""
+        self.floor = self.last = at
+        self.bytes = 0
+        self._changes: list[Change] = []
+
+    def note(self, at: Moment, tenant: bytes, digest: bytes) -> None:
+        """Adds a change."""
+        if not self._changes or self._changes[-1][:2] != (at, tenant):
+            self._changes.append(Change(at, tenant, []))
+            self.bytes += CHANGE_BYTES + len(tenant)
+        self._changes[-1].digests.append(digest)
+        self.bytes += DIGEST_BYTES
+        self.last = at
+
+    def after(self, at: Moment, records: int) -> list[Change]:
+        """Returns the next changes, of about so many records. It never returns only a part of an entry's."""
+        found: list[Change] = []
+        for i in range(bisect_right(self._changes, at, key=lambda change: change.at), len(self._changes)):
+            change = self._changes[i]
+            if records <= 0 and change.at != found[-1].at:
+                break
+            found.append(change)
+            records -= len(change.digests)
+        return found
+
+    def shrink(self) -> None:
+        """Forgets some of the oldest changes."""
+        gone = self.after(self.floor, 1024)
+        del self._changes[:len(gone)]
+        self.bytes -= sum(CHANGE_BYTES + len(change.tenant) + DIGEST_BYTES * len(change.digests) for change in gone)
+        self.floor = gone[-1].at
+
+
+def trim(shards: list[ErasureChanges]) -> None:
+    """Keeps the replicas of a process within BYTES_MAX, at the expense of those with the most changes."""
+    while sum(one.bytes for one in shards) > BYTES_MAX:
+        max(shards, key=lambda one: one.bytes).shrink()

@@ -1,0 +1,220 @@
+"""Lists the erasures of all shards for a caller who follows them. It writes nothing, and keeps nothing for a caller.
+
+A caller has a place in each shard's log. The leader lists the records that have changed since, by `ErasureChanges`. If that does not reach
+back far enough, the leader scans the records in spare time. Every page of a scan also has the newest changes, so a scan ends however long
+it takes, and however fast tenants erase meanwhile.
+
+A leader that was deposed would miss erasures. So its answer counts only if a majority of the shard's voters say, during the call, that they
+know no later term (Ongaro's thesis, 6.4). Each process says that of all its replicas at once, so groups that sleep go on sleeping.
+"""
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from itertools import islice
+
+import grpc
+from spillway.broker.core import features
+from spillway.broker.core.erasure import Record
+from spillway.broker.core.shard.erasure_changes import Moment
+from spillway.broker.core.shard.erasures import named_by
+from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.spare_time import SCAN_PAGE
+from spillway.broker.runtime.jobs.erasure.steps import Led
+from spillway.broker.runtime.peers.leaders import Leaders
+from spillway.broker.runtime.peers.links import Links, raise_own_cancellation
+from spillway.broker.runtime.peers.members import Members
+from spillway.broker.runtime.replica.shards import Shards
+from spillway.cluster.raft.host import RaftHost
+from spillway.contract.cancelling import cancel_all
+from spillway.peer.v1 import erasure_service_pb2 as pb
+from spillway.v1.erasure_pb2 import ListErasuresResponse
+
+LISTED_MAX = 2000  # in a page from scans, and as many from recent changes; the leaders share that
+SCAN_ROWS = 128  # at a time: about a millisecond if all are listed
+SCAN_SECONDS = 0.5  # in one call, as a scan may find nothing for long
+CALL_SECONDS = 5.0
+
+
+class _TooOld(Unavailable):
+    """A process does not know the call."""
+
+
+class Feed:
+    """Asks all leaders, and answers for the shards that this process leads."""
+
+    def __init__(self, context: Context, host: RaftHost, shards: Shards, members: Members, leaders: Leaders, links: Links) -> None:
+        self._context = context
+        self._host = host
+        self._shards = shards
+        self._members = members
+        self._leaders = leaders
+        self._links = links
+
+    async def everywhere(self, cursor: pb.FeedCursor) -> tuple[ListErasuresResponse, pb.FeedCursor]:
+        """Returns the next page, and the cursor after it. Raises Unavailable."""
+        numbers = list(range(1, self._context.config.shards + 1))
+        cluster_id, places = self._members.cluster_id, list(cursor.places)
+        if cursor.cluster_id != cluster_id or [place.shard for place in places] != numbers:
+            places = [pb.FeedPlace(shard=number, scanning=True) for number in numbers]
+        plan: dict[str, list[pb.FeedPlace]] = {}
+        for number, place in zip(numbers, places, strict=True):
+            plan.setdefault(self._leaders.of(number) or await self._leaders.find(number), []).append(place)
+
+        limit = max(1, LISTED_MAX // len(plan))
+        calls = [asyncio.create_task(self._at(leader, pb.ReadFeedRequest(places=some, limit=limit))) for leader, some in plan.items()]
+        try:
+            answers = await asyncio.gather(*calls)
+            await self._prove(answers)
+        except _TooOld:
+            if self._context.feature(features.ERASURE):
+                raise
+            return ListErasuresResponse(), cursor  # this node's level alone would not prove that there are none: it may be out of date
+        finally:
+            await cancel_all(calls)
+
+        page = ListErasuresResponse.FromString(b"".join(answer.page for answer in answers))  # merges them: `more` if any has it
+        moved = sorted((place for answer in answers for place in answer.places), key=lambda place: place.shard)
+        return page, pb.FeedCursor(cluster_id=cluster_id, places=moved)
+
+    async def _prove(self, answers: Sequence[pb.ReadFeedResponse]) -> None:
+        """Raises Unavailable unless each leader still led when the call began. Asks further voters only if the leaders are too few."""
+        votes = _Votes(answers)
+        others = sorted({self._members.process_of(voter, number) for number, voters in votes.missing.items() for voter in voters})
+        calls = [asyncio.create_task(self._at(process, pb.ReadFeedRequest())) for process in others]
+        failure = None
+        try:
+            for call in asyncio.as_completed(calls):
+                try:
+                    votes.count(await call)
+                except Unavailable as error:
+                    failure = error if isinstance(error, _TooOld) else failure
+                if not votes.missing:
+                    return
+        finally:
+            await cancel_all(calls)
+        if votes.missing:
+            raise failure or Unavailable(f"shard {min(votes.missing)} has no leader that a majority of its replicas follows")
+
+    async def _at(self, process: str, request: pb.ReadFeedRequest) -> pb.ReadFeedResponse:
+        if process == self._leaders.own:
+            return await self.here(request)
+        try:
+            answer: pb.ReadFeedResponse = await self._links.to(process).erasure.ReadFeed(request, timeout=CALL_SECONDS)
+        except asyncio.CancelledError:
+            raise_own_cancellation()
+            raise Unavailable(f"the link to {process} has closed; retry") from None
+        except grpc.aio.AioRpcError as error:
+            kind = _TooOld if error.code() is grpc.StatusCode.UNIMPLEMENTED else Unavailable
+            raise kind(f"{process} did not list its erasures: {error.details()}") from None
+        return answer
+
+    async def here(self, request: pb.ReadFeedRequest) -> pb.ReadFeedResponse:
+        """Reads some shards of this process. Raises Unavailable if it does not lead one."""
+        terms, config = self._host.terms(), self._context.config
+        response = pb.ReadFeedResponse(node_id=config.node_id, terms=[terms.get(number, 0) for number in range(1, config.shards + 1)],
+                                       places=sorted(request.places, key=lambda place: not place.after))  # few scans are left half done
+        page = _Page(self._context, min(request.limit, LISTED_MAX))
+        for place in response.places:
+            led = Led(self._context, self._shards, place.shard)
+            response.led_terms.append(led.shard.term)
+            response.voters.append(" ".join(self._host.voters_of(place.shard)))
+            if not await page.read(led, place):
+                page.out.more = True
+        response.page = page.out.SerializeToString()
+        return response
+
+
+class _Votes:
+    """Counts the voters that know no later term than their leader's."""
+
+    def __init__(self, answers: Sequence[pb.ReadFeedResponse]) -> None:
+        self.missing: dict[int, list[str]] = {}
+        """The shards without a majority, each with the voters that have not counted."""
+        self._needs: dict[int, tuple[int, int]] = {}  # -> the leader's term, and how many voters may be missing
+        for answer in answers:
+            for place, term, voters in zip(answer.places, answer.led_terms, answer.voters, strict=True):
+                names = self.missing[place.shard] = voters.split(" ")
+                self._needs[place.shard] = term, (len(names) - 1) // 2
+        for answer in answers:
+            self.count(answer)
+
+    def count(self, answer: pb.ReadFeedResponse) -> None:
+        """Takes the terms of one process."""
+        node_id = answer.node_id
+        for number, known in enumerate(answer.terms, 1):
+            if known and node_id in (voters := self.missing.get(number, [])):
+                term, spare = self._needs[number]
+                if known <= term:
+                    voters.remove(node_id)
+                    if len(voters) <= spare:
+                        del self.missing[number]
+
+
+class _Page:
+    """Fills one process's part of a page."""
+
+    def __init__(self, context: Context, limit: int) -> None:
+        self.out = ListErasuresResponse()
+        self._context = context
+        self._scan_room = self._change_room = limit
+        self._scan_until = context.clock.monotonic() + SCAN_SECONDS
+        self._listed: set[tuple[bytes, bytes, int, int]] = set()
+
+    async def read(self, led: Led, place: pb.FeedPlace) -> bool:
+        """Lists what comes after a place, and moves that on. Returns whether it has reached the end."""
+        at, now = (place.unix_ms, place.index), _now(led)
+        if at > now:  # the shard's data was set back
+            place.scanning, place.since_unix_ms, place.after = True, 0, b""
+        elif at < led.state.erasures.changes.floor:
+            place.scanning, place.since_unix_ms, place.after = True, place.since_unix_ms if place.scanning else place.unix_ms, b""
+        if place.scanning:
+            if not place.after:
+                place.unix_ms, place.index = now
+            await self._scan(led, place)
+        return await self._follow(led, place) and not place.scanning  # after the scan, as rows may have moved under it
+
+    async def _scan(self, led: Led, place: pb.FeedPlace) -> None:
+        since = place.since_unix_ms
+        while place.scanning and self._scan_room > 0 and self._context.clock.monotonic() < self._scan_until:
+            async with self._context.searches.page():
+                led.check()
+                found = list(islice(led.state.erasures.records(place.after), SCAN_ROWS))
+                for key, record in found:
+                    if max(record.filed_ms, record.erased_ms) >= since:
+                        self._list(*named_by(key), record)
+                        self._scan_room -= 1
+                if len(found) == SCAN_ROWS:
+                    place.after = found[-1][0]
+                else:
+                    place.scanning, place.since_unix_ms, place.after = False, 0, b""
+
+    async def _follow(self, led: Led, place: pb.FeedPlace) -> bool:
+        erasures, changes = led.state.erasures, led.state.erasures.changes
+        at, end = (place.unix_ms, place.index), _now(led)
+        while at < min(end, changes.last):
+            async with self._context.searches.page():
+                led.check()
+                if self._change_room <= 0 or at < changes.floor:
+                    return False
+                for change in changes.after(at, SCAN_PAGE):
+                    for digest in change.digests:
+                        if (record := erasures.record(change.tenant, digest)) is not None:  # else the tenant's has replaced it
+                            self._list(change.tenant, digest, record)
+                    self._change_room -= len(change.digests)
+                    place.unix_ms, place.index = at = change.at
+        place.unix_ms, place.index = max(at, end)
+        return True
+
+    def _list(self, tenant: bytes, digest: bytes, record: Record) -> None:
+        if (version := (tenant, digest, record.filed_ms, record.erased_ms)) not in self._listed:
+            self._listed.add(version)
+            listed = self.out.erasures.add(tenant=tenant.decode(), digest=digest)
+            listed.request_time.FromMilliseconds(record.filed_ms)
+            if not record.erasing:
+                listed.erase_time.FromMilliseconds(record.erased_ms)
+
+
+def _now(led: Led) -> Moment:
+    return led.state.now_ms, led.shard.applied
