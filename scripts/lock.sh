@@ -17,7 +17,7 @@ compile() {
     --no-emit-index-url --custom-compile-command "make lock" "$@"
 }
 compile pyproject.toml --extra dev --output-file requirements/dev.txt
-compile pyproject.toml --extra broker --extra jwt --extra dispatch --extra web --extra archive --extra cli \
+compile pyproject.toml --extra broker --extra jwt --extra dispatch --extra web --extra archive --extra kafka --extra cli \
   --constraint requirements/dev.txt --output-file requirements/run.txt
 compile pyproject.toml --extra peers --constraint requirements/dev.txt --output-file requirements/peers.txt
 printf 'hatchling\npip\nsetuptools\nwheel\n' | compile - --constraint requirements/dev.txt --output-file requirements/build.txt

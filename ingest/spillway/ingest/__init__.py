@@ -1,0 +1,1 @@
+"""Moves records from Kafka into Spillway. It uses only the public client."""
