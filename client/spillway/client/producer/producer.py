@@ -20,11 +20,13 @@ import grpc
 from spillway.client.errors import (
     BufferFull,
     Closed,
+    DestinationNotFound,
     InternalError,
     InvalidArgument,
     OutcomeUnknown,
     OverBudget,
     PartialFailure,
+    PermissionDenied,
     SendTimeout,
     SpillwayError,
     Unavailable,
@@ -59,6 +61,7 @@ ENTRY_BYTES = 160  # memory that a waiting record takes beside its bytes
 NAMES_MAX = 65_536  # queue names whose encoding is cached
 RETRY_SECONDS_BASE = 0.02
 RETRY_SECONDS_CAP = 2.0
+HOLDING = (OverBudget, OutcomeUnknown, InternalError, PermissionDenied, DestinationNotFound)  # in a batch, these fail a queue's rest
 
 
 class _One:
@@ -85,7 +88,7 @@ class _Many:
 
     def __init__(self, records: list[Record], future: asyncio.Future[None]) -> None:
         self._records = records
-        self._held: dict[tuple[str, str, str, bool], int] = {}  # by queue: the first record that was over a budget
+        self._held: dict[tuple[str, str, str, bool], int] = {}  # by queue: the first record that failed, and may be sent again
         self.receipts: list[Receipt | None] = [None] * len(records)
         self.errors: dict[int, SpillwayError] = {}
         self.remaining = len(records)
@@ -99,17 +102,17 @@ class _Many:
 
     def failed(self, position: int, error: SpillwayError) -> None:
         self.errors[position] = error
-        if isinstance(error, OverBudget):
+        if isinstance(error, HOLDING):
             queue = self._queue(position)
             self._held[queue] = min(position, self._held.get(queue, position))
         self.remaining -= 1
         if not self.remaining and not self.future.done():
             self.future.set_result(None)
 
-    def overtakes(self, position: int) -> OverBudget | None:
-        """Returns the error of a record whose queue has an earlier one that was over a budget."""
+    def overtakes(self, position: int) -> SpillwayError | None:
+        """Returns the error of a record whose queue has an earlier one that failed, and may be sent again."""
         if self._held and (first := self._held.get(self._queue(position), position)) < position:
-            return OverBudget(behind(str(self.errors[first])))
+            return type(self.errors[first])(behind(str(self.errors[first])))
         return None
 
     def _queue(self, position: int) -> tuple[str, str, str, bool]:
@@ -117,7 +120,7 @@ class _Many:
         return destination, tenant, key, isinstance(record, BulkRecord)
 
 
-def _overtakes(entry: Entry) -> OverBudget | None:
+def _overtakes(entry: Entry) -> SpillwayError | None:
     return entry.sink.overtakes(entry.position) if isinstance(entry.sink, _Many) else None
 
 
@@ -398,7 +401,8 @@ class Producer:
 
         Checks every record before it sends the first: InvalidArgument names `records[i].field`, and nothing is stored.
         If records fail later, raises PartialFailure once every outcome is known. Waits while `in_flight_bytes_max` is reached.
-        Behind a record that fails with OverBudget, the rest of its queue does, too. So sending the failed ones again keeps the order.
+        Behind a record that fails, the rest of its queue does, too, unless the record is invalid. So sending the failed ones again keeps
+        the order.
         """
         if self._tracing is None:
             return await self._send_many(records, timeout)

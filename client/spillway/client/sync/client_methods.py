@@ -99,8 +99,8 @@ class ProducerMethods(ABC):
         """Stores many messages and returns their receipts in order. Costs less than a `send` for each: all share one future.
 
         Checks every record before it sends the first: InvalidArgument names `records[i].field`, and nothing is stored. If records fail
-        later, raises PartialFailure once every outcome is known. Waits while `in_flight_bytes_max` is reached. Behind a record that fails
-        with OverBudget, the rest of its queue does, too. So sending the failed ones again keeps the order."""
+        later, raises PartialFailure once every outcome is known. Waits while `in_flight_bytes_max` is reached. Behind a record that fails,
+        the rest of its queue does, too, unless the record is invalid. So sending the failed ones again keeps the order."""
         loop, producer = self._here()
         return loop.run(producer.send_many(list(records), timeout=timeout))
 

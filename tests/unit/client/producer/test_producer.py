@@ -301,6 +301,17 @@ async def test_a_batch_stores_nothing_behind_a_record_over_budget_in_its_queue(c
         assert "0 records unacknowledged, 0 bytes" in repr(producer)
 
 
+@pytest.mark.parametrize("code", [m.ERROR_CODE_INTERNAL, m.ERROR_CODE_PERMISSION_DENIED, m.ERROR_CODE_DESTINATION_NOT_FOUND])
+async def test_a_batch_stores_nothing_behind_a_record_that_may_be_sent_again(code: m.ErrorCode.ValueType) -> None:
+    """So whatever failed can be sent again, and keeps its order."""
+    async with serving() as (cluster, client), client.producer() as producer:
+        cluster.refuse = lambda r: m.ItemError(code=code, description="not now") if r.message.payload == b"2" else None
+        with pytest.raises(PartialFailure) as failed:
+            await producer.send_many(Record("d", b"%d" % i) for i in range(5000))
+        assert list(failed.value.errors) == list(range(2, 5000))
+        assert cluster.stored("d") == [b"0", b"1"]
+
+
 async def test_a_batch_with_refusals_reports_each() -> None:
     """PartialFailure has an error for each refused record, and the receipts of the others."""
     async with serving() as (cluster, client), client.producer() as producer:
