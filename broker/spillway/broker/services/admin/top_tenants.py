@@ -30,38 +30,42 @@ class TopTenants:
 
         seen = seen_in(request.destination, context, self._shards.peer)
         sums: dict[str, list[int]] = {}
+        uncounted = set(range(1, self._shards.count + 1))
         for shard in self._shards.shards.led():
             async with self._shards.page():
+                if not shard.leading:
+                    continue
+                uncounted.discard(shard.number)
                 # Take more of each shard than asked for: a tenant that is large in all of them may be first in none.
-                for messages, size, subject in _top(shard, request.destination, only, seen) if shard.leading else ():
+                for messages, size, subject in _top(shard, request.destination, only, seen):
                     one = sums.setdefault(subject.split(b"\0")[1].decode(), [0, 0])
                     one[0] += messages
                     one[1] += size
-        response = pb.ListTopTenantsResponse()
         if not self._shards.peer:
-            await self._add_others(request.destination, only, seen, sums, response)
+            uncounted -= await self._add_others(request.destination, only, seen, sums)
+        response = pb.ListTopTenantsResponse(shards_missing=sorted(uncounted))
 
         best = sorted(sums.items(), key=lambda item: (-item[1][0], item[0]))[:request.limit or TOP_DEFAULT]
         response.tenants.extend(pb.TenantStats(tenant=name, messages=n, message_bytes=size) for name, (n, size) in best)
         return response
 
-    async def _add_others(self, destination: str, only: str | None, seen: Seen, sums: dict[str, list[int]],
-                          response: pb.ListTopTenantsResponse) -> None:
-        """Adds what the other leaders have. Adds the shards that did not answer to the response."""
+    async def _add_others(self, destination: str, only: str | None, seen: Seen, sums: dict[str, list[int]]) -> set[int]:
+        """Adds what the other leaders have. Returns the shards that they have counted."""
         wide = pb.ListTopTenantsRequest(destination=destination, limit=TOP_MAX, tenant=only)
-        response.shards_missing.extend(self._shards.leaderless())
-        for node in self._shards.others():
+        counted: set[int] = set()
+        for node, shards in sorted(self._shards.led_elsewhere().items()):
             try:
                 part = await self._shards.at(node, "ListTopTenants", wide, timeout=CALL_SECONDS, metadata=seen.metadata)
             except (Unavailable, grpc.aio.AioRpcError):
-                self._shards.note_silent(node, response)
                 continue
+            counted |= set(shards) - set(part.shards_missing)  # it names all that it does not lead; before 0.5.0, none
             for tenant in part.tenants:  # a node of an older version lists all tenants
                 if (only is not None and tenant.tenant != only) or tenant.tenant not in seen:
                     continue
                 one = sums.setdefault(tenant.tenant, [0, 0])
                 one[0] += tenant.messages
                 one[1] += tenant.message_bytes
+        return counted
 
 
 def _top(shard: ShardRuntime, destination: str, only: str | None, seen: Seen) -> list[tuple[int, int, bytes]]:

@@ -192,6 +192,18 @@ async def test_shards_that_are_not_counted_are_named(world: World) -> None:
     assert list(found.shards_missing) == [1, 2]
 
 
+async def test_top_tenants_names_shards_whose_leader_has_just_changed(world: World) -> None:
+    """A shard that its supposed leader no longer leads is missing, or its tenants would seem to have no messages."""
+    request = pb.ListTopTenantsRequest(destination="d")
+    world.node.shards[2].leading = False
+    part = await finish(world, admin_service(world.node, peer=True).ListTopTenants(request, Context()))
+    assert list(part.shards_missing) == [2]
+    for leaders, missing in (({1: "n1", 2: "n1"}, [2]), ({1: "n1", 2: "n2"}, [2]), ({1: "n2", 2: "n3"}, [])):
+        peers = {"n2": Peer({"ListTopTenants": part}), "n3": Peer({"ListTopTenants": pb.ListTopTenantsResponse(shards_missing=[1])})}
+        found = await finish(world, service(world, leaders, peers).ListTopTenants(request, Context()))
+        assert list(found.shards_missing) == missing
+
+
 async def test_a_node_counts_for_another_what_it_is_asked_for(world: World) -> None:
     """When another node asks, only the shards that it names are counted, so none is counted twice while leaders change. Those that this
     node does not lead are reported as missing."""
