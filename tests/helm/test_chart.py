@@ -19,11 +19,11 @@ from kubernetes_validate import utils
 from spillway.broker.app import STOP_GRACE_SECONDS
 from spillway.broker.config import load, members_of
 from spillway.broker.core.directory import NODES_MAX
+from spillway.client.programs.servers import LIVE, READY
 from spillway.cluster.raft.host import STOP_SECONDS
 from spillway.contract.http.seal_keys import new_key
 from spillway.contract.processes import PORT_STEP
 from spillway.contract.version import VERSION
-from spillway.dispatcher.monitor.probes import LIVE, READY
 
 from tests.helm.chart import PATH, Values, chart, complete, find, kinds, render
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from spillway.client.errors import InvalidArgument, SpillwayError
 from spillway.client.programs.connecting import Connection, add_arguments, connect, from_arguments
 from spillway.client.programs.contexts import ContextError
-from spillway.client.programs.servers import event_loop, serve_pages
+from spillway.client.programs.servers import LIVE, READY, event_loop, serve_pages
 from spillway.client.tracing import tracing
 from spillway.contract.telemetry import logs
 from spillway.contract.telemetry.endpoint import is_http
@@ -27,7 +27,7 @@ from spillway.dispatcher.dispatcher import GRACE_SECONDS, Dispatcher
 from spillway.dispatcher.http.logins.aws_keys import ACCESS, NONE
 from spillway.dispatcher.http1.proxy import Proxy
 from spillway.dispatcher.monitor.metrics import collect
-from spillway.dispatcher.monitor.probes import HOST, LIVE, READY, ProbeServer, status_server
+from spillway.dispatcher.monitor.probes import HOST, ProbeServer, status_server
 from spillway.dispatcher.native import LIBRARY
 
 if TYPE_CHECKING:

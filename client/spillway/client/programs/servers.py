@@ -1,13 +1,31 @@
-"""Holds what the programs that run for ever, `spillway dispatch` and `spillway web`, need to start."""
+"""Holds what the programs that run for ever, such as `spillway dispatch`, need to start."""
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from contextlib import AsyncExitStack
 
-from spillway.contract.telemetry.scrape import PageServer
+from spillway.contract.telemetry.scrape import Answer, Fields, PageServer
 
 log = logging.getLogger("spillway")
+
+LIVE, READY = "/livez", "/readyz"
+
+
+class Probes(PageServer):
+    """Answers LIVE while the event loop turns, and READY while `unready` returns no reason."""
+
+    def __init__(self, unready: Callable[[], str]) -> None:
+        super().__init__({LIVE: self._live, READY: self._ready})
+        self._unready = unready
+
+    async def _live(self, fields: Fields) -> Answer:
+        return Answer(b"alive\n")
+
+    async def _ready(self, fields: Fields) -> Answer:
+        why = self._unready()
+        return Answer(f"not ready: {why}\n".encode(), "503 Service Unavailable") if why else Answer(b"ready\n")
 
 
 def host_and_port(text: str) -> tuple[str, int]:

@@ -12,9 +12,9 @@ from contextlib import asynccontextmanager
 from typing import Protocol
 
 from aiohttp import web
-from spillway.contract.telemetry.scrape import Answer, Fields, PageServer
-
-LIVE, READY = "/livez", "/readyz"
+from spillway.client.programs.servers import LIVE as LIVE  # programs of 0.4 import both from here
+from spillway.client.programs.servers import READY as READY
+from spillway.client.programs.servers import Probes
 
 
 class Subject(Protocol):
@@ -29,19 +29,11 @@ class Subject(Protocol):
         """Whether it was told to stop."""
 
 
-class ProbeServer(PageServer):
+class ProbeServer(Probes):
     """Answers the probes of one dispatcher."""
 
     def __init__(self, subject: Subject) -> None:
-        super().__init__({LIVE: self._live, READY: self._ready})
-        self._subject = subject
-
-    async def _live(self, fields: Fields) -> Answer:
-        return Answer(b"alive\n")
-
-    async def _ready(self, fields: Fields) -> Answer:
-        why = "it stops" if self._subject.stopping else "" if self._subject.reachable else "no node gives it leases"
-        return Answer(f"not ready: {why}\n".encode(), "503 Service Unavailable") if why else Answer(b"ready\n")
+        super().__init__(lambda: "it stops" if subject.stopping else "" if subject.reachable else "no node gives it leases")
 
 
 HOST = "127.0.0.1"
