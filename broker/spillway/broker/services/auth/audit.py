@@ -62,7 +62,7 @@ class Audit:
     """Writes the audit log."""
 
     def __init__(self) -> None:
-        self._counter = Counter()
+        self._refusals, self._reads = Counter(), Counter()  # apart, so that a flood of one does not hide the other
         self._kinds: dict[str, dict[str, Any]] = {}  # the last line of each kind that is counted
         self._timer: asyncio.TimerHandle | None = None
 
@@ -75,17 +75,17 @@ class Audit:
 
     def refused(self, who: str, context: Any, method: str, target: str, result: str, why: str, times: int = 1) -> None:
         """Logs that a call was refused, or `times` of its records or settlements."""
-        self._count(_line(who, context, method, target, result) | {"why": _short(told(why))}, times)
+        self._count(self._refusals, _line(who, context, method, target, result) | {"why": _short(told(why))}, times)
 
     def read(self, who: str, context: Any, method: str, target: str, facts: dict[str, Any]) -> None:
         """Logs a call that changed nothing but returned secrets."""
-        self._count(_line(who, context, method, target, "OK") | _bounded(facts))
+        self._count(self._reads, _line(who, context, method, target, "OK") | _bounded(facts))
 
-    def _count(self, line: dict[str, Any], times: int = 1) -> None:
+    def _count(self, counter: Counter, line: dict[str, Any], times: int = 1) -> None:
         what = line["target"] or line.get("why", "")
         kind = " ".join((line["who"], line["from"].rpartition(":")[0], line["method"], what, line["result"]))
-        count = self._counter.note(kind, times)
-        if self._counter.knows(kind):
+        count = counter.note(kind, times)
+        if counter.knows(kind):
             self._kinds[kind] = line
         if count is not None:
             _write(line | ({"more": count} if count else {}))
@@ -97,12 +97,13 @@ class Audit:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        for kind, count in self._counter.over(at_once):
-            _write(self._kinds[kind] | {"more": count})
-        if others := self._counter.others():
-            _write({"who": "several", "from": "", "method": "", "target": "", "result": "REFUSED", "more": others,
-                    "why": "there were too many kinds of refusals to log each one"})
-        self._kinds = {kind: line for kind, line in self._kinds.items() if self._counter.knows(kind)}
+        for counter, result, what in ((self._refusals, "REFUSED", "refusals"), (self._reads, "OK", "reads of secrets")):
+            for kind, count in counter.over(at_once):
+                _write(self._kinds[kind] | {"more": count})
+            if others := counter.others():
+                _write({"who": "several", "from": "", "method": "", "target": "", "result": result, "more": others,
+                        "why": f"there were too many kinds of {what} to log each one"})
+        self._kinds = {kind: line for kind, line in self._kinds.items() if self._refusals.knows(kind) or self._reads.knows(kind)}
         if self._kinds and not at_once:
             self._timer = asyncio.get_running_loop().call_later(EVERY_SECONDS, self.flush)
 

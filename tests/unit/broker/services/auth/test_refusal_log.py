@@ -100,6 +100,18 @@ async def test_no_refusal_is_left_out_of_the_count(caplog: pytest.LogCaptureFixt
     assert lines[-1]["who"] == "several" and lines[-1]["more"] == 3 * (1000 - KINDS_MAX)
 
 
+async def test_many_reads_of_secrets_are_no_refusals(caplog: pytest.LogCaptureFixture) -> None:
+    """A plan of Terraform reads each tenant. Those reads are not counted as refused, and a refusal among them still gets its line."""
+    caplog.set_level(logging.INFO, "spillway.audit")
+    audit = Audit()
+    for n in range(500):
+        audit.read("terraform", Call(), "GetTenant", f"tenant={n}", {"secrets_of": [str(n)]})
+    audit.refused("x", Call(), "m", "destination=d", "PERMISSION_DENIED", "no")
+    audit.flush(at_once=True)
+    assert [(line["who"], line["result"], line.get("more", 0)) for line in map(json.loads, caplog.messages[KINDS_MAX:])] == [
+        ("x", "PERMISSION_DENIED", 0), ("several", "OK", 500 - KINDS_MAX)]
+
+
 def test_what_was_changed_is_told_without_secrets() -> None:
     """The audit log lists changes field by field. It leaves out logins in URLs and the values of headers."""
     before = pb.Destination(name="d", policy=pb.DeliveryPolicy(weight=1), http=pb.HttpTarget(
