@@ -56,6 +56,7 @@ class TokensFile:
             self._declared = _parsed(self._path)
         except (OSError, ValueError) as error:
             raise ConfigError(f"tokens_file {path}: {error}") from None
+        self._unreadable = False  # then it is tried again, as mended permissions change no stamp
         self._text_stamps: list[object] | None = None
         self._principals: dict[bytes, Principal] = {}
         self._problems: set[str] = set()  # each is logged once
@@ -67,12 +68,14 @@ class TokensFile:
 
     def poll(self) -> bool:
         """Reads the files if one has changed. Returns whether tokens may have changed."""
-        if (stamp := _stamps([self._path])) != self._stamp:
-            self._stamp, self._text_stamps = stamp, None
+        previous, self._stamp = self._stamp, _stamps([self._path])
+        if self._stamp != previous or self._unreadable:
             try:
-                self._declared = _parsed(self._path)
+                self._declared, self._text_stamps, self._unreadable = _parsed(self._path), None, False
             except (OSError, ValueError) as error:
-                log.error("tokens_file %s: %s; keeping the previous contents", self._path, error)
+                self._unreadable = isinstance(error, OSError)
+                if self._stamp != previous or not self._unreadable:
+                    log.error("tokens_file %s: %s; keeping the previous contents", self._path, error)
         stamps = _stamps(file for one in self._declared for file in one.files)
         if stamps == self._text_stamps:
             return False

@@ -106,6 +106,23 @@ async def test_a_file_that_could_not_be_read_is_tried_again(tmp_path: Path, capl
     assert node.file.poll() and await node.caller(OLD)
 
 
+async def test_a_list_that_could_not_be_read_is_tried_again(tmp_path: Path, caplog: pytest.LogCaptureFixture,
+                                                            monkeypatch: pytest.MonkeyPatch) -> None:
+    """A token that a new list leaves out is revoked once the list's permissions are mended. The failure is logged once."""
+    def read(path: Path) -> bytes:
+        if path.name == "listing":
+            raise PermissionError(13, "Permission denied")
+        return OLD.encode()
+    node = Node(tmp_path, token=OLD)
+    (tmp_path / "listing").write_text("# none")
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "read_bytes", read)
+        node.file.poll()
+        assert not node.file.poll() and await node.caller(OLD)
+    assert caplog.text.count("Permission denied") == 1
+    assert node.file.poll() and not await node.caller(OLD)
+
+
 async def test_a_text_that_two_tokens_share_is_valid_for_neither(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Otherwise one program would get the scopes of another. A token may have the same text in both its files."""
     ops = SHOP.replace("shop", "ops").replace('"token", "spare"', '"other"')
