@@ -15,7 +15,7 @@ class Group(NamedTuple):
 
 
 HEADINGS: dict[str, dict[str, str | Group]] = {  # heading -> command -> its module in `commands`
-    "Run Spillway": dict.fromkeys(("dev", "serve", "dispatch", "web", "config", "restore"), "plugin_help"),
+    "Run Spillway": dict.fromkeys(("dev", "serve", "dispatch", "web", "archive", "config", "restore"), "plugin_help"),
     "Send and receive": {"produce": "messages", "consume": "messages"},
     "Watch and diagnose": {
         "status": "status", "top": "top.command", "check": "check.command", "explain": "operations", "find": "find", "gates": "operations",
@@ -23,7 +23,7 @@ HEADINGS: dict[str, dict[str, str | Group]] = {  # heading -> command -> its mod
     "Control deliveries": {
         "pause": "operations", "resume": "operations", "park": "operations", "unpark": "operations", "retry": "stuck", "replay": "history",
         "purge": "operations", "dead-letter": Group("dead_letters", ("deadletter", "dlq"))},
-    "Erase": dict.fromkeys(("erase", "erasure", "unsuppress"), "erasure"),
+    "Erase": {"erase": "erasure", "erasure": "erasure", "unsuppress": "erasure", "scrub": "archive"},
     "Configure": {
         "destination": Group("destinations"), "tenant": Group("tenants"), "route": Group("routes.command"), "token": Group("tokens"),
         "subscribe": "routes.subscriptions", "unsubscribe": "routes.subscriptions", "secret": Group("secret.command"),

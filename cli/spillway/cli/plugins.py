@@ -31,6 +31,8 @@ PLUGINS = {
                        ("spillway dispatch", "spillway dispatch --destination 'crm*' --status-port 7080")),
     "map": Plugin("dispatch", "Prints the request for an event, and sends nothing.",
                   ("spillway map billing --event '{\"total\": 3}'", "spillway map billing acme -e '{}' --status 429")),
+    "archive": Plugin("archive", "Writes a destination's messages to an object store.",
+                      ("spillway archive archive", "spillway archive archive ./events --every 5m")),
     "web": Plugin("web", "Serves the console and the HTTP/JSON API.", ("spillway web", "spillway web --hooks hooks.toml")),
 }
 

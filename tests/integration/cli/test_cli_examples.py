@@ -31,9 +31,9 @@ PAGE = (ROOT / "docs" / "reference/policies.md").read_text()
 SECONDS_MAX = 90.0
 # The examples of these commands run without new messages. Those of all others, and so of a new command, get some first.
 UNFILLED = {"dev", "serve", "dispatch", "web", "config", "restore", "produce", "status", "check", "destination", "route", "token", "export",
-            "secret", "cluster", "backup", "bench", "context", "completion"}
-GOES_ON = re.compile(r"spillway (serve|dev|dispatch|web)\b|--watch")  # these run until they are ended
-SAYS = {"web": "the console",
+            "secret", "cluster", "backup", "bench", "context", "completion", "archive", "scrub"}
+GOES_ON = re.compile(r"spillway (serve|dev|dispatch|web|archive)\b|--watch")  # these run until they are ended
+SAYS = {"web": "the console", "archive": "archives ",
         "serve": "serves ", "dev": "serves ", "dispatch": "destinations=", "cluster": "cluster 'spillway'"}  # printed once it works
 
 
@@ -162,6 +162,8 @@ def test_examples_of_help_work(world: World, group: str) -> None:
                    "(spillway route show track || spillway route create track hooks --by-subscription)")
     if group == "replay":
         world.type("spillway destination apply billing --keep-delivered 3d")
+    if group in ("replay", "scrub"):
+        shutil.copytree(ROOT / "tests/unit/archive/format-1", world.directory / "spillway-archive", dirs_exist_ok=True)
     if group == "cluster":
         world.type("spillway cluster status --until-healthy --timeout 60s")
     if group == "backup":

@@ -11,7 +11,7 @@ import pytest
 from tests.integration.doc_page import ROOT, Block, Page, PageError, blocks, checkout, commands, matches
 
 RUN = {"build/client.md", "build/languages.md", "deliver/mapping.md", "start/migrating.md",
-       "operate/production.md", "build/protocol.md", "start/quickstart.md"}
+       "operate/archive.md", "operate/production.md", "build/protocol.md", "start/quickstart.md"}
 ENVIRONMENT = {"PATH": f"{Path(sys.executable).parent}:/usr/local/bin:/usr/bin:/bin"}
 
 
@@ -33,6 +33,7 @@ def test_the_quickstart(tmp_path: Path) -> None:
     ("build/protocol.md", 2, ["raw.py"]),
     ("deliver/mapping.md", 2, []),
     ("start/migrating.md", 7, ["bridge.py"]),
+    ("operate/archive.md", 7, []),
     ("operate/production.md", 2, []),
     ("build/languages.md", 12, []),
 ])

@@ -6,6 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from spillway.cli.commands.archive import Typed, replay_from, typed_time
 from spillway.cli.frame.running import confirmed, run_admin
 from spillway.cli.options.shared import (
     HERE,
@@ -91,28 +92,45 @@ def counts(
     run_admin(connection, show)
 
 
-@command(app, examples=("spillway replay billing acme --id evt-17 --yes", "spillway replay billing acme --since 2h --until 30m --dry-run"))
+@command(app, examples=("spillway replay billing acme --id evt-17 --yes", "spillway replay billing acme --since 2h --until 30m --dry-run",
+                        "spillway replay billing acme --from ./spillway-archive --since 90d --yes"))
 def replay(
     destination: DestinationName,
     tenant: TenantName = None,
     key: KeyName = None,
     message_id: Annotated[str | None, typer.Option("--id", help="Only the message with this id, as `spillway attempts` shows it.")] = None,
-    since: Annotated[datetime | None, typer.Option(parser=moment_or_ago, metavar="TIME", help=(
+    since: Annotated[Typed | None, typer.Option(parser=typed_time, metavar="TIME", help=(
         "Only those produced since: 2030-01-31T08:00:00Z, @1896076800 (Unix time), or 2h (ago)."))] = None,
-    until: Annotated[datetime | None, typer.Option(parser=moment_or_ago, metavar="TIME", help=(
+    until: Annotated[Typed | None, typer.Option(parser=typed_time, metavar="TIME", help=(
         "Only those produced before this time."))] = None,
     request_id: Annotated[str, typer.Option(metavar="ID", help="Continue a replay that stopped within the last hour.")] = "",
+    store: Annotated[str | None, typer.Option("--from", metavar="STORE", help=(
+        "Send the events of this archive, in the bulk lane. The same command continues a replay that stopped."))] = None,
+    queued_max: Annotated[int | None, typer.Option(min=1, metavar="N", help=(
+        "With --from: wait while so many messages are queued; 10000 by default."))] = None,
+    restart: Annotated[bool, typer.Option("--restart", help="With --from: begin anew, and send everything again.")] = False,
+    skip_damaged: Annotated[bool, typer.Option("--skip-damaged", help="With --from: name damaged objects and go on.")] = False,
+    no_wait: Annotated[bool, typer.Option("--no-wait", help="With --from: leave out what is not archived yet.")] = False,
     dry_run: DryRun = False,
     yes: Yes = False,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
 ) -> None:
-    """Sends delivered messages again, in their original order. The destination must keep them (--keep-delivered)."""
+    """Sends delivered or archived messages again, in order. Without --from, the destination must keep what it has delivered
+    (--keep-delivered)."""
+    others = ({"--id": message_id is not None, "--request-id": request_id} if store is not None else
+              {"--queued-max": queued_max, "--restart": restart, "--skip-damaged": skip_damaged, "--no-wait": no_wait})
+    for flag in filter(others.get, others):
+        raise typer.BadParameter(f"it works only {'with' if store is None else 'without'} --from", param_hint=flag)
+    if store is not None:
+        replay_from(store, destination, tenant, key, since, until, queued_max=queued_max, restart=restart, skip_damaged=skip_damaged,
+                    wait=not no_wait, dry_run=dry_run, yes=yes, output=output, connection=connection)
     if message_id == "":
         raise typer.BadParameter("it is empty; give an id, or leave the option out to send all messages again", param_hint="--id")
 
     async def work(admin: Admin) -> int:
-        call = partial(admin.replay, destination, tenant, key, since=since, until=until, message_id=message_id or "", request_id=request_id)
+        call = partial(admin.replay, destination, tenant, key, since=since.moment if since else None, until=until.moment if until else None,
+                       message_id=message_id or "", request_id=request_id)
         what = subject(destination, tenant, key)
         count = await call(dry_run=dry_run or not yes)
         if count.evicted_time is not None:

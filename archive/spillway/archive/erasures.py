@@ -1,0 +1,111 @@
+"""Keeps the list of erased users in an archive, because the cluster forgets an erasure after 30 days, and a restore may lose it.
+
+Archivers copy finished erasures to `erasures/new`. A scrub removes those users' events, and moves the entries to `erasures/done`.
+"""
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import msgspec
+from spillway.archive.events import ms_of
+from spillway.archive.objects import Archive, packed
+from spillway.client import Admin
+from spillway.contract.hashing import digest_of
+from spillway.contract.stores import Missing
+
+NEW, DONE = "erasures/new", "erasures/done"
+RUNNING = 1 << 62  # in place of the end of an erasure that has none yet
+READS_MAX = 32  # at a time
+
+
+class Entry(NamedTuple):
+    """Says that a user's events up to a time are erased."""
+
+    tenant: str
+    digest: str  # of the key, in hexadecimal; "": the whole tenant
+    until_ms: int
+
+
+class File(msgspec.Struct):
+    """Is one object of the list."""
+
+    cursor: str  # with which the cluster lists the later erasures
+    erasures: list[Entry]
+
+
+class Erased:
+    """Tells whether an event is erased."""
+
+    def __init__(self, entries: Iterable[Entry] = ()) -> None:
+        self._finished: dict[str, dict[str, int]] = {}  # tenant -> digest -> until
+        self._running: dict[str, set[str]] = {}
+        self.add(entries)
+
+    def add(self, entries: Iterable[Entry]) -> None:
+        """Takes entries in the order in which they were listed."""
+        for tenant, digest, until_ms in entries:
+            users, running = self._finished.setdefault(tenant, {}), self._running.setdefault(tenant, set())
+            if until_ms == RUNNING:
+                running.add(digest)
+            elif until_ms > users.get(digest, 0):
+                users[digest] = until_ms
+                running.discard(digest)
+
+    @property
+    def tenants(self) -> list[str]:
+        """Those with any erasure, sorted."""
+        return sorted(self._finished)
+
+    def covers(self, tenant: str, key: str, unix_ms: int) -> bool:
+        """Returns whether an event that was accepted at this time is erased."""
+        if (users := self._finished.get(tenant)) is None:
+            return False
+        running = self._running[tenant]
+        return any(unix_ms <= users.get(digest, -1) or digest in running for digest in ("", digest_of(tenant.encode(), key.encode()).hex()))
+
+
+async def listed(admin: Admin, cursor: str) -> tuple[list[Entry], str]:
+    """Returns the cluster's erasures after a cursor, and the next cursor."""
+    entries: list[Entry] = []
+    while True:
+        page = await admin.list_erasures(cursor)
+        entries += [Entry(one.tenant, one.digest.hex(), ms_of(one.erase_time) if one.erase_time else RUNNING) for one in page.erasures]
+        cursor = page.cursor
+        if not page.more:
+            return entries, cursor
+
+
+async def paths(archive: Archive) -> list[str]:
+    """Returns the objects of the list, the oldest first."""
+    found = [*await archive.store.list(NEW), *await archive.store.list(DONE)]  # in this order, as a scrub may be moving entries
+    return sorted((path for path in found if path.endswith(".json.gz")), key=lambda path: path.rpartition("/")[2])
+
+
+async def stored(archive: Archive, among: slice = slice(None), folder: str = "") -> dict[str, File]:
+    """Reads some objects of the list, by path. Raises Damaged: without the whole list, an erased user could come back."""
+    while True:
+        wanted, files = [path for path in await paths(archive) if path.startswith(folder)][among], list[File]()
+        try:
+            for i in range(0, len(wanted), READS_MAX):
+                files += await asyncio.gather(*(archive.unpacked(path, File) for path in wanted[i:i + READS_MAX]))
+        except Missing:  # a scrub has just moved it
+            continue
+        return dict(zip(wanted, files, strict=True))
+
+
+async def put(archive: Archive, folder: str, file: File) -> None:
+    """Adds an object to the list."""
+    await archive.store.put(f"{folder}/{time.time_ns() // 1_000_000}-{secrets.token_hex(8)}.json.gz", packed(file))
+
+
+async def copy(admin: Admin, archive: Archive) -> list[Entry]:
+    """Copies the erasures that the cluster has finished since the last copy. Returns those that are still running."""
+    newest = list((await stored(archive, slice(-1, None))).values())
+    entries, cursor = await listed(admin, newest[0].cursor if newest else "")
+    if finished := [one for one in entries if one.until_ms != RUNNING]:
+        await put(archive, NEW, File(cursor, finished))
+    return [one for one in entries if one.until_ms == RUNNING]

@@ -1,0 +1,104 @@
+"""Writes an event as a line of JSON, and reads it back. docs/reference/archive.md has the format, which is stored data. Pure."""
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+from spillway.client import LeasedRun
+
+DEPTH_MAX = 64  # of a payload that stands as JSON. A deeper one could fail a warehouse's query, for all tenants
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MS = timedelta(milliseconds=1)
+_NO_JSON = msgspec.Raw()
+
+Line = tuple[str, int, bytes]  # tenant, time in ms, and the line without its end
+Place = tuple[int, int, int]  # time in ms, shard, sequence. It identifies an event, and grows along each key
+
+
+class Event(msgspec.Struct, omit_defaults=True, gc=False):
+    """Is one line. It has one of `json`, `text` and `payload`."""
+
+    time: str
+    shard: int
+    sequence: int
+    tenant: str
+    key: str
+    id: str = ""
+    lane: str = "live"
+    headers: dict[str, str] = {}
+    json: msgspec.Raw = _NO_JSON
+    text: str | None = None
+    payload: bytes | None = None
+
+    @property
+    def unix_ms(self) -> int:
+        """When the broker accepted it."""
+        return _parsed(self.time)
+
+    @property
+    def content(self) -> bytes:
+        """The payload, byte for byte."""
+        return self.text.encode() if self.text is not None else self.payload if self.payload is not None else bytes(self.json)
+
+
+parse = msgspec.json.Decoder(Event).decode
+_encode = msgspec.json.Encoder().encode
+_decode = msgspec.json.Decoder().decode
+
+
+def lines_of(run: LeasedRun) -> list[Line]:
+    """Returns the lines of a run's messages."""
+    lines = []
+    tenant, key, lane = run.tenant, run.key, run.lane
+    for position in range(run.count):
+        message = run.message_at(position)
+        unix_ms = message.enqueue_unix_ms
+        event = Event(time_text(unix_ms), run.shard, message.sequence, tenant, key, message.id, lane, message.headers)
+        lines.append((tenant, unix_ms, line_of(event, message.payload)))
+    return lines
+
+
+def line_of(event: Event, content: bytes) -> bytes:
+    """Returns the line of an event with this payload."""
+    if _fits_as_json(content):
+        event.json = msgspec.Raw(content)
+    else:
+        try:
+            event.text = content.decode()
+        except UnicodeDecodeError:
+            event.payload = content
+    return _encode(event)
+
+
+def _fits_as_json(content: bytes) -> bool:
+    """Returns whether a payload can stand in a line as it is, and every reader of JSON will take it."""
+    if content[:1] + content[-1:] not in (b"{}", b"[]") or b"\n" in content or b"\r" in content:
+        return False
+    try:
+        level: list[Any] = [_decode(content)]
+    except (ValueError, RecursionError):
+        return False
+    if content.count(b"{") + content.count(b"[") <= DEPTH_MAX:
+        return True
+    for _ in range(DEPTH_MAX):
+        if not (level := [inner for one in level for inner in (one.values() if type(one) is dict else one) if type(inner) in (dict, list)]):
+            return True
+    return False
+
+
+def ms_of(moment: datetime) -> int:
+    """Returns the first whole millisecond since 1970 that is not before a time."""
+    return -((EPOCH - moment) // _MS)
+
+
+@lru_cache(maxsize=4096)  # the messages of a log entry share their time
+def time_text(unix_ms: int) -> str:
+    """Returns a time as lines have it: 2030-01-31T08:00:00.000Z."""
+    return (EPOCH + unix_ms * _MS).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+@lru_cache(maxsize=4096)
+def _parsed(text: str) -> int:
+    return ms_of(datetime.fromisoformat(text))

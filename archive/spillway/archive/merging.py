@@ -1,0 +1,116 @@
+"""Reads a span of an archive in the order of its events, each event once.
+
+Objects overlap in time, and an event is in several if its archiver was killed before it had acknowledged. So objects are read in the order
+of their oldest events, into a spool. Whatever is older than the next object can leave it. The spool is a temporary SQLite database, which
+goes to disk when it outgrows its cache: after a long outage, all objects of an hour overlap.
+"""
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import aclosing, closing
+from typing import NamedTuple
+
+from spillway.archive.errors import ArchiveError, Damaged
+from spillway.archive.events import Event, Place, parse
+from spillway.archive.objects import Archive, Object, OnDamage
+from spillway.contract.stores import Missing
+
+BATCH_EVENTS, BATCH_BYTES = 200, 512 << 10  # a node takes a batch in one turn, during which live events wait
+AHEAD_OBJECTS, AHEAD_BYTES = 32, 128 << 20
+CACHE_KIB = 64 << 10
+START: Place = (-1, 0, 0)
+
+
+class Selection(NamedTuple):
+    """Chooses events."""
+
+    since_ms: int
+    until_ms: int  # excluded
+    tenant: str | None = None
+    key: str | None = None
+
+
+async def merged(archive: Archive, chosen: Selection, after: Place, on_damage: OnDamage) -> AsyncGenerator[list[tuple[Place, Event]], None]:
+    """Yields the chosen events behind a place, in batches. Calls `on_damage` before anything that a damaged object may precede."""
+    chosen = chosen._replace(since_ms=max(chosen.since_ms, after[0]))
+    try:
+        with closing(_Spool(after)) as spool:
+            async for hour in archive.hours(chosen.since_ms, chosen.until_ms):
+                async with aclosing(fetched(archive, hour, chosen, on_damage)) as objects:
+                    async for one, data, count in objects:
+                        for batch in spool.before(one.first_ms):
+                            yield batch
+                        try:
+                            spool.add([(ms, event.shard, event.sequence, line) for event, ms, line in archive.events(one, data, count)
+                                       if chosen.since_ms <= ms < chosen.until_ms and chosen.tenant in (None, event.tenant)
+                                       and chosen.key in (None, event.key)])
+                        except Damaged as error:
+                            on_damage(error)
+                for batch in spool.before(chosen.until_ms):
+                    yield batch
+    except sqlite3.OperationalError as error:
+        raise ArchiveError(f"cannot sort events in a temporary file: {error}; set TMPDIR to a directory with more room") from None
+
+
+async def fetched(archive: Archive, hour: str, chosen: Selection, on_damage: OnDamage,
+                  tenants: list[str] | None = None) -> AsyncGenerator[tuple[Object, bytes, int], None]:
+    """Yields the objects of an hour that overlap a span, in order, with what `Archive.fetch` gives. It reads ahead."""
+    tenants = tenants if chosen.tenant is None else [chosen.tenant]
+    seen: set[str] = set()
+    reads: dict[Object, asyncio.Task[tuple[bytes, int]]] = {}
+
+    async def unseen() -> list[Object]:
+        return [one for one in reversed(await archive.objects(hour, on_damage))
+                if one.last_ms >= chosen.since_ms and one.first_ms < chosen.until_ms and one.name not in seen]
+
+    try:
+        left = await unseen()  # the next one is last
+        while left:
+            size = 0
+            for one in left[:-AHEAD_OBJECTS - 1:-1]:
+                if one not in reads:
+                    reads[one] = asyncio.create_task(archive.fetch(one, tenants))
+                if (size := size + one.size) > AHEAD_BYTES:
+                    break
+            seen.add((one := left.pop()).name)
+            try:
+                data, count = await reads.pop(one)
+            except Missing:  # a scrub has replaced it, and the new object begins no earlier
+                left = await unseen()
+            else:
+                yield one, data, count
+    finally:
+        for read in reads.values():
+            read.cancel()
+        await asyncio.gather(*reads.values(), return_exceptions=True)
+
+
+class _Spool:
+    """Sorts lines by their places, and drops repeats."""
+
+    def __init__(self, after: Place) -> None:
+        self._after = after  # the last place that has left
+        self._db = sqlite3.connect("")
+        self._db.executescript(f"""
+            pragma page_size = 16384; pragma cache_size = -{CACHE_KIB}; pragma journal_mode = off; pragma secure_delete = off;
+            create table spool (ms integer, shard integer, sequence integer, line blob, primary key (ms, shard, sequence))""")
+
+    def add(self, rows: list[tuple[int, int, int, bytes]]) -> None:
+        self._db.executemany("insert or ignore into spool values (?, ?, ?, ?)", sorted(row for row in rows if row[:3] > self._after))
+
+    def before(self, unix_ms: int) -> Iterator[list[tuple[Place, Event]]]:
+        batch, size = [], 0
+        for ms, shard, sequence, line in self._db.execute("select * from spool where ms < ? order by ms, shard, sequence", (unix_ms,)):
+            self._after = ms, shard, sequence
+            batch.append((self._after, parse(line)))
+            if len(batch) == BATCH_EVENTS or (size := size + len(line)) >= BATCH_BYTES:
+                yield batch
+                batch, size = [], 0
+        if batch:
+            yield batch
+        self._db.execute("delete from spool where ms < ?", (unix_ms,))
+
+    def close(self) -> None:
+        self._db.close()

@@ -1,0 +1,227 @@
+"""Knows what is where in an archive's store, and writes and reads its objects. docs/reference/archive.md has the format.
+
+The objects in `events/` are the truth, and each can be checked by itself. An index only saves reading.
+"""
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import secrets
+from bisect import bisect_left
+from collections.abc import AsyncIterator, Callable, Sequence
+from itertools import groupby
+from operator import itemgetter
+from typing import Any, NamedTuple, TypeVar
+
+import msgspec
+from isal import igzip, isal_zlib
+from spillway.archive.errors import ArchiveError, Damaged
+from spillway.archive.events import Event, Line, parse, time_text
+from spillway.contract.stores import Missing, Store
+
+log = logging.getLogger("spillway.archive")
+
+FORMAT = 1
+LABEL = "archive.json"
+BLOCK_BYTES = 64 << 10  # before compression. A tenant's replay reads whole blocks; gzip looks back only half as far
+HOUR_MS = 3_600_000
+_NAME = re.compile(r"(\d{1,15})-(\d{1,15})-(\d{1,9})-[0-9a-f]+")
+_HOUR = re.compile(r"dt=\d{4}-\d\d-\d\d/hour=\d\d")
+_ISAL_ERROR: Any = isal_zlib.error  # its stub says that this is an instance
+_UNREADABLE: tuple[type[Exception], ...] = (OSError, EOFError, ValueError, TypeError, RecursionError, _ISAL_ERROR)
+_decompress: Callable[[bytes], bytes] = igzip.decompress
+
+OnDamage = Callable[[Damaged], None]
+T = TypeVar("T")
+
+
+class Label(msgspec.Struct):
+    """Says that a store is an archive, and of what."""
+
+    format: int
+    destination: str = ""
+
+
+class Block(NamedTuple):
+    """Describes one gzip member of an object."""
+
+    first_tenant: str
+    last_tenant: str
+    size: int
+    lines: int
+
+
+class Object(NamedTuple):
+    """Describes an object of events. They sort by the time of their oldest event."""
+
+    first_ms: int
+    last_ms: int
+    lines: int
+    name: str
+    size: int
+
+    @property
+    def hour(self) -> str:
+        """Its folder."""
+        return hour_of(self.first_ms)
+
+    @property
+    def path(self) -> str:
+        """Where it is."""
+        return f"events/{self.hour}/{self.name}.jsonl.gz"
+
+    @property
+    def index_path(self) -> str:
+        """Where its index is."""
+        return f"index/{self.hour}/{self.name}.json.gz"
+
+
+def hour_of(unix_ms: int) -> str:
+    """Returns the folder for a time."""
+    text = time_text(unix_ms - unix_ms % HOUR_MS)
+    return f"dt={text[:10]}/hour={text[11:13]}"
+
+
+def packed(value: Any) -> bytes:
+    """Returns JSON in gzip, whose checksum shows damage."""
+    return bytes(igzip.compress(msgspec.json.encode(value)))
+
+
+class Archive:
+    """Is an archive in a store. All methods raise StoreError."""
+
+    def __init__(self, store: Store) -> None:
+        self.store = store
+        self.bytes_read = self.bytes_written = self.objects_written = 0
+
+    async def label(self) -> Label:
+        """Raises ArchiveError if this is no archive, or one that this version cannot read."""
+        try:
+            label = msgspec.json.decode(await self.store.get(LABEL), type=Label)
+        except Missing:
+            raise ArchiveError(f"{self.store.url} is no archive: it has no {LABEL}; name the store of `spillway archive`") from None
+        except ValueError as error:
+            raise Damaged(f"{self.store.where(LABEL)} is damaged: {error}") from None
+        if label.format != FORMAT:
+            raise ArchiveError(f"{self.store.url} has format {label.format}, and this Spillway knows {FORMAT}; upgrade it")
+        return label
+
+    async def claim(self, destination: str) -> None:
+        """Makes this the archive of a destination. Raises ArchiveError if it is another one's, which may have copies of the same events."""
+        try:
+            await self.store.get(LABEL)
+        except Missing:
+            await self.store.put(LABEL, msgspec.json.encode(Label(FORMAT, destination)) + b"\n")
+        if (other := (await self.label()).destination) != destination:
+            raise ArchiveError(f"{self.store.url} is the archive of destination {other!r}; give {destination!r} another store or prefix")
+
+    async def write(self, lines: list[Line]) -> None:
+        """Stores one object for each hour of the lines. So the repeats of an event are always in one folder."""
+        lines.sort(key=itemgetter(1))
+        for _, some in groupby(lines, lambda line: line[1] // HOUR_MS):
+            made, data, blocks = await asyncio.to_thread(_built, list(some))
+            await self.store.put(made.path, data)
+            await self.store.put(made.index_path, packed(blocks))
+            self.objects_written += 1
+            self.bytes_written += made.size
+
+    async def delete(self, one: Object) -> None:
+        """Removes an object. Its index goes first, as one that is alone means a loss."""
+        await self.store.delete(one.index_path)
+        await self.store.delete(one.path)
+
+    async def hours(self, since_ms: int, until_ms: int) -> AsyncIterator[str]:
+        """Yields the folders that may have events of a span, in order."""
+        first, last = hour_of(since_ms), hour_of(max(until_ms - 1, 0))
+        for day in await self._folders(""):
+            if first.partition("/")[0] <= day <= last.partition("/")[0]:
+                for hour in await self._folders(day):
+                    if first <= (folder := f"{day}/{hour}") <= last and _HOUR.fullmatch(folder):
+                        yield folder
+
+    async def _folders(self, below: str) -> list[str]:
+        events, indexes = await asyncio.gather(self.store.folders(f"events/{below}"), self.store.folders(f"index/{below}"))
+        return sorted({*events, *indexes})
+
+    async def objects(self, hour: str, on_damage: OnDamage) -> list[Object]:
+        """Returns the objects of an hour, sorted. Reports those that are missing, and files that do not belong there."""
+        indexes = await self.store.list(f"index/{hour}")  # first, because an index is written after its object
+        found = []
+        for path, size in (await self.store.list(f"events/{hour}")).items():
+            name = path.rpartition("/")[2]
+            if (parts := _NAME.match(name)) and (one := Object(int(parts[1]), int(parts[2]), int(parts[3]), parts[0], size)).path == path:
+                found.append(one)
+                indexes.pop(one.index_path, None)
+            elif size and not name.startswith(("_", ".")):  # warehouses ignore those, too
+                on_damage(Damaged(f"{self.store.where(path)} does not have the name of an archive's object"))
+        for index in indexes:
+            if _NAME.match(index.rpartition("/")[2]):
+                try:
+                    await self.store.get(index)
+                except Missing:  # a scrub has replaced the object meanwhile, and the list may lack the new one
+                    return await self.objects(hour, on_damage)
+                lost = f"events/{index.removeprefix('index/').removesuffix('.json.gz')}.jsonl.gz"
+                on_damage(Damaged(f"{self.store.where(lost)} is missing, though its index is there"))
+        return sorted(found)
+
+    async def fetch(self, one: Object, tenants: Sequence[str] | None = None) -> tuple[bytes, int]:
+        """Returns an object, or a part with all events of some tenants (sorted), and the number of its lines. Raises Missing."""
+        start, end, lines = 0, one.size, one.lines
+        if tenants is not None and (blocks := await self.blocks(one)) is not None:
+            wanted = [i for i, block in enumerate(blocks)
+                      if (at := bisect_left(tenants, block.first_tenant)) < len(tenants) and tenants[at] <= block.last_tenant]
+            if not wanted:
+                return b"", 0
+            start, blocks = sum(block.size for block in blocks[:wanted[0]]), blocks[wanted[0]:wanted[-1] + 1]
+            end, lines = start + sum(block.size for block in blocks), sum(block.lines for block in blocks)
+        return await self._get(one.path, start, end) if end else b"", lines
+
+    async def blocks(self, one: Object) -> list[Block] | None:
+        """Returns an object's index, or None if that is missing or does not fit."""
+        try:
+            blocks = await self.unpacked(one.index_path, list[Block])
+        except Missing:  # its writer was killed
+            return None
+        except Damaged as error:
+            log.warning("%s; reading all of its object instead", error)
+            return None
+        return blocks if (sum(block.size for block in blocks), sum(block.lines for block in blocks)) == (one.size, one.lines) else None
+
+    async def unpacked(self, path: str, kind: type[T]) -> T:
+        """Reads what `packed` made. Raises Missing, Damaged."""
+        data = await self._get(path)
+        try:
+            return msgspec.json.decode(_decompress(data), type=kind)
+        except _UNREADABLE as error:
+            raise Damaged(f"{self.store.where(path)} is cut or damaged: {error}") from None
+
+    def events(self, one: Object, data: bytes, count: int) -> list[tuple[Event, int, bytes]]:
+        """Returns what `fetch` gave as events, each with its time and its line. Raises Damaged."""
+        try:
+            *lines, rest = _decompress(data).split(b"\n")
+            if rest or len(lines) != count:
+                raise ValueError(f"it has {len(lines)} lines where {count} were written")
+            return [(event := parse(line), event.unix_ms, line) for line in lines]
+        except _UNREADABLE as error:
+            raise Damaged(f"{self.store.where(one.path)} is cut or damaged: {error}") from None
+
+    async def _get(self, path: str, start: int = 0, end: int | None = None) -> bytes:
+        data = await self.store.get(path, start, end)
+        self.bytes_read += len(data)
+        return data
+
+
+def _built(lines: list[Line]) -> tuple[Object, bytes, list[Block]]:
+    """Makes an object of lines that are sorted by time."""
+    first_ms, last_ms = lines[0][1], lines[-1][1]
+    lines.sort(key=itemgetter(0))
+    members, blocks, start, size = [], [], 0, 0
+    for end, (tenant, _, line) in enumerate(lines, 1):
+        size += len(line)
+        if size >= BLOCK_BYTES or end == len(lines):
+            members.append(igzip.compress(b"\n".join([one[2] for one in lines[start:end]]) + b"\n", 2, mtime=0))
+            blocks.append(Block(lines[start][0], tenant, len(members[-1]), end - start))
+            start, size = end, 0
+    data = b"".join(members)
+    return Object(first_ms, last_ms, len(lines), f"{first_ms}-{last_ms}-{len(lines)}-{secrets.token_hex(8)}", len(data)), data, blocks

@@ -1,0 +1,152 @@
+"""Works on an archive: scrub, and replay --from."""
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
+
+import typer
+from spillway.cli.frame.running import confirmed, connect, run_async
+from spillway.cli.options.shared import HERE, Connection, DryRun, Format, Output, command, moment_or_ago
+from spillway.cli.output.formatting import plural, size, subject
+from spillway.cli.output.printing import print_done, remark
+from spillway.cli.plugins import missing
+from spillway.client.programs.exit_codes import EXIT_FAILED
+
+if TYPE_CHECKING:
+    from spillway.archive.objects import Archive
+
+app = typer.Typer()
+
+
+@dataclass(frozen=True)
+class Typed:
+    """Is a time, with the text that it was given as. The text finds a replay again, as "90d" is another time tomorrow."""
+
+    text: str
+    moment: datetime
+
+
+def typed_time(text: str | Typed) -> Typed:
+    """Parses what `moment_or_ago` does."""
+    return text if isinstance(text, Typed) else Typed(text, moment_or_ago(text))
+
+
+@command(app, examples=("spillway scrub ./spillway-archive", "spillway scrub ./spillway-archive --verify"))
+def scrub(
+    store: Annotated[str, typer.Argument(help="The archive: s3://BUCKET/PREFIX, gs://..., az://..., or a directory.", metavar="STORE")],
+    verify: Annotated[bool, typer.Option("--verify", help="Only read everything and name what is damaged; needs no cluster.")] = False,
+    dry_run: DryRun = False,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Removes the events of erased users from an archive. It rewrites the objects that have any. Replays skip those events even before."""
+
+    async def work(archive: Archive) -> int:
+        from spillway.archive import scrub
+
+        report = scrub.Report()
+        async with _progress(lambda: f"{plural(report.objects, 'object')} read, {report.rewritten} rewritten"):
+            if verify:
+                await scrub.verify(archive, report)
+            else:
+                async with connect(connection) as client:
+                    await scrub.scrub(client.admin, archive, report, dry_run)
+        for damage in report.damaged:
+            remark(f"spillway: {damage}")
+        if report.unfinished:
+            remark(f"warning: {plural(report.unfinished, 'erasure')} did not end a minute ago yet, so an archiver may still write such "
+                   "events; run this again later")
+        if verify:
+            done = f"{plural(report.events, 'event')} read in {plural(report.objects, 'object')}"
+        else:
+            done = f"{plural(report.events, 'event')} {'would be ' * dry_run}removed from {plural(report.rewritten, 'object')}"
+        print_done(f"{archive.store.url}: {done}; {len(report.damaged) or 'none'} damaged", output, **vars(report), dry_run=dry_run)
+        return EXIT_FAILED if report.damaged else 0
+
+    _run(store, "STORE", work)
+
+
+def replay_from(store: str, destination: str, tenant: str | None, key: str | None, since: Typed | None, until: Typed | None, *,
+                queued_max: int | None, restart: bool, skip_damaged: bool, wait: bool, dry_run: bool, yes: bool, output: Output,
+                connection: Connection) -> NoReturn:
+    """Does `spillway replay --from`."""
+    if since and until and since.moment >= until.moment:
+        raise typer.BadParameter("it must be before --until", param_hint="--since")
+
+    async def work(archive: Archive) -> int:
+        from spillway.archive import bookmark
+        from spillway.archive.events import ms_of, time_text
+        from spillway.archive.replay import QUEUED_MAX, Replay
+
+        what, now = subject(destination, tenant, key), datetime.now(UTC)
+        path = bookmark.path_of(destination, tenant, key, since.text if since else None, until.text if until else None)
+        earlier = None if restart else await bookmark.load(archive, path)
+        mark = earlier or bookmark.new(max(ms_of(since.moment), 0) if since else 0, ms_of(min(until.moment, now) if until else now))
+        if mark.done:
+            remark(f"this replay was finished at {time_text(mark.saved_ms)}; to send its events once more, add --restart")
+        else:
+            async with connect(connection) as client:
+                replay = Replay(client, archive, destination, tenant, key, mark, queued_max=queued_max or QUEUED_MAX,
+                                skip_damaged=skip_damaged, wait=wait)
+                await replay.check()
+                if earlier:
+                    remark(f"going on after {plural(mark.queued, 'event')}")
+                confirmed(f"send the archived events from {time_text(mark.since_ms) if since else 'the beginning'} to "
+                          f"{time_text(mark.until_ms)} to {what}?", yes or dry_run)
+                async with _progress(lambda: f"{plural(mark.queued, 'event')}, up to {time_text(max(mark.place[0], mark.since_ms))} of "
+                                             f"{time_text(mark.until_ms)}{replay.waiting and '; waiting: '}{replay.waiting}"):
+                    await (replay.count() if dry_run else replay.run(path))
+        for damage in mark.damaged:
+            remark(f"warning: skipped: {damage}")
+        notes = [f"{plural(mark.queued, 'event')} {'would be ' * (dry_run and not mark.done)}queued",
+                 *([f"{mark.erased} of erased users left out"] * bool(mark.erased)), *([f"{mark.refused} refused"] * bool(mark.refused)),
+                 f"{size(archive.bytes_read)} read"]
+        print_done(f"{what}: {'; '.join(notes)}", output, messages=mark.queued, erased=mark.erased, refused=mark.refused,
+                   damaged=mark.damaged, bytes_read=archive.bytes_read, since=time_text(mark.since_ms), until=time_text(mark.until_ms),
+                   dry_run=dry_run)
+        return EXIT_FAILED if mark.refused else 0
+
+    _run(store, "--from", work)
+
+
+def _run(url: str, hint: str, work: Callable[[Archive], Coroutine[Any, Any, int]]) -> NoReturn:
+    from spillway.contract.stores import StoreError, open_store
+
+    try:
+        from spillway.archive.objects import Archive
+
+        archive = Archive(open_store(url))
+    except ModuleNotFoundError as error:
+        raise typer.Exit(missing("an archive", "archive", error)) from None
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint=hint) from None
+
+    async def guarded() -> int:
+        try:
+            return await work(archive)
+        except StoreError as error:
+            remark(f"spillway: {error}; the same command goes on where this one stopped")
+            return EXIT_FAILED
+
+    run_async(guarded)
+
+
+@asynccontextmanager
+async def _progress(line: Callable[[], str]) -> AsyncIterator[None]:
+    """Prints a line on standard error now and then."""
+    import asyncio
+
+    async def tell() -> None:
+        while True:
+            await asyncio.sleep(2 if sys.stderr.isatty() else 10)
+            remark(line())
+
+    task = asyncio.create_task(tell())
+    try:
+        yield
+    finally:
+        task.cancel()
