@@ -1,10 +1,11 @@
-"""Runs an operator who erases users and tenants, and checks that nothing erased comes back and that nothing else is lost."""
+"""Runs an operator who erases users and tenants, and checks that nothing erased comes back and that nothing else is lost. Also checks
+that those who follow ListErasures miss none."""
 from __future__ import annotations
 
 import asyncio
 import random
 from math import inf
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 from spillway.broker.core import erasure as x
@@ -26,6 +27,15 @@ if TYPE_CHECKING:
 User = tuple[str, str]  # tenant, key; without a key, the whole tenant
 
 
+class Told(NamedTuple):
+    """Says what a response has told the operator of an erasure."""
+
+    user: User
+    number: int  # of the user's last erasure when Erase returned
+    request_ms: int
+    finished: bool
+
+
 class Eraser(Operator):
     """Each of its loops erases, waits for the state ERASED, and lifts the suppression if it asked for one.
 
@@ -33,6 +43,7 @@ class Eraser(Operator):
     stored before the request, be it only in an outbox, must be gone once the state is ERASED, for ever."""
 
     LOOPS, RATE = 3, 0.5
+    FOLLOWERS = 0.3, 3.0  # seconds between their calls, at most
 
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name, random.Random(f"erasures {world.seed}"))
@@ -45,11 +56,18 @@ class Eraser(Operator):
         self._filed: dict[User, int] = {}  # the number of the last erasure
         self._erased: set[bytes] = set()  # payloads
         self._suppressed: set[User] = set()  # in all shards
+        self._told: list[Told] = []
+        self._replaced: dict[str, int] = {}  # tenant -> the last entry that may have removed the records of its users
+        self._erasing = True
 
     async def run(self) -> None:
         """Erases until the faults are over."""
-        await asyncio.gather(*(self._loop() for _ in range(self.LOOPS)))
+        await asyncio.gather(self._loops(), *map(self._follow_feed, self.FOLLOWERS))
         self.finished = True
+
+    async def _loops(self) -> None:
+        await asyncio.gather(*(self._loop() for _ in range(self.LOOPS)))
+        self._erasing = False
 
     async def _loop(self) -> None:
         rnd, world = self.rnd, self.world
@@ -68,19 +86,39 @@ class Eraser(Operator):
         self._asked[tenant.encode(), digest_of(tenant.encode(), key.encode())] = tenant, key
         before = {_payload(*stored) for observer in world.observers.values() for stored in observer.bodies.values()
                   if _user(*stored)[0] == tenant and key in ("", _user(*stored)[1])}
-        if await self._call("Erase", pb.EraseRequest(**who, suppress=suppress)) is None:
+        if (filed := await self._call("Erase", pb.EraseRequest(**who, suppress=suppress))) is None:
             return
         number = self._filed[tenant, key]
+        self._told.append(Told((tenant, key), number, filed.erasures[0].request_time.ToMilliseconds(), False))
         while (found := await self._call("GetErasures", pb.GetErasuresRequest(**who))) is None or (
                 found.erasures[0].state == pb.ERASURE_STATE_ERASING):
             await asyncio.sleep(self.rnd.uniform(0.05, 0.4))
 
+        self._told.append(Told((tenant, key), number, found.erasures[0].request_time.ToMilliseconds(), True))
         self._erased |= before
         self._check_gone((tenant, key), number)
         world.counts["tenants erased" if not key else "users erased"] += 1
         if suppress:
             await asyncio.sleep(self.rnd.uniform(0, 2))
             await self._call("LiftSuppressions", pb.LiftSuppressionsRequest(**who))
+
+    async def _follow_feed(self, pause: float) -> None:
+        """Follows one cursor, until it has reached the end after the last erasure."""
+        cursor, seen = "", {}
+        while True:
+            told, last = list(self._told), not self._erasing
+            if (page := await self._call("ListErasures", pb.ListErasuresRequest(cursor=cursor))) is not None:
+                cursor = page.cursor
+                seen |= {self._asked[one.tenant.encode(), one.digest]: one for one in page.erasures}
+                self.world.counts["erasures listed"] += len(page.erasures)
+                if page.more:
+                    self.world.counts["further pages of erasures"] += 1
+                    continue
+                for one in told:
+                    self._check_listed(one, seen)
+                if last:
+                    return
+            await asyncio.sleep(self.rnd.uniform(0, pause))
 
     # What the logs say
 
@@ -123,6 +161,8 @@ class Eraser(Operator):
                     self._open[user] = index, False
         elif isinstance(step, x.Finish):
             for order, _, _ in step.results:
+                if not order.digest:
+                    self._replaced[step.tenant.decode()] = index
                 if self._open.get(user := self._asked[step.tenant, order.digest]) == (order.number, False):
                     del self._open[user]
                     self._spans[user][-1][1] = now
@@ -159,6 +199,16 @@ class Eraser(Operator):
             raise Violation("erasure", f"a message of {tenant}/{key} is in {queue!r} while that is suppressed")
         if self._erased and (payload := _payload(queue, body)) in self._erased:
             raise Violation("erasure", f"{payload[:20]!r} is in {queue!r} after it was erased")
+
+    def _check_listed(self, told: Told, seen: dict[User, pb.ListedErasure]) -> None:
+        def covers(user: User) -> bool:
+            one = seen.get(user)
+            return one is not None and one.request_time.ToMilliseconds() >= told.request_ms and (
+                one.HasField("erase_time") or not told.finished or self._filed[user] > told.number)
+
+        tenant = told.user[0]
+        if not covers(told.user) and not (self._replaced.get(tenant, 0) > told.number and covers((tenant, ""))):
+            raise Violation("erasure", f"a follower has reached the end without {told}; it has {seen.get(told.user)}")
 
     def _check_gone(self, user: User, number: int) -> None:
         world = self.world

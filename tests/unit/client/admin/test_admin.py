@@ -20,6 +20,7 @@ from spillway.client import (
     Destination,
     DestinationNotFound,
     DestinationOrder,
+    ErasurePage,
     Explanation,
     FoundMessage,
     Gate,
@@ -457,6 +458,12 @@ async def test_clusters_of_older_versions_are_asked_for_each_destination() -> No
             every = [one async for one in client.admin.list_destination_stats()]
             found.append(([(one.name, one.stats.messages) for one in top.destinations], top.total, [one.name for one in every]))
         assert found[0] == found[1] == ([("c", 2), ("a", 1)], 3, ["a", "b", "c"])
+
+
+async def test_nodes_that_cannot_list_erasures_have_none() -> None:
+    """The cursor stays, for after their upgrade."""
+    async with serving(2) as (_, client):
+        assert await client.admin.list_erasures("kept") == ErasurePage([], "kept", False)
 
 
 def test_a_call_has_no_more_secrets_than_a_node_can_seal_in_time() -> None:

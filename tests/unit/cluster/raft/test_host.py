@@ -352,7 +352,8 @@ def test_a_node_that_lost_its_disk_comes_back() -> None:
 
     def back() -> bool:
         if 0 in node.host.groups:
-            roles.add(node.host.groups[0].role)
+            roles.add(role := node.host.groups[0].role)
+            assert (0 in node.host.terms()) == (role is not Role.RECOVERING)
         return bool(node.whole)
     assert world.run_until(world.now + 10, back)
     assert Role.RECOVERING in roles

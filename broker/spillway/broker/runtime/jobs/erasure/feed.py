@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from itertools import islice
 
 import grpc
+from google.protobuf.timestamp_pb2 import Timestamp
 from spillway.broker.core import features
 from spillway.broker.core.erasure import Record
 from spillway.broker.core.shard.erasure_changes import Moment
@@ -33,6 +34,9 @@ from spillway.v1.erasure_pb2 import ListErasuresResponse
 
 LISTED_MAX = 2000  # in a page from scans, and as many from recent changes; the leaders share that
 SCAN_ROWS = 128  # at a time: about a millisecond if all are listed
+BUSY_PART = 0.2  # of the time. If other work takes more, scans get only 1/24 of the event loop
+BUSY_PAUSES = 21  # times as long as the work before
+PAUSE_SECONDS_MAX = 0.1  # slower work waited for the disk, or the process stood still
 SCAN_SECONDS = 0.5  # in one call, as a scan may find nothing for long
 CALL_SECONDS = 5.0
 
@@ -51,6 +55,7 @@ class Feed:
         self._members = members
         self._leaders = leaders
         self._links = links
+        self._scan_turn = asyncio.Lock()
 
     async def everywhere(self, cursor: pb.FeedCursor) -> tuple[ListErasuresResponse, pb.FeedCursor]:
         """Returns the next page, and the cursor after it. Raises Unavailable."""
@@ -115,7 +120,7 @@ class Feed:
         terms, config = self._host.terms(), self._context.config
         response = pb.ReadFeedResponse(node_id=config.node_id, terms=[terms.get(number, 0) for number in range(1, config.shards + 1)],
                                        places=sorted(request.places, key=lambda place: not place.after))  # few scans are left half done
-        page = _Page(self._context, min(request.limit, LISTED_MAX))
+        page = _Page(self._context, self._scan_turn, min(request.limit, LISTED_MAX))
         for place in response.places:
             led = Led(self._context, self._shards, place.shard)
             response.led_terms.append(led.shard.term)
@@ -155,9 +160,10 @@ class _Votes:
 class _Page:
     """Fills one process's part of a page."""
 
-    def __init__(self, context: Context, limit: int) -> None:
+    def __init__(self, context: Context, scan_turn: asyncio.Lock, limit: int) -> None:
         self.out = ListErasuresResponse()
         self._context = context
+        self._scan_turn = scan_turn
         self._scan_room = self._change_room = limit
         self._scan_until = context.clock.monotonic() + SCAN_SECONDS
         self._listed: set[tuple[bytes, bytes, int, int]] = set()
@@ -176,19 +182,31 @@ class _Page:
         return await self._follow(led, place) and not place.scanning  # after the scan, as rows may have moved under it
 
     async def _scan(self, led: Led, place: pb.FeedPlace) -> None:
+        """Scans are long, so in a busy process they pause more than spare time asks for."""
+        now, busy = self._context.clock.monotonic, self._context.clock.busy
+        begun, excused = now(), busy()
+        while place.scanning and self._scan_room > 0 and now() < self._scan_until:
+            async with self._scan_turn:
+                async with self._context.searches.page():
+                    before = now()
+                    self._scan_rows(led, place)
+                    worked = now() - before
+                excused += worked
+                if place.scanning and busy() - excused > BUSY_PART * (now() - begun):
+                    await asyncio.sleep(min(PAUSE_SECONDS_MAX, BUSY_PAUSES * worked))
+
+    def _scan_rows(self, led: Led, place: pb.FeedPlace) -> None:
+        led.check()
         since = place.since_unix_ms
-        while place.scanning and self._scan_room > 0 and self._context.clock.monotonic() < self._scan_until:
-            async with self._context.searches.page():
-                led.check()
-                found = list(islice(led.state.erasures.records(place.after), SCAN_ROWS))
-                for key, record in found:
-                    if max(record.filed_ms, record.erased_ms) >= since:
-                        self._list(*named_by(key), record)
-                        self._scan_room -= 1
-                if len(found) == SCAN_ROWS:
-                    place.after = found[-1][0]
-                else:
-                    place.scanning, place.since_unix_ms, place.after = False, 0, b""
+        found = list(islice(led.state.erasures.records(place.after), SCAN_ROWS))
+        for key, record in found:
+            if record.filed_ms >= since or record.erased_ms >= since:
+                self._list(*named_by(key), record)
+                self._scan_room -= 1
+        if len(found) == SCAN_ROWS:
+            place.after = found[-1][0]
+        else:
+            place.scanning, place.since_unix_ms, place.after = False, 0, b""
 
     async def _follow(self, led: Led, place: pb.FeedPlace) -> bool:
         erasures, changes = led.state.erasures, led.state.erasures.changes
@@ -211,9 +229,14 @@ class _Page:
         if (version := (tenant, digest, record.filed_ms, record.erased_ms)) not in self._listed:
             self._listed.add(version)
             listed = self.out.erasures.add(tenant=tenant.decode(), digest=digest)
-            listed.request_time.FromMilliseconds(record.filed_ms)
+            _set_time(listed.request_time, record.filed_ms)
             if not record.erasing:
-                listed.erase_time.FromMilliseconds(record.erased_ms)
+                _set_time(listed.erase_time, record.erased_ms)
+
+
+def _set_time(stamp: Timestamp, unix_ms: int) -> None:
+    """Is quicker than `FromMilliseconds`."""
+    stamp.seconds, stamp.nanos = unix_ms // 1000, unix_ms % 1000 * 1_000_000
 
 
 def _now(led: Led) -> Moment:
