@@ -43,9 +43,14 @@ class Tokens:
         return pb.CreateTokenResponse(token=token_proto(stored), secret=text)
 
     async def ListTokens(self, request: pb.ListTokensRequest, context: Any) -> pb.ListTokensResponse:
-        """See admin_service.proto."""
+        """See admin_service.proto. The meta group's leader answers, as this node may not have heard of a token yet."""
         size = page_size(request.page_size)
         after = token_name(request.page_token)
+        if (stub := await self._leader.stub()) is not None:
+            # As after a change, this node catches up first, so that it accepts the tokens that it has listed.
+            listed: pb.ListTokensResponse = await self._leader.make(stub.ListTokens(request, timeout=CALL_SECONDS))
+            return listed
+        self._leader.made(context)
         known = self._meta.directory.tokens
         page, more = take_page(nsmallest(size + 1, filter(after.__lt__, known)), size, lambda token_id: token_proto(known[token_id]))
         return pb.ListTokensResponse(tokens=page, next_page_token=token(page[-1].token_id.encode()) if more else "")

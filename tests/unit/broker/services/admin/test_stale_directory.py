@@ -12,9 +12,11 @@ from spillway.broker.core.policy import Policy
 from spillway.broker.errors import NotFound, RequestError
 from spillway.broker.services.admin.destinations import Destinations
 from spillway.broker.services.admin.routes import Routes
+from spillway.broker.services.admin.tokens import Tokens
 from spillway.broker.services.rpc import meta_leader
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.v1.admin_service_pb2 import DeleteRouteRequest, DeleteRouteResponse, GetDestinationRequest, GetDestinationResponse
+from spillway.v1.token_pb2 import ListTokensRequest, ListTokensResponse, Token
 
 from tests.unit.broker.several_nodes import Asked
 
@@ -89,6 +91,19 @@ async def test_what_the_leader_made_is_known_here_before_the_answer(monkeypatch:
     at.applied_index = 6
     assert await asked.DeleteRoute(DeleteRouteRequest(source="d"), None) == DeleteRouteResponse()
     assert at.applied_index == index
+
+
+async def test_a_token_that_only_the_leader_knows_is_listed() -> None:
+    """Whoever misses a new token in the list would create another one, and leave the first valid."""
+    listed = ListTokensResponse(tokens=[Token(token_id="new")])
+
+    class Listing(Leader):
+        def ListTokens(self, request: ListTokensRequest, timeout: float) -> Asked:
+            return Asked(asyncio.sleep(0, listed))
+
+    leader = follower({}, Listing(set(), print))
+    leader.meta.directory.tokens, leader.meta.applied_index = {}, 6
+    assert await Tokens(leader, lambda: 0).ListTokens(ListTokensRequest(), None) == listed
 
 
 async def test_several_destinations_are_read_at_once() -> None:
