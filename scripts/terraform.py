@@ -190,7 +190,8 @@ def resources() -> dict[str, Attribute]:
             *route, force_destroy("the subscriptions of its tenants")]),
         attribute("tenant", OBJECT, "A tenant's settings in a destination, or its subscriptions on a route. Import it as "
                   "`DESTINATION/TENANT`, with `%2F` for a slash and `%25` for a percent sign in the destination", attributes=[
-            attribute("destination", kinds.TEXT, "The name of a destination, or the source of a route", **key), *tenant, *secrets]),
+            attribute("destination", kinds.TEXT, "The name of a destination, or the source of a route", **key), *tenant, *secrets,
+            force_destroy("its messages and its dead letters")]),
         attribute("token", OBJECT, "A token for clients. Any change replaces it, and so does the first apply after it has expired. "
                   "Import it by its id", attributes=[
             *(one | {"replaces": True} for one in token),

@@ -2,6 +2,7 @@ package provider
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 	"github.com/hashicorp/terraform-plugin-framework/path"
@@ -49,7 +50,8 @@ func (a *attribute) plannedObject(config, prior any) any {
 	for _, child := range a.Attributes {
 		if !child.Output {
 			found[child.Name] = child.planned(given[child.Name], before[child.Name], given)
-			changed = changed || !equal(found[child.Name], before[child.Name])
+			// A replacement is planned again without a prior state. Without one, outputs such as a token's secret must stay.
+			changed = changed || !child.Replaces && !equal(found[child.Name], before[child.Name])
 		}
 	}
 	for _, child := range a.Attributes {
@@ -60,6 +62,19 @@ func (a *attribute) plannedObject(config, prior any) any {
 		}
 	}
 	return found
+}
+
+// same says whether two planned values mean the same. They may differ even so: a plan must keep an empty value apart from null.
+func (a *attribute) same(one, other any) bool {
+	switch {
+	case a.EmptyIsUnset && known(one):
+		return !slices.ContainsFunc(a.Attributes, func(child *attribute) bool {
+			return !child.same(objectOf(one)[child.Name], objectOf(other)[child.Name])
+		})
+	case a.Attributes != nil:
+		return equal(one, other)
+	}
+	return equal(a.normal(one, nil), a.normal(other, nil))
 }
 
 // validate reports what is wrong in an object without asking a node. Ranges and rules across fields are left to nodes.

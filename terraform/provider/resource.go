@@ -86,7 +86,7 @@ func (r *managed) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest
 		plan[secretNames] = r.schema.plannedSecrets(config, prior, plan, &resp.Diagnostics)
 	}
 	for _, child := range r.schema.Attributes {
-		if prior != nil && child.Replaces && !equal(plan[child.Name], prior[child.Name]) {
+		if prior != nil && child.Replaces && !child.same(plan[child.Name], prior[child.Name]) {
 			resp.RequiresReplace.Append(path.Root(child.Name))
 		}
 	}

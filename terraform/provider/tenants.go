@@ -82,9 +82,28 @@ func replaceTenant(ctx context.Context, c *cluster, values object, message proto
 }
 
 func (tenants) remove(ctx context.Context, c *cluster, values object) error {
-	_, err := c.admin.DeleteTenants(ctx,
-		&pb.DeleteTenantsRequest{Destination: textOf(values["destination"]), Tenants: []string{textOf(values["name"])}})
+	destination, name := textOf(values["destination"]), textOf(values["name"])
+	// NotFound is for the source of a route, which has no messages.
+	if err := ensureEmpty(ctx, c, destination, name, values[forceDestroy] == true); err != nil && status.Code(err) != codes.NotFound {
+		return err
+	}
+	_, err := c.admin.DeleteTenants(ctx, &pb.DeleteTenantsRequest{Destination: destination, Tenants: []string{name}})
 	return err
+}
+
+// ensureEmpty fails if a tenant has messages or dead letters, or purges them. Without its settings, they would go to the destination's
+// own URL.
+func ensureEmpty(ctx context.Context, c *cluster, destination, name string, purge bool) error {
+	waiting, err := c.admin.PurgeMessages(ctx, &pb.PurgeMessagesRequest{Destination: destination, Tenant: &name, ValidateOnly: !purge})
+	if err != nil {
+		return err
+	}
+	dead, err := c.admin.PurgeDeadLetters(ctx, &pb.PurgeDeadLettersRequest{Destination: destination, Tenant: &name, ValidateOnly: !purge})
+	if err != nil || purge || waiting.GetMessages()+dead.GetDeadLetters() == 0 {
+		return err
+	}
+	return notEmpty(fmt.Errorf("%q has %d messages and %d dead letters in %q; purge them first",
+		name, waiting.GetMessages(), dead.GetDeadLetters(), destination))
 }
 
 // removeAllTenants removes the settings of all tenants of a destination or route.

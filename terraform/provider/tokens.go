@@ -2,7 +2,6 @@ package provider
 
 import (
 	"context"
-	"errors"
 	"sync"
 	"time"
 
@@ -61,8 +60,9 @@ func (tokens) create(ctx context.Context, c *cluster, _ object, message proto.Me
 	return made, nil
 }
 
-func (tokens) update(context.Context, *cluster, object, proto.Message) (*stored, error) {
-	return nil, errors.New("a token cannot be changed; replace it")
+// update has nothing to store: only a spelling has changed, as any other change replaces the token.
+func (tokens) update(_ context.Context, _ *cluster, _ object, message proto.Message) (*stored, error) {
+	return &stored{message: message}, nil
 }
 
 func (tokens) remove(ctx context.Context, c *cluster, values object) error {

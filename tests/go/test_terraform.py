@@ -455,6 +455,53 @@ async def test_force_destroy(tofu: Tofu, client: Client) -> None:
     assert (await admin.get_destinations(["full", "target", "gone"])).keys() == {"target"} and tofu.state().keys() == {"destination.target"}
 
 
+async def test_a_tenant_keeps_its_settings_while_it_has_messages(tofu: Tofu, client: Client) -> None:
+    """Without them, its messages would go to the destination's own URL. A forced destroy purges those of that tenant alone."""
+    admin, names = client.admin, ("dead", "idle", "idle#2")
+
+    def write(*tenants: str, **more: Any) -> None:
+        tofu.write(destination={"d": {"name": "guarded", "tenant_endpoints_max": 2}}, tenant={
+            f"t{names.index(name)}": {"destination": "${spillway_destination.d.name}", "name": name, "weight": 2, **more}
+            for name in tenants})
+
+    async def left() -> list[Any]:
+        return [[name for name in names if await admin.get_tenant("guarded", name)],
+                (await admin.purge("guarded", dry_run=True)).messages, len([one async for one in admin.list_dead_letters("guarded")])]
+
+    write(*names)
+    tofu.apply()
+    async with client.producer() as producer:
+        await producer.send_many([Record("guarded", b"1", "dead")])
+        async with client.consumer("guarded") as consumer:
+            await (await consumer.next_message(60)).reject("no")
+        await producer.send_many([Record("guarded", b"2", name) for name in ("idle#2", "other")])
+
+    said = sorted(one["detail"] for one in tofu.errors("destroy", "-auto-approve"))
+    assert await left() == [["dead", "idle#2"], 2, 1]
+    assert '"dead" has 0 messages and 1 dead letters' in said[0] and '"idle#2" has 1 messages and 0 dead letters' in said[1]
+    assert all("set force_destroy = true" in one for one in said)
+
+    write("dead", "idle#2", force_destroy=True)
+    tofu.apply()
+    write("idle")
+    tofu.apply()
+    assert await left() == [["idle"], 1, 0]
+
+
+def test_an_empty_value_does_not_replace_a_token(tofu: Tofu) -> None:
+    """It means the same as none, which is what an import reads."""
+    def apply(**more: Any) -> dict[str, str]:
+        tofu.write(token={"t": {"scopes": [{"action": "read"}], **more}})
+        return tofu.apply()
+
+    apply()
+    first = tofu.state()["token.t"]
+    assert apply(name="", limits={}) == {"token.t": "update"} and tofu.state()["token.t"]["secret"] == first["secret"]
+    assert tofu.import_again() == {"token.t": "update"} and tofu.state()["token.t"]["id"] == first["id"]
+    assert tofu.plan() == {}
+    assert apply(name="", limits={"streams_max": 1}) == {"token.t": "replace"} and tofu.state()["token.t"]["id"] != first["id"]
+
+
 async def test_errors_stand_at_their_attribute(tofu: Tofu, client: Client) -> None:
     """Each line with "# wrong" gets an error, and no other line does."""
     def check(command: list[str], text: str) -> None:
