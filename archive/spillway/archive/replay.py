@@ -98,17 +98,19 @@ class Replay:
         mark.exact = False
         await bookmark.save(self._archive, path, mark)
         sending: asyncio.Task[None] | None = None
+        ended = asyncio.Event()
+        saving = asyncio.create_task(self._keep_bookmark(path, ended))
 
         async def send(batch: Batch) -> None:
             nonlocal sending
             await self._wait_for_room(len(batch))
-            if time.time() - mark.saved_ms / 1000 >= SAVE_SECONDS:
-                await bookmark.save(self._archive, path, mark)
+            if saving.done():
+                saving.result()
             began, sending = time.monotonic(), asyncio.create_task(self._send(producer, batch))
             await asyncio.shield(sending)
             await asyncio.sleep(min(REST * (time.monotonic() - began), REST_SECONDS_MAX))
 
-        async with self._client.producer(close_timeout=0) as producer:
+        async with self._client.producer(close_timeout=LOOK_SECONDS) as producer:
             try:
                 # History need not wait for the archiver to write the last minute.
                 if (archived_ms := await self._archived_until()) < mark.until_ms:
@@ -119,14 +121,25 @@ class Replay:
                 await self._each(mark.until_ms, send)
                 mark.done = True
             finally:
+                ended.set()
                 if sending is not None:
                     await asyncio.wait([sending], timeout=STOP_SECONDS)
                     sending.cancel()
                 mark.exact = sending is None or (sending.done() and not sending.cancelled() and sending.exception() is None)
+                await asyncio.gather(saving, return_exceptions=True)  # a write that was cancelled could still replace the last one
                 if not mark.done:
                     with suppress(StoreError):  # it would hide the first error
                         await bookmark.save(self._archive, path, mark)
         await bookmark.save(self._archive, path, mark)
+
+    async def _keep_bookmark(self, path: str, ended: asyncio.Event) -> None:
+        saved = self.mark.place
+        while not ended.is_set():
+            if saved != self.mark.place:
+                saved = self.mark.place
+                await bookmark.save(self._archive, path, self.mark)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(ended.wait(), SAVE_SECONDS)
 
     async def _each(self, until_ms: int, handle: Callable[[Batch], Awaitable[None]]) -> None:
         self.waiting = ""

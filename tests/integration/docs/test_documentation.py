@@ -33,7 +33,7 @@ def test_the_quickstart(tmp_path: Path) -> None:
     ("build/protocol.md", 2, ["raw.py"]),
     ("deliver/mapping.md", 2, []),
     ("start/migrating.md", 7, ["bridge.py"]),
-    ("operate/archive.md", 7, []),
+    ("operate/archive.md", 14, []),
     ("operate/production.md", 2, []),
     ("build/languages.md", 12, []),
 ])

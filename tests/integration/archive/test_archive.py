@@ -1,0 +1,281 @@
+"""Tests the archiver, replays and scrubs against a real node. `python -m tests.archive` does that with a million events and kills."""
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import subprocess
+import sys
+import time
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+from spillway.archive import bookmark, merging
+from spillway.archive.archiver import Archiver
+from spillway.archive.events import Event, line_of, time_text
+from spillway.archive.objects import Archive
+from spillway.archive.replay import Replay
+from spillway.archive.scrub import Report, verify
+from spillway.client import Client, DeliveryPolicy, Destination, InvalidArgument, OverBudget, Record, Retention, Route, RouteTarget
+from spillway.contract.stores import StoreError, open_store
+
+from tests.integration.cluster_process import ClusterProcesses
+from tests.integration.s3_server import SECRET, failing_s3
+
+pytestmark = pytest.mark.xdist_group("archive")
+
+LONG = 60.0
+PAST_MS = 1_700_000_000_000
+
+
+@pytest.fixture(scope="module")
+def address(tmp_path_factory):
+    nodes = ClusterProcesses(tmp_path_factory.mktemp("archive"), 1, ["--shards", "4"])
+    try:
+        nodes.start()
+        yield nodes.addresses[0]
+    finally:
+        nodes.end()
+
+
+class Scene:
+    """Has two destinations and a tenant, named after the test, and an archive in a directory."""
+
+    def __init__(self, client, name, directory):
+        self.client, self.admin = client, client.admin
+        self.source, self.tool, self.tenant = f"{name}-archive", f"{name}-tool", name
+        self.archive = Archive(open_store(str(directory)))
+
+    async def apply(self, name, **policy):
+        await self.admin.update_destination(Destination(name, DeliveryPolicy(**policy)), create=True)
+
+    async def send(self, count, first=0):
+        async with self.client.producer() as producer:
+            await producer.send_many([Record(self.source, b"[%d]" % n, self.tenant, f"k{n % 3}") for n in range(first, first + count)])
+
+    async def history(self, count, tenants=None, content=lambda n: b"[%d]" % n):
+        """Writes old events to the archive."""
+        await self.archive.claim(self.source)
+        tenants = tenants or [self.tenant]
+        events = [Event(time_text(PAST_MS + n), 1, n + 2, tenants[n % len(tenants)], f"k{n % 3}") for n in range(count)]
+        await self.archive.write([(one.tenant, PAST_MS + n, line_of(one, content(n))) for n, one in enumerate(events)])
+
+    @asynccontextmanager
+    async def archiving(self, archive=None):
+        archiver = Archiver(self.client, self.source, archive or self.archive, every=0.1)
+        task = asyncio.create_task(archiver.run())
+        try:
+            yield archiver
+        finally:
+            archiver.stop()
+            await task
+
+    async def replay(self, mark=None, tenant=None, archive=None, **options):
+        made = Replay(self.client, archive or self.archive, self.tool, tenant, None, mark or bookmark.new(0, int(time.time() * 1000) + 1),
+                      **options)
+        await made.check()
+        return made
+
+    async def queued(self, name=None):
+        return (await self.admin.destination_stats(name or self.tool)).messages
+
+    async def taken(self, count):
+        """Consumes so many messages, and returns the numbers of each key."""
+        got = {}
+        async with self.client.consumer(self.tool) as consumer:
+            for _ in range(count):
+                message = await consumer.next_message(LONG)
+                assert message.lane == "bulk"
+                got.setdefault(message.key, []).append(json.loads(message.payload)[0])
+                message.ack()
+        return got
+
+
+def by_key(count, without=()):
+    return {f"k{key}": list(range(key, count, 3)) for key in range(3) if f"k{key}" not in without}
+
+
+async def until(condition):
+    async with asyncio.timeout(LONG):
+        while not (found := await found if asyncio.iscoroutine(found := condition()) else found):
+            await asyncio.sleep(0.02)
+    return found
+
+
+@pytest.fixture
+async def scene(address, request, tmp_path, monkeypatch):
+    monkeypatch.setattr(merging, "BATCH_EVENTS", 10)
+    monkeypatch.setattr("spillway.archive.archiver.GATHER_SECONDS", 0.1)
+    async with Client(address) as client:
+        made = Scene(client, request.node.name, tmp_path / "archive")
+        await made.apply(made.source, ordered=False, backoff_base=0.01, backoff_cap=0.1)
+        await made.apply(made.tool)
+        yield made
+
+
+async def test_the_commands_archive_replay_and_scrub_on_s3(scene, s3, address):
+    store = s3.new_bucket() + "/events"
+
+    async def spillway(*words):
+        done = await asyncio.to_thread(subprocess.run, [sys.executable, "-m", "spillway.cli.main", *words, "-a", address, "-o", "json"],
+                                       capture_output=True, text=True, timeout=LONG)
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout)
+
+    await scene.send(30)
+    command = [sys.executable, "-m", "spillway.cli.main", "archive", scene.source, store, "--every", "1s", "-a", address]
+    with subprocess.Popen(command) as run:
+        try:
+            await until(lambda: open_store(store).list("events"))
+            assert (await spillway("replay", scene.tool, "--from", store, "--yes"))["messages"] == 30
+        finally:
+            run.send_signal(signal.SIGTERM)
+    assert run.returncode == 0
+    assert (await spillway("replay", scene.tool, "--from", store, "--yes"))["messages"] == 30  # it is finished, and sends nothing
+    assert (await scene.queued(), await scene.taken(30)) == (30, by_key(30))
+
+    await scene.admin.erase_users(scene.tenant, "k1")
+    assert (await spillway("scrub", store))["events"] == 10
+    await verify(Archive(open_store(store)), report := Report())
+    assert (report.events, report.damaged) == (20, [])
+
+
+async def test_stopping_writes_what_is_held(scene):
+    archiver = Archiver(scene.client, scene.source, scene.archive, every=900)
+    task = asyncio.create_task(archiver.run())
+    await scene.send(5)
+    await until(lambda: archiver._batch.messages == 5)
+    archiver.stop()
+    await task
+    assert (archiver.events, scene.archive.objects_written, await scene.queued(scene.source)) == (5, 1, 0)
+
+
+async def test_a_store_that_refuses_parks_the_destination_with_its_reason_and_nothing_is_lost(scene, s3, monkeypatch):
+    good = scene.archive.store
+    await scene.send(30)
+    with failing_s3(403, "InvalidAccessKeyId") as endpoint:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", endpoint)
+        scene.archive.store = open_store("s3://bucket/events")
+        async with scene.archiving() as archiver:
+            await until(lambda: archiver.failures >= 2)
+            stats = await scene.admin.destination_stats(scene.source)
+            assert (stats.messages, stats.retried_total) == (30, 0) and archiver.failure == stats.last_failure.reason
+            assert "s3://bucket" in archiver.failure and "InvalidAccessKeyId" in archiver.failure and SECRET not in archiver.failure
+            scene.archive.store = good
+            await until(lambda: archiver.events == 30 and not archiver.failure)
+    await (await scene.replay()).run("replays/one")
+    assert (await scene.queued(), await scene.taken(30)) == (30, by_key(30))
+
+
+async def test_a_write_that_fails_after_it_took_effect_repeats_nothing_in_a_replay(scene, monkeypatch):
+    put, failures = scene.archive.store.put, iter(range(2))
+
+    async def put_and_fail(path, data):
+        await put(path, data)
+        if path.startswith("events") and next(failures, None) is not None:
+            raise StoreError("too slow")
+
+    monkeypatch.setattr(scene.archive.store, "put", put_and_fail)
+    await scene.apply(scene.source, backoff_base=0.01, run_messages_max=4)  # ordered works, too
+    await scene.send(30)
+    async with scene.archiving() as archiver:
+        await until(lambda: archiver.failures == 2 and archiver.events)
+        await (await scene.replay()).run("replays/one")  # waits for the rest
+    await verify(scene.archive, report := Report())
+    assert report.events > 30 and (await scene.queued(), await scene.taken(30)) == (30, by_key(30))
+
+
+@pytest.mark.parametrize("killed", [True, False])
+async def test_a_replay_keeps_little_queued_and_goes_on_where_it_was(scene, monkeypatch, killed):
+    await scene.history(100)
+    monkeypatch.setattr("spillway.archive.replay.SAVE_SECONDS", 3600)
+    first = await scene.replay(queued_max=35)
+    task = asyncio.create_task(first.run("replays/one"))
+    await until(lambda: first.waiting and first.mark.queued == 30)
+    assert await scene.queued() == 30 and scene.tool in first.waiting
+    with monkeypatch.context() as patch, suppress(asyncio.CancelledError):
+        if killed:  # so that its bookmark is behind
+            patch.setattr(bookmark, "save", lambda *_: asyncio.sleep(0))
+        task.cancel()
+        await task
+    mark = await bookmark.load(scene.archive, "replays/one")
+    assert mark.exact != killed and mark.queued == (0 if killed else 30)
+
+    monkeypatch.setattr("spillway.archive.replay.SAVE_SECONDS", 0.01)
+    task = asyncio.create_task((await scene.replay(mark, queued_max=70)).run("replays/one"))
+
+    async def saved():
+        return (await bookmark.load(scene.archive, "replays/one")).queued >= 40
+
+    await until(saved)
+    assert await scene.taken(100) == by_key(100)
+    await task
+    assert (await scene.queued(), mark.queued, (await bookmark.load(scene.archive, "replays/one")).done) == (0, 100, True)
+
+
+async def test_a_paused_tenant_does_not_stop_the_replay_of_the_others(scene):
+    await scene.history(90, ["paused", "paused", "fine"])
+    await scene.admin.pause(scene.tool, "paused")
+    task = asyncio.create_task((await scene.replay(queued_max=20)).run("replays/one"))
+    assert await scene.taken(30) == {"k2": by_key(90)["k2"]}
+    await task
+
+
+async def test_a_full_budget_makes_a_replay_wait_and_a_refused_event_is_named(scene, caplog):
+    await scene.apply(scene.tool, retention=Retention(bytes_max=200), message_bytes_max=100)
+    await scene.history(20, content=lambda n: b"[%d%b]" % (n, b" " * 100 * (n == 19)))
+    await scene.admin.pause(scene.tool)
+    async with scene.client.producer() as producer:
+        with pytest.raises(OverBudget):
+            while True:
+                await producer.send(scene.tool, b"[0]", tenant="filler")
+    replay = await scene.replay()
+    task = asyncio.create_task(replay.run("replays/one"))
+    await until(lambda: "budget" in replay.waiting)
+    await scene.admin.purge(scene.tool, "filler")
+    await scene.apply(scene.tool, message_bytes_max=100)
+    await scene.admin.resume(scene.tool)
+    await task
+    assert (replay.mark.queued, replay.mark.refused, await scene.taken(19)) == (19, 1, by_key(19)) and "1-21" in caplog.text
+
+
+async def test_an_erased_user_stays_away_when_the_cluster_has_forgotten(scene, cluster):
+    await scene.history(30)
+    await scene.admin.erase_users(scene.tenant, "k1")
+    async with scene.archiving() as archiver:
+        await until(lambda: archiver.erasures_copied)
+    async with Client(cluster().addresses) as scene.client:
+        scene.admin = scene.client.admin
+        await scene.apply(scene.tool)
+        replay = await scene.replay()
+        await replay.run("replays/one")
+        assert (replay.mark.erased, await scene.queued(), await scene.taken(20)) == (10, 20, by_key(30, ["k1"]))
+
+
+@pytest.mark.parametrize("whole", [False, True])
+async def test_an_erasure_that_overtakes_a_batch_still_removes_it(scene, monkeypatch, whole):
+    await scene.history(30)
+    store, batches = Replay._store, iter(range(9))
+
+    async def late(self, producer, batch):
+        if next(batches) == 1:
+            await (scene.admin.erase_tenant(scene.tenant) if whole else scene.admin.erase_users(scene.tenant, "k1"))
+        return await store(self, producer, batch)
+
+    monkeypatch.setattr(Replay, "_store", late)
+    await (await scene.replay()).run("replays/one")
+
+    async def erased():
+        return (await scene.admin.erasures(scene.tenant, "k1"))[0].state.name == "ERASED"
+
+    await until(erased)
+    assert await scene.queued() == (0 if whole else 20)
+    assert whole or await scene.taken(20) == by_key(30, ["k1"])
+
+
+async def test_a_replay_gives_no_tool_the_events_of_tenants_that_did_not_choose_it(scene):
+    await scene.history(3)
+    await scene.admin.create_route(Route(scene.tenant + "-route", (RouteTarget(scene.tool, by_subscription=True),)))
+    with pytest.raises(InvalidArgument, match="subscribe"):
+        await scene.replay()
+    await scene.replay(tenant=scene.tenant)
