@@ -8,8 +8,9 @@ unexport PYTHONDONTWRITEBYTECODE
 LONG := $(addprefix tests/,pods upgrade torture delivery hostile web integration simulation properties)
 TESTS := $(LONG) $(filter-out $(LONG) tests/go tests/__pycache__,$(patsubst %/,%,$(wildcard tests/*/)))
 # What `make test-native` runs: the compiled modules against their models and in simulations, and the real nodes that move most messages.
+COMPUTED := $(addprefix tests/,simulation $(patsubst %,properties/test_%.py,shard order scheduler_model) fuzz scenarios unit/broker unit/cluster/raft)
 COMPILED := $(addprefix tests/,torture/test_torture.py delivery $(patsubst %,integration/broker/test_%.py,snapshots policies metrics tracing wrong_input) \
-  simulation $(patsubst %,properties/test_%.py,shard order scheduler_model) fuzz scenarios web/test_segment.py unit/broker unit/cluster/raft tidy/test_tidy.py)
+  web/test_segment.py tidy/test_tidy.py) $(COMPUTED)
 
 .PHONY: help kube tofu test-go go-code run native wheel demo test test-native test-newest lock sim sim-raft seeds torture delivery fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
 
@@ -35,8 +36,8 @@ wheel: native  ## build a wheel with the compiled modules in dist/
 demo: venv  ## send 20,000 events through three nodes to nine moody HTTP receivers, kill a node, and check order and loss
 	@$(PY) -m demo $(ARGS)
 
-test: dev  ## run all tests that need no Go (ARGS="-k name" to choose)
-	@$(PY) -m pytest -n auto --dist loadgroup $(TESTS) $(ARGS)
+test: dev  ## run all tests that need no Go (ARGS="-k name" to choose; ONCE=1 leaves simulations and models to test-native)
+	@$(PY) -m pytest -n auto --dist loadgroup $(TESTS) $(if $(ONCE),$(COMPUTED:%=--compiled-later=%)) $(ARGS)
 
 kube:  ## install a Kubernetes API server in build/kube, for the tests of the chart (needs micromamba)
 	@test -x build/kube/bin/kube-apiserver || micromamba create --quiet --yes --prefix $(CURDIR)/build/kube --channel conda-forge \

@@ -60,6 +60,15 @@ def pytest_collection_finish() -> None:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--no-skips", action="store_true", help="fail if a test is skipped")
+    parser.addoption("--compiled-later", action="append", default=[], metavar="PATH",
+                     help="leave out the tests below PATH that `make test-native` can run, too")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    paths = tuple(config.getoption("compiled_later"))
+    later = {item for item in items if item.nodeid.startswith(paths) and not item.get_closest_marker("interpreted")}
+    config.hook.pytest_deselected(items=list(later))
+    items[:] = [item for item in items if item not in later]
 
 
 def _skips(config: pytest.Config) -> Counter[str]:

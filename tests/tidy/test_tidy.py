@@ -101,6 +101,7 @@ def test_no_contract_is_asleep(tmp_path: Path) -> None:
                        ("client/spillway/client/model.py", "import spillway.client.errors"),
                        ("dispatcher/spillway/dispatcher/engine/courier.py", "import spillway.dispatcher.http.headers"),
                        ("web/spillway/web/errors.py", "import spillway.web.nodes"),
+                       ("archive/spillway/archive/errors.py", "import spillway.archive.objects"),
                        ("cli/spillway/cli/plugins.py", "import spillway.cli.main"),
                        ("cluster/spillway/cluster/clock.py", "import pysyncobj")):
         with (tmp_path / path).open("a") as f:
