@@ -6,6 +6,7 @@ import secrets
 import time
 
 import msgspec
+from spillway.archive.errors import Damaged
 from spillway.archive.events import Place
 from spillway.archive.merging import START
 from spillway.archive.objects import Archive, packed
@@ -39,6 +40,8 @@ async def load(archive: Archive, path: str) -> Bookmark | None:
         return await archive.unpacked(path, Bookmark)
     except Missing:
         return None
+    except Damaged as error:
+        raise Damaged(f"{error}. It had the place of this replay; add --restart to send everything again") from None
 
 
 def new(since_ms: int, until_ms: int) -> Bookmark:

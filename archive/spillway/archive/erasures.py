@@ -5,12 +5,14 @@ Archivers copy finished erasures to `erasures/new`. A scrub removes those users'
 from __future__ import annotations
 
 import asyncio
+import re
 import secrets
 import time
 from collections.abc import Iterable
 from typing import NamedTuple
 
 import msgspec
+from spillway.archive.errors import Damaged
 from spillway.archive.events import ms_of
 from spillway.archive.objects import Archive, packed
 from spillway.client import Admin
@@ -20,6 +22,7 @@ from spillway.contract.stores import Missing
 NEW, DONE = "erasures/new", "erasures/done"
 RUNNING = 1 << 62  # in place of the end of an erasure that has none yet
 READS_MAX = 32  # at a time
+_PATH = re.compile(r".*/\d+-[0-9a-f]+[^/]*")  # with any ending: a file that was unpacked or renamed must not be overlooked
 
 
 class Entry(NamedTuple):
@@ -82,7 +85,7 @@ async def listed(admin: Admin, cursor: str) -> tuple[list[Entry], str]:
 async def paths(archive: Archive) -> list[str]:
     """Returns the objects of the list, the oldest first."""
     found = [*await archive.store.list(NEW), *await archive.store.list(DONE)]  # in this order, as a scrub may be moving entries
-    return sorted((path for path in found if path.endswith(".json.gz")), key=lambda path: path.rpartition("/")[2])
+    return sorted((path for path in found if _PATH.fullmatch(path)), key=lambda path: path.rpartition("/")[2])
 
 
 async def stored(archive: Archive, among: slice = slice(None), folder: str = "") -> dict[str, File]:
@@ -94,6 +97,8 @@ async def stored(archive: Archive, among: slice = slice(None), folder: str = "")
                 files += await asyncio.gather(*(archive.unpacked(path, File) for path in wanted[i:i + READS_MAX]))
         except Missing:  # a scrub has just moved it
             continue
+        except Damaged as error:
+            raise Damaged(f"{error}. Put back a good copy: without it, erased users could come back") from None
         return dict(zip(wanted, files, strict=True))
 
 

@@ -1,9 +1,10 @@
 """Writes an event as a line of JSON, and reads it back. docs/reference/archive.md has the format, which is stored data. Pure."""
 from __future__ import annotations
 
+import re
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
-from typing import Any
+from itertools import accumulate
 
 import msgspec
 from spillway.client import LeasedRun
@@ -12,6 +13,7 @@ DEPTH_MAX = 64  # of a payload that stands as JSON. A deeper one could fail a wa
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
 _NO_JSON = msgspec.Raw()
+_NO_BRACKETS = re.compile(rb'(?:"(?:[^"\\]++|\\.)*+"|[^"\[\]{}]++)++')  # strings, and all else but brackets
 
 Line = tuple[str, int, bytes]  # tenant, time in ms, and the line without its end
 Place = tuple[int, int, int]  # time in ms, shard, sequence. It identifies an event, and grows along each key
@@ -77,15 +79,13 @@ def _fits_as_json(content: bytes) -> bool:
     if content[:1] + content[-1:] not in (b"{}", b"[]") or b"\n" in content or b"\r" in content:
         return False
     try:
-        level: list[Any] = [_decode(content)]
+        _decode(content)
     except (ValueError, RecursionError):
         return False
     if content.count(b"{") + content.count(b"[") <= DEPTH_MAX:
         return True
-    for _ in range(DEPTH_MAX):
-        if not (level := [inner for one in level for inner in (one.values() if type(one) is dict else one) if type(inner) in (dict, list)]):
-            return True
-    return False
+    # By the text, because decoding keeps only the last value of a repeated name.
+    return max(accumulate(1 if bracket in b"[{" else -1 for bracket in _NO_BRACKETS.sub(b"", content))) <= DEPTH_MAX
 
 
 def ms_of(moment: datetime) -> int:

@@ -211,12 +211,15 @@ class Replay:
     async def _erase_again(self, entries: list[erasures.Entry], sent: Batch) -> None:
         """Repeats the erasures that began while a batch was on its way, because it may have arrived after them."""
         new, users = Erased(entries), dict[str, set[str]]()
+        whole, tenants = Erased(one for one in entries if not one.digest), set[str]()  # the list may repeat an old one
         for (ms, _, _), event in sent if entries else ():
             if new.covers(event.tenant, event.key, ms):
                 users.setdefault(event.tenant, set()).add(event.key)
+            if whole.covers(event.tenant, event.key, ms):
+                tenants.add(event.tenant)
         for tenant, keys in users.items():
             try:
-                if any(one.tenant == tenant and not one.digest for one in entries):
+                if tenant in tenants:
                     await self._patiently(lambda: self._admin.erase_tenant(tenant, wait=False))  # noqa: B023  # awaited here
                 else:
                     await self._patiently(lambda: self._admin.erase_users(tenant, sorted(keys), wait=False))  # noqa: B023

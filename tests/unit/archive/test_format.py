@@ -69,6 +69,14 @@ def test_any_payload_comes_back_byte_for_byte(content):
     assert len({"json", "text", "payload"} & json.loads(written).keys()) == 1
 
 
+def test_a_repeated_name_hides_no_depth():
+    """The line is deeper than its payload, so a payload that could just be read would make its whole object unreadable."""
+    def nested(depth):
+        return b'{"a":%b,"a":"%b\\""}' % (b"[" * (depth - 1) + b"]" * (depth - 1), b"[" * 100)
+
+    assert ["json" in json.loads(line(T0, 2, content=nested(depth))[2]) for depth in (64, 65, 500)] == [True, False, False]
+
+
 async def test_no_payload_breaks_the_query_of_the_docs_and_it_removes_repeats(archive, tmp_path):
     lines = [line(T0 + i * HOUR_MS // 7, i + 2, content=content) for i, content in enumerate([*AWKWARD, b'{"event": "paid"}'])]
     await archive.write(list(lines))
@@ -171,6 +179,17 @@ def test_an_erasure_covers_what_came_before_its_end():
     assert [erased.covers(*one) for one in asked] == [True, False, False, False, True, False, False, True]
     erased.add([erasure("a", "bob", 30), erasure("a", "ada", RUNNING), erasure("a", "ada", 10)])  # the last is a repeat
     assert [erased.covers("a", "bob", 30), erased.covers("a", "bob", 31), erased.covers("a", "ada", 99)] == [True, False, True]
+
+
+async def test_a_list_of_erasures_that_a_transfer_unpacked_is_named(archive, tmp_path):
+    await erasures.put(archive, erasures.NEW, erasures.File("", [erasure("acme", "ada", T0)]))
+    (file,) = tmp_path.glob("erasures/new/*")
+    file.with_name("._" + file.name).write_text("macOS adds these")
+    assert len(await erasures.stored(archive)) == 1
+    file.with_suffix("").write_bytes(gzip.decompress(file.read_bytes()))
+    file.unlink()
+    with pytest.raises(Damaged, match=f"{file.stem}.*good copy"):
+        await erasures.stored(archive)
 
 
 @pytest.mark.parametrize("steps", range(9))

@@ -1,0 +1,42 @@
+"""Tests what a replay concludes from the cluster's answers."""
+from __future__ import annotations
+
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, call
+
+import pytest
+from spillway.archive import bookmark
+from spillway.archive.erasures import RUNNING, Entry
+from spillway.archive.errors import Damaged
+from spillway.archive.events import Event, time_text
+from spillway.archive.objects import Archive
+from spillway.archive.replay import Replay
+from spillway.contract.hashing import digest_of
+from spillway.contract.stores import open_store
+
+
+@pytest.fixture
+def admin():
+    return AsyncMock()
+
+
+@pytest.fixture
+def archive(tmp_path):
+    return Archive(open_store(str(tmp_path)))
+
+
+@pytest.fixture
+def replay(admin, archive):
+    return Replay(SimpleNamespace(admin=admin), archive, "tool", None, None, bookmark.new(0, 9000))
+
+
+async def test_an_old_erasure_of_the_tenant_that_is_listed_again_is_not_repeated(replay, admin):
+    sent = [((2000, 1, i), Event(time_text(2000), 1, i, "acme", key)) for i, key in enumerate(("ada", "bob"))]
+    await replay._erase_again([Entry("acme", "", 1000), Entry("acme", digest_of(b"acme", b"ada").hex(), RUNNING)], sent)
+    assert admin.mock_calls == [call.erase_users("acme", ["ada"], wait=False)]
+
+
+async def test_a_damaged_bookmark_is_named_with_the_remedy(archive):
+    await archive.store.put("replays/one", b"cut")
+    with pytest.raises(Damaged, match=r"replays/one.*--restart"):
+        await bookmark.load(archive, "replays/one")
