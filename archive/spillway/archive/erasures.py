@@ -41,34 +41,28 @@ class File(msgspec.Struct):
 
 
 class Erased:
-    """Tells whether an event is erased."""
+    """Tells whether an event is erased. A running erasure covers all events for good, which is right for a span that ends before it."""
 
     def __init__(self, entries: Iterable[Entry] = ()) -> None:
-        self._finished: dict[str, dict[str, int]] = {}  # tenant -> digest -> until
-        self._running: dict[str, set[str]] = {}
+        self._until: dict[str, dict[str, int]] = {}  # by tenant and digest
         self.add(entries)
 
     def add(self, entries: Iterable[Entry]) -> None:
-        """Takes entries in the order in which they were listed."""
+        """Takes entries, in any order."""
         for tenant, digest, until_ms in entries:
-            users, running = self._finished.setdefault(tenant, {}), self._running.setdefault(tenant, set())
-            if until_ms == RUNNING:
-                running.add(digest)
-            elif until_ms > users.get(digest, 0):
-                users[digest] = until_ms
-                running.discard(digest)
+            users = self._until.setdefault(tenant, {})
+            users[digest] = max(until_ms, users.get(digest, -1))
 
     @property
     def tenants(self) -> list[str]:
         """Those with any erasure, sorted."""
-        return sorted(self._finished)
+        return sorted(self._until)
 
     def covers(self, tenant: str, key: str, unix_ms: int) -> bool:
         """Returns whether an event that was accepted at this time is erased."""
-        if (users := self._finished.get(tenant)) is None:
+        if (users := self._until.get(tenant)) is None:
             return False
-        running = self._running[tenant]
-        return any(unix_ms <= users.get(digest, -1) or digest in running for digest in ("", digest_of(tenant.encode(), key.encode()).hex()))
+        return unix_ms <= max(users.get("", -1), users.get(digest_of(tenant.encode(), key.encode()).hex(), -1))
 
 
 async def listed(admin: Admin, cursor: str) -> tuple[list[Entry], str]:
@@ -107,10 +101,9 @@ async def put(archive: Archive, folder: str, file: File) -> None:
     await archive.store.put(f"{folder}/{time.time_ns() // 1_000_000}-{secrets.token_hex(8)}.json.gz", packed(file))
 
 
-async def copy(admin: Admin, archive: Archive) -> list[Entry]:
-    """Copies the erasures that the cluster has finished since the last copy. Returns those that are still running."""
+async def copy(admin: Admin, archive: Archive) -> None:
+    """Copies the erasures that the cluster has finished since the last copy. Its cursor may pass running ones, which come again."""
     newest = list((await stored(archive, slice(-1, None))).values())
     entries, cursor = await listed(admin, newest[0].cursor if newest else "")
     if finished := [one for one in entries if one.until_ms != RUNNING]:
         await put(archive, NEW, File(cursor, finished))
-    return [one for one in entries if one.until_ms == RUNNING]

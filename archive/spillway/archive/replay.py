@@ -79,11 +79,9 @@ class Replay:
         if not self.mark.exact and time.time() - self.mark.saved_ms / 1000 > (policy.dedup_window or 0):
             log.warning("this replay was killed longer ago than the dedup_window of %r, so the events of its last second may come twice",
                         self._destination)
-        files = await erasures.stored(self._archive)
-        for file in files.values():
+        await self._look()  # from the beginning, as the stored list lacks erasures that were running when it was copied
+        for file in (await erasures.stored(self._archive)).values():
             self._erased.add(file.erasures)
-            self._cursor = file.cursor
-        await self._look()
 
     async def count(self) -> None:
         """Does a dry run, which counts in the bookmark."""

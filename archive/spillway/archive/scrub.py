@@ -6,7 +6,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 
 from spillway.archive import erasures
-from spillway.archive.erasures import DONE, NEW, Erased, File
+from spillway.archive.erasures import DONE, NEW, RUNNING, Erased, File
 from spillway.archive.errors import Damaged
 from spillway.archive.merging import Selection, fetched
 from spillway.archive.objects import Archive
@@ -38,10 +38,12 @@ async def scrub(admin: Admin, archive: Archive, report: Report, dry_run: bool = 
     A new object is written before the old one is deleted, so readers see repeats at worst. Raises SpillwayError, StoreError."""
     await archive.label()
     final_ms = time.time_ns() // 1_000_000 - LATE_MS
-    extra = (await erasures.listed(admin, ""))[0] if dry_run else await erasures.copy(admin, archive)
+    known, _ = await erasures.listed(admin, "")
+    if not dry_run:
+        await erasures.copy(admin, archive)
     files = await erasures.stored(archive, folder=NEW)
-    entries = [one for one in (*extra, *(one for file in files.values() for one in file.erasures)) if one.until_ms != erasures.RUNNING]
-    report.unfinished = len({one[:2] for one in (*extra, *entries) if one.until_ms > final_ms})
+    entries = [one for file in files.values() for one in file.erasures] + [one for one in known if dry_run and one.until_ms != RUNNING]
+    report.unfinished = len({one[:2] for one in (*known, *entries) if one.until_ms > final_ms})
     if not entries:
         return
     erased, chosen = Erased(entries), Selection(0, max(one.until_ms for one in entries) + 1)

@@ -10,7 +10,7 @@ import time
 from contextlib import asynccontextmanager, suppress
 
 import pytest
-from spillway.archive import bookmark, merging
+from spillway.archive import bookmark, erasures, merging
 from spillway.archive.archiver import Archiver
 from spillway.archive.events import Event, line_of, time_text
 from spillway.archive.objects import Archive
@@ -250,6 +250,15 @@ async def test_an_erased_user_stays_away_when_the_cluster_has_forgotten(scene, c
         replay = await scene.replay()
         await replay.run("replays/one")
         assert (replay.mark.erased, await scene.queued(), await scene.taken(20)) == (10, 20, by_key(30, ["k1"]))
+
+
+async def test_a_replay_knows_of_an_erasure_that_the_stored_list_has_passed(scene):
+    await scene.history(30)
+    await scene.admin.erase_users(scene.tenant, "k1")
+    _, cursor = await erasures.listed(scene.admin, "")
+    await erasures.put(scene.archive, erasures.NEW, erasures.File(cursor, []))  # as if it had still been running
+    await (replay := await scene.replay()).count()
+    assert (replay.mark.queued, replay.mark.erased) == (20, 10)
 
 
 @pytest.mark.parametrize("whole", [False, True])

@@ -177,8 +177,8 @@ def test_an_erasure_covers_what_came_before_its_end():
     asked = [("a", "ada", 10), ("a", "ada", 11), ("a", "eve", 1), ("a", "", 1), ("b", "any", 20), ("b", "any", 21),
              ("c", "ada", 1), ("a", "bob", 99)]
     assert [erased.covers(*one) for one in asked] == [True, False, False, False, True, False, False, True]
-    erased.add([erasure("a", "bob", 30), erasure("a", "ada", RUNNING), erasure("a", "ada", 10)])  # the last is a repeat
-    assert [erased.covers("a", "bob", 30), erased.covers("a", "bob", 31), erased.covers("a", "ada", 99)] == [True, False, True]
+    erased.add([erasure("a", "ada", 30), erasure("a", "ada", 10)])  # the last is a repeat
+    assert [erased.covers("a", "ada", 30), erased.covers("a", "ada", 31)] == [True, False]
 
 
 async def test_a_list_of_erasures_that_a_transfer_unpacked_is_named(archive, tmp_path):
