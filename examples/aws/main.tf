@@ -29,7 +29,8 @@ resource "helm_release" "spillway" {
   chart            = "${path.module}/../../helm/spillway"
   namespace        = var.namespace
   create_namespace = true
-  timeout          = 1200 # nodes restart one after the other
+  timeout          = 1200                   # nodes restart one after the other
+  wait             = var.restore_from == "" # no pod gets ready during a restore
 
   values = [templatefile("${path.module}/values.yaml", {
     name                = local.name
@@ -40,5 +41,11 @@ resource "helm_release" "spillway" {
     web_certificate_arn = var.web_certificate_arn
     grpc_host           = var.grpc_host
     dispatcher_role_arn = aws_iam_role.dispatcher.arn
+    bucket              = aws_s3_bucket.this.bucket
+    bucket_region       = aws_s3_bucket.this.region
+    bucket_role_arn     = aws_iam_role.bucket.arn
+    restore_from        = var.restore_from
   })]
+
+  depends_on = [aws_iam_role_policy.bucket]
 }

@@ -1,4 +1,4 @@
-# The dispatchers' role, by IRSA. Nodes and web pods have another service account, and so no role.
+# The dispatchers' role, by IRSA. Nodes and web pods have another service account, and so no role. bucket.tf has the bucket's role.
 
 data "aws_iam_openid_connect_provider" "cluster" {
   url = local.issuer

@@ -86,6 +86,16 @@ web:
         labelSelector:
           matchLabels: {app.kubernetes.io/instance: "${name}", app.kubernetes.io/component: web}
 
+backup:
+  enabled: true
+  url: "s3://${bucket}/backups"
+  extraEnv: [{name: AWS_REGION, value: "${bucket_region}"}]
+  serviceAccount:
+    annotations:
+      eks.amazonaws.com/role-arn: "${bucket_role_arn}"
+restore:
+  from: "${restore_from}"
+
 # A CA for this cluster alone, from which cert-manager issues the nodes' certificates.
 extraObjects:
   - apiVersion: cert-manager.io/v1

@@ -39,3 +39,20 @@ variable "assumable_roles" {
   type        = list(string)
   default     = ["arn:aws:iam::*:role/spillway-*"]
 }
+
+variable "bucket" {
+  description = "Name of the S3 bucket to create, for backups and the archive."
+  type        = string
+}
+
+variable "backup_days" {
+  description = "Days until a backup expires. Erased users stay in older backups that long, and up to three days more."
+  type        = number
+  default     = 7
+}
+
+variable "restore_from" {
+  description = "URL of a backup to restore into a new installation. No node runs while it is set."
+  type        = string
+  default     = ""
+}

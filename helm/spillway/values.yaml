@@ -85,7 +85,7 @@ auth:
   mode: none
   # -- Secret with the first admin token (key `token`). Empty: generated; `helm upgrade` keeps it, but each `helm template` makes a new one.
   adminTokenSecret: ""
-  # -- Further tokens: NAME: {scopes: [{action, destinations, tenants}], secret}. Without `secret`, RELEASE-NAME-token is generated like the admin's. The chart adds `dispatcher` and `hooks` with their scopes, where needed.
+  # -- Further tokens: NAME: {scopes: [{action, destinations, tenants}], secret}. Without `secret`, RELEASE-NAME-token is generated like the admin's. The chart adds `backup`, `dispatcher` and `hooks` with their scopes, where needed.
   tokens: {}
   jwt:
     # -- Secret with JWT public keys (key `jwks.json`); empty: no JWTs.
@@ -361,6 +361,54 @@ web:
   extraEnv: []
   # -- Merged last into the pod spec. Lists are replaced.
   podSpec: {}
+
+backup:
+  # -- Run `spillway backup` on a schedule (docs/operate/backup.md).
+  enabled: false
+  # -- s3://BUCKET/PREFIX, gs://… or az://…. Each run writes a folder below it, named by its time. Expire them by a rule of the bucket.
+  url: ""
+  # -- Cron schedule, in UTC.
+  schedule: "30 * * * *"
+  # -- A run that takes longer is stopped.
+  deadlineSeconds: 7200
+  # -- Alert if no backup has succeeded for this long. Requires metrics.prometheusRule and kube-state-metrics.
+  alertAfterHours: 3
+  # -- Secret (key `token`) with a token from `spillway token create`; empty: auth.tokens.backup.
+  tokenSecret: ""
+  serviceAccount:
+    # -- Give backups and restores a service account of their own, RELEASE-backup, so that only they get the bucket's role.
+    create: true
+    # -- Its annotations, such as eks.amazonaws.com/role-arn.
+    annotations: {}
+  # -- With networkPolicy.egress: `egress` rules for the bucket and its credentials.
+  egress:
+    - ports: [{port: 443}]
+  # -- Backup pod resources. Memory does not grow with the backup.
+  resources:
+    requests:
+      cpu: 250m
+      memory: 256Mi
+    limits:
+      memory: 512Mi
+  # -- Node selector.
+  nodeSelector: {}
+  # -- Tolerations.
+  tolerations: []
+  # -- Extra pod annotations.
+  podAnnotations: {}
+  # -- Extra pod labels, such as azure.workload.identity/use.
+  podLabels: {}
+  # -- Extra environment variables, such as AWS_REGION, AWS_ENDPOINT_URL or credentials.
+  extraEnv: []
+  # -- Extra volumes.
+  extraVolumes: []
+  # -- Extra volume mounts.
+  extraVolumeMounts: []
+  # -- Merged last into the pod spec. Lists are replaced.
+  podSpec: {}
+restore:
+  # -- URL of one backup. While it is set, no node runs, and a Job with the credentials of `backup` fills the first node's new volume.
+  from: ""
 
 test:
   # -- Destination that `helm test` creates and uses.

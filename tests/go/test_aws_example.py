@@ -40,8 +40,9 @@ def objects(tmp_path_factory: pytest.TempPathFactory) -> list[Object]:
     main, folder = (EXAMPLE / "main.tf").read_text(), tmp_path_factory.mktemp("aws")
     assert f'name = "{NAME}"' in main
     given = {name: name.replace("_", "-") for name in re.findall(r"^    (\w+) += ", main.partition("templatefile(")[2], re.MULTILINE)}
+    given |= {"name": NAME, "restore_from": ""}
     shutil.copy(EXAMPLE / "values.yaml", folder)
-    said = tofu("console", cwd=folder, stdin=f'jsonencode(templatefile("values.yaml", {json.dumps(given | {"name": NAME})}))')
+    said = tofu("console", cwd=folder, stdin=f'jsonencode(templatefile("values.yaml", {json.dumps(given)}))')
     return render({"allowInsecure": False, **yaml.safe_load(json.loads(json.loads(said)))}, name=NAME, namespace=NAME)
 
 
@@ -67,8 +68,18 @@ def test_kubernetes_takes_the_objects(objects: list[Object]) -> None:
 def test_only_dispatchers_get_the_role(objects: list[Object]) -> None:
     """The role trusts the one service account that names it, and only dispatchers run under that account."""
     (trusted,) = re.findall(r'"system:serviceaccount:\$\{var.namespace\}:\$\{local.name\}([\w-]+)"', (EXAMPLE / "roles.tf").read_text())
-    assert [one["metadata"]["name"] for one in objects if "eks.amazonaws.com/role-arn" in json.dumps(one)] == [NAME + trusted]
+    assert [one["metadata"]["name"] for one in objects if one["kind"] == "ServiceAccount" and "dispatcher-role-arn" in json.dumps(one)] == [
+        NAME + trusted]
     assert [pod["containers"][0]["name"] for pod in pods(objects) if pod.get("serviceAccountName") == NAME + trusted] == ["dispatcher"]
+
+
+def test_the_buckets_role_trusts_the_accounts_that_name_it(objects: list[Object]) -> None:
+    """Nodes and web pods do not get it, and backups go where the bucket's rules expire them."""
+    text = (EXAMPLE / "bucket.tf").read_text()
+    trusted = {f"{NAME}-{one}" for one in json.loads(re.findall(r"bucket_users = (\[.*\])", text)[0])}
+    assert {one["metadata"]["name"] for one in objects if "bucket-role-arn" in json.dumps(one)} == trusted
+    (pod,) = (pod for pod in pods(objects) if pod.get("serviceAccountName") == f"{NAME}-backup")
+    assert pod["containers"][0]["args"] == ["s3://bucket/backups"] and 'prefix = "backups/"' in text
 
 
 def test_zones_and_ports(objects: list[Object]) -> None:

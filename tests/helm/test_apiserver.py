@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from demo.ports import free_ports
 from tests.helm.chart import PATH, Values, complete, find, render
-from tests.helm.test_chart import CASES, CUSTOM
+from tests.helm.test_chart import CASES, CUSTOM, pod_templates
 
 BIN = Path(os.environ.get("SPILLWAY_KUBE_BIN") or Path(__file__).parents[2] / "build/kube/bin")
 INSTALLED = (BIN / "kube-apiserver").is_file()
@@ -122,12 +122,12 @@ def test_everything_is_taken(api: Api, case: str) -> None:
     with api.helm(namespace) as helm:
         helm.install(PATH, "queue", values, timeout=60)
         objects = render(values, namespace=namespace)
-        templates = [one["spec"]["template"] for one in objects if one["kind"] in ("StatefulSet", "Deployment")]
-        for number, template in enumerate([*templates, find(objects, "Pod")]):
+        for number, template in enumerate(pod_templates(objects)):
             pod = copy.deepcopy(template)
             pod["metadata"] = {**pod["metadata"], "name": f"pod-{number}"}
             pod["spec"].setdefault("volumes", [])
-            pod["spec"]["volumes"] += [{"name": "data", "emptyDir": {}}] if "data" in json.dumps(pod["spec"]["containers"]) else []
+            if pod["metadata"]["labels"]["app.kubernetes.io/component"] == "node":
+                pod["spec"]["volumes"].append({"name": "data", "emptyDir": {}})
             if "priorityClassName" in pod["spec"]:
                 del pod["spec"]["priorityClassName"]  # no priority class has that name
             api.call("POST", f"/api/v1/namespaces/{namespace}/pods", {"apiVersion": "v1", "kind": "Pod", **pod})
@@ -179,3 +179,23 @@ def test_an_upgrade_finds_what_is_there(api: Api) -> None:
         helm.upgrade(PATH, "queue", {**values, "replicas": 3, "founders": 0, "removedNodes": ["queue-spillway-3"]}, timeout=60)
         helm.uninstall("queue")
         assert token() == first  # a new installation on the old volumes has the token that its users know
+
+
+def test_a_restore_hands_its_volume_to_the_nodes(api: Api) -> None:
+    """Without restore.from the nodes start, and the claim stays. A restore is refused while nodes or their claims exist."""
+    namespace = api.restricted("restores")
+    claims = f"/api/v1/namespaces/{namespace}/persistentvolumeclaims"
+    nodes = f"/apis/apps/v1/namespaces/{namespace}/statefulsets/queue-spillway"
+    restoring = complete({"restore": {"from": "s3://bucket/backups/1"}})
+    with api.helm(namespace) as helm:
+        helm.install(PATH, "queue", restoring, timeout=60)
+        assert api.call("GET", nodes)["spec"]["replicas"] == 0
+        helm.upgrade(PATH, "queue", complete({"restore": {"from": ""}}), timeout=60)
+        (claim,) = api.call("GET", claims)["items"]
+        assert api.call("GET", nodes)["spec"]["replicas"] == 3 and "deletionTimestamp" not in claim["metadata"]
+        with pytest.raises(helm_python.HelmError, match="this release has nodes"):
+            helm.upgrade(PATH, "queue", restoring, timeout=60)
+        helm.uninstall("queue")
+        api.call("POST", claims, {"metadata": {"name": "data-queue-spillway-2"}, "spec": claim["spec"]})
+        with pytest.raises(helm_python.HelmError, match="data-queue-spillway-2 would bring the old cluster back"):
+            helm.install(PATH, "queue", restoring, timeout=60)

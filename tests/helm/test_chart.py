@@ -58,6 +58,8 @@ NEW_CASES: dict[str, Values] = {  # values that the last release does not know
     **WEB_CASES,
     "all in one step": {**SECURE, "dispatcher": {"enabled": True}, "web": {"enabled": True, "behindProxy": True, "hooks": [SIGNED]},
                         "auth": {"mode": "tokens", "tokens": {"shop": {"scopes": [{"action": "produce", "destinations": "orders"}]}}}},
+    "backups": {**SECURE, "backup": {"enabled": True, "url": "s3://bucket/backups/"}, "networkPolicy": {"egress": True}},
+    "a restore": {**SECURE, "restore": {"from": "s3://bucket/backups/20260301T103000Z"}},
     "protocol by hand": {"service": {"appProtocol": "grpc"}},
     "a runbook of one's own": {"metrics": {"enabled": True, "prometheusRule": {"enabled": True, "runbookUrl": "https://wiki/runbook"}}},
     "receivers with an authority of their own": {"dispatcher": {
@@ -211,13 +213,18 @@ def test_peers_certificate_names_every_node(tmp_path: Path, replicas: int, named
             "queue.example.com"} <= set(clients)
 
 
+def pod_templates(objects: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    """Yields the metadata and specs of all pods."""
+    for one in objects:
+        if one["kind"] in ("StatefulSet", "Deployment", "Job", "CronJob"):
+            yield one["spec"].get("jobTemplate", one)["spec"]["template"]
+        elif one["kind"] == "Pod":
+            yield one
+
+
 def pods(objects: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
     """Yields the specs of all pods."""
-    for one in objects:
-        if one["kind"] in ("StatefulSet", "Deployment"):
-            yield one["spec"]["template"]["spec"]
-        elif one["kind"] == "Pod":
-            yield one["spec"]
+    return (one["spec"] for one in pod_templates(objects))
 
 
 @pytest.mark.parametrize("case", CASES)

@@ -86,7 +86,7 @@ class Kubelet:
         self._bridge = self._namespace("bridge")
         _ip("-n", self._bridge, "link", "add", "bridge", "type", "bridge")
         _ip("-n", self._bridge, "link", "set", "bridge", "up")
-        own = self._namespace("kubelet")
+        own = self.own_namespace = self._namespace("kubelet")
         self._connect(own, f"{NETWORK}.0.1")
         self._prober = subprocess.Popen(["ip", "netns", "exec", own, sys.executable, "-m", "tests.pods.prober"], cwd=ROOT,
                                         stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
@@ -198,6 +198,9 @@ class Kubelet:
 
     def _volume(self, pod: str, spec: Object, name: str, group: int) -> Path | None:
         """Returns a volume's directory on this machine, or None for an empty volume."""
+        for volume in spec["volumes"]:
+            if volume["name"] == name and "persistentVolumeClaim" in volume:  # that of a pod of the StatefulSet
+                pod = volume["persistentVolumeClaim"]["claimName"].removeprefix(f"{name}-")
         for claim in find(self.objects, "StatefulSet")["spec"]["volumeClaimTemplates"]:
             if claim["metadata"]["name"] == name:
                 path = self.claim(name, pod)

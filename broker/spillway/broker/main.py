@@ -7,7 +7,6 @@ import sys
 import tempfile
 from argparse import ArgumentParser
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -23,6 +22,7 @@ from spillway.broker.restore import check, restore_into
 from spillway.cluster.errors import ClusterError
 from spillway.contract.backup import BackupInvalid, read_manifest
 from spillway.contract.program import program
+from spillway.contract.stores import locate
 from spillway.contract.telemetry import logs
 
 log = logging.getLogger(__name__)
@@ -131,14 +131,18 @@ def restore_parser() -> ArgumentParser:
     """Returns the parser of `spillway restore`."""
     flags = parser("spillway restore", "Creates the data directory of a new cluster's first node from a backup. Takes the same settings as "
                    "serve; cluster, shards and replicas default to those of the backup, and shards cannot differ.")
-    flags.add_argument("backup", metavar="BACKUP", help="a directory that `spillway backup` wrote")
+    flags.add_argument("backup", metavar="BACKUP", help="the directory or URL that `spillway backup` wrote to")
     return flags
 
 
 def restore(argv: list[str]) -> int:
     """Makes the data directory of a new cluster's first node from a backup. Returns the exit code."""
     found = vars(restore_parser().parse_args(argv))
-    backup = Path(found.pop("backup"))
+    try:
+        backup = locate(found.pop("backup"))
+    except ValueError as error:
+        print(f"spillway restore: {error}", file=sys.stderr)
+        return EXIT_CONFIG
 
     try:
         manifest = read_manifest(backup)

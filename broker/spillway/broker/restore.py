@@ -23,7 +23,8 @@ from spillway.cluster.errors import SnapshotInvalid
 from spillway.cluster.raft import restored
 from spillway.cluster.raft.journal import JournalStore
 from spillway.cluster.state_store import GroupRows, StateStore
-from spillway.contract.backup import META_GROUP, BackupInvalid, GroupFile, Manifest, read_chunks
+from spillway.contract.backup import META_GROUP, BackupInvalid, GroupFile, Manifest, file_name, read_chunks, where
+from spillway.contract.stores import Bucket
 
 
 def check(config: NodeConfig, manifest: Manifest) -> None:
@@ -35,7 +36,7 @@ def check(config: NodeConfig, manifest: Manifest) -> None:
         raise ConfigError("join is set; a restore creates the first node of a new cluster, so leave join out")
 
 
-def restore_into(config: NodeConfig, backup: Path, manifest: Manifest) -> Path:
+def restore_into(config: NodeConfig, backup: Path | Bucket, manifest: Manifest) -> Path:
     """Fills the data directory, and returns its path.
 
     Raises DataDirError if there is something in it, or no room. Raises BackupInvalid, StoreRefused or StorageFailed if the restore breaks
@@ -55,8 +56,7 @@ def restore_into(config: NodeConfig, backup: Path, manifest: Manifest) -> Path:
             try:
                 groups = [(group.group, asyncio.run(_install(store, backup, group))) for group in manifest.groups]
                 cluster_id = secrets.token_hex(8)
-                filled.level = _forget_nodes(store.group(META_GROUP), cluster_id, next(
-                    backup / group.name for group in manifest.groups if group.group == META_GROUP))
+                filled.level = _forget_nodes(store.group(META_GROUP), cluster_id, where(backup, file_name(META_GROUP)))
                 above = restored.jump(int(elapsed.total_seconds() * 1000))
                 restored.found(journal, groups, max(group.term for group in manifest.groups) + above, above, cluster_id)
                 store.sync_now()
@@ -68,7 +68,7 @@ def restore_into(config: NodeConfig, backup: Path, manifest: Manifest) -> Path:
     return path
 
 
-async def _install(store: StateStore, backup: Path, group: GroupFile) -> GroupRows:
+async def _install(store: StateStore, backup: Path | Bucket, group: GroupFile) -> GroupRows:
     async def chunks(position: object) -> AsyncIterator[bytes]:
         for chunk in read_chunks(backup, group):
             yield chunk
@@ -76,11 +76,11 @@ async def _install(store: StateStore, backup: Path, group: GroupFile) -> GroupRo
     try:
         await store.install(group.group, group.name, chunks, 0)
     except SnapshotInvalid as error:
-        raise BackupInvalid(f"{backup / group.name} cannot be restored: {error}") from None
+        raise BackupInvalid(f"{where(backup, group.name)} cannot be restored: {error}") from None
     return store.group(group.group)
 
 
-def _forget_nodes(rows: GroupRows, cluster_id: str, file: Path) -> int:
+def _forget_nodes(rows: GroupRows, cluster_id: str, file: str) -> int:
     """Removes the old cluster's nodes, and where shards belonged, from the rows. Returns the old cluster's feature level."""
     directory = Directory()
     try:

@@ -52,6 +52,7 @@
 {{- fail "dispatcher.autoscaling.maxReplicas is less than minReplicas: raise maxReplicas" }}
 {{- end }}
 {{- include "spillway.tokenChecks" . }}
+{{- include "spillway.backupChecks" . }}
 {{- if and $v.dispatcher.enabled ($v.sealing).publicKey (not ($v.sealing).keysSecret) }}
 {{- fail "sealing.publicKey is set, and dispatchers could not open what nodes seal: put the file of `spillway secret new-key` into a secret (key keys.pem), and set sealing.keysSecret to its name" }}
 {{- end }}

@@ -32,20 +32,7 @@ spec:
       {{- end }}
     spec:
       {{- toYaml (mergeOverwrite (include "spillway.deploymentPod" . | fromYaml) (deepCopy (default dict .of.podSpec))) | nindent 6 }}
-{{- if (.of.serviceAccount).create }}
----
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: {{ include "spillway.fullname" .root }}-{{ .name }}
-  labels:
-    {{- include "spillway.labels" .root | nindent 4 }}
-  {{- with .of.serviceAccount.annotations }}
-  annotations:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
-automountServiceAccountToken: false
-{{- end }}
+{{- include "spillway.programServiceAccount" . }}
 {{- with kindIs "invalid" .of.maxUnavailable | ternary "25%" .of.maxUnavailable | toString }}
 ---
 apiVersion: policy/v1
@@ -61,6 +48,23 @@ spec:
   selector:
     matchLabels:
       {{- $selector | nindent 6 }}
+{{- end }}
+{{- end }}
+
+{{- define "spillway.programServiceAccount" -}}
+{{- if (.of.serviceAccount).create }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ include "spillway.fullname" .root }}-{{ .name }}
+  labels:
+    {{- include "spillway.labels" .root | nindent 4 }}
+  {{- with .of.serviceAccount.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+automountServiceAccountToken: false
 {{- end }}
 {{- end }}
 

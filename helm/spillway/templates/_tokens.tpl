@@ -19,6 +19,7 @@ stored token in its tokenSecret. Nodes never see such a token, so it keeps its o
 {{- if .secrets }}{{ $store = append $store (dict "action" "produce" "destinations" .destination) | uniq }}{{ end }}
 {{- end }}
 {{- toJson (dict
+  "backup" (dict "scopes" (list (dict "action" "admin" "destinations" "*")) "needed" (and (.Values.backup).enabled (not (.Values.backup).tokenSecret)))
   "dispatcher" (dict "scopes" $deliver "needed" (and $d.enabled (not $d.tokenSecret)))
   "hooks" (dict "scopes" $store "needed" (and $w.enabled (not $w.tokenSecret) (not (empty $store))))) }}
 {{- end }}

@@ -56,8 +56,10 @@ spec:
 {{- /* Without runbookUrl, alerts name the page and the entry instead of linking to them. */}}
 {{- $runbook := "runbook: docs/operate/runbook.md" }}
 {{- with $m.prometheusRule.runbookUrl }}{{ $runbook = printf "runbook_url: %s" . }}{{ end }}
-{{- range $path, $_ := .Files.Glob "rules/*.yaml" }}
-{{- $rules := $.Files.Get $path | replace `job=~".*spillway.*"` $pods | replace "runbook_url: docs/operate/runbook.md" $runbook }}
+{{- $texts := list }}
+{{- range $path, $_ := .Files.Glob "rules/*.yaml" }}{{ $texts = append $texts ($.Files.Get $path) }}{{ end }}
+{{- range append $texts (include "spillway.backupRules" .) }}
+{{- $rules := . | replace `job=~".*spillway.*"` $pods | replace "runbook_url: docs/operate/runbook.md" $runbook }}
 {{- $groups = concat $groups (default list ($rules | fromYaml).groups) }}
 {{- end }}
 {{- if and $m.prometheusRule.enabled $groups }}

@@ -9,7 +9,7 @@ metadata:
   annotations:
     spillway/founders: {{ $v.founders | toString | quote }}
 spec:
-  replicas: {{ int $v.replicas }}
+  replicas: {{ if ($v.restore).from }}0{{ else }}{{ int $v.replicas }}{{ end }}
   serviceName: {{ include "spillway.headless" . }}
   # Starts all nodes at once: a new cluster forms only when all founders run, and after a power cut a majority must find each other.
   podManagementPolicy: Parallel
@@ -17,7 +17,7 @@ spec:
     type: RollingUpdate
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: {{ $v.persistence.whenDeleted }}
-    whenScaled: {{ $v.persistence.whenScaled }}
+    whenScaled: {{ if ($v.restore).from }}Retain{{ else }}{{ $v.persistence.whenScaled }}{{ end }}
   selector:
     matchLabels:
       {{- include "spillway.nodes" . | nindent 6 }}
@@ -47,10 +47,4 @@ spec:
           {{- toYaml . | nindent 10 }}
         {{- end }}
       spec:
-        accessModes: {{ toJson $v.persistence.accessModes }}
-        {{- with $v.persistence.storageClass }}
-        storageClassName: {{ . }}
-        {{- end }}
-        resources:
-          requests:
-            storage: {{ $v.persistence.size }}
+        {{- include "spillway.claimSpec" . | nindent 8 }}

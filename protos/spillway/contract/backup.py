@@ -1,4 +1,5 @@
-"""Defines the files of a backup, and reads and checks them. A backup is a directory with one file for each group, and a manifest.
+"""Defines the files of a backup, and reads and checks them. A backup is a directory, or a prefix in a bucket, with one file for
+each group, and a manifest.
 
     meta.group        the meta group: destinations, routes, operators' gates
     shard-0001.group  a shard: queues, messages, leases, dead letters, producers
@@ -16,10 +17,11 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 from spillway.contract.limits import SHARDS_MAX
 from spillway.contract.snapshot import CHUNK_BYTES_MAX, ChunkInvalid, unpack_header, unpack_trailer, unseal
+from spillway.contract.stores import Bucket, Missing, StoreError
 
 FORMAT = 1
 FILE = "backup.json"
@@ -140,27 +142,33 @@ def _group(found: Any) -> GroupFile:
     return GroupFile(group, _number(found, "index", 1), _number(found, "term"), _number(found, "rows"), _number(found, "bytes"), digest)
 
 
-def read_manifest(directory: Path) -> Manifest:
+def read_manifest(directory: Path | Bucket) -> Manifest:
     """Reads the manifest of a backup. Raises BackupInvalid if the directory has none, or if files are missing or have other sizes."""
-    file = directory / FILE
     try:
-        with file.open("rb") as f:
+        with _open(directory, FILE) as f:
             text = f.read(MANIFEST_BYTES_MAX)
-    except FileNotFoundError:
+    except (FileNotFoundError, Missing):
         raise BackupInvalid(f"{directory} is not a complete backup: it has no {FILE}; name another directory") from None
     except OSError as error:
-        raise BackupInvalid(f"{file} cannot be read: {error.strerror}") from None
+        raise BackupInvalid(f"{where(directory, FILE)} cannot be read: {error.strerror}") from None
+    except StoreError as error:
+        raise BackupInvalid(str(error)) from None
     try:
         manifest = decode_manifest(text)
     except BackupInvalid as error:
         raise BackupInvalid(f"{directory}: {error}") from None
     for group in manifest.groups:
+        path = where(directory, group.name)
         try:
-            size = (directory / group.name).stat().st_size
+            size = directory.size(group.name) if isinstance(directory, Bucket) else (directory / group.name).stat().st_size
         except OSError as error:
-            raise BackupInvalid(f"{directory / group.name} cannot be read: {error.strerror}; {_DAMAGED}") from None
+            raise BackupInvalid(f"{path} cannot be read: {error.strerror}; {_DAMAGED}") from None
+        except Missing as error:
+            raise BackupInvalid(f"{error}; {_DAMAGED}") from None
+        except StoreError as error:
+            raise BackupInvalid(str(error)) from None
         if size != group.bytes:
-            raise BackupInvalid(f"{directory / group.name} has {size} bytes, not {group.bytes}; {_DAMAGED}")
+            raise BackupInvalid(f"{path} has {size} bytes, not {group.bytes}; {_DAMAGED}")
     return manifest
 
 
@@ -192,14 +200,14 @@ class Chain:
             self.complete = True
 
 
-def read_chunks(directory: Path, group: GroupFile) -> Iterator[bytes]:
+def read_chunks(directory: Path | Bucket, group: GroupFile) -> Iterator[bytes]:
     """Yields the chunks of a group's file. Raises BackupInvalid as soon as something is wrong. Only the end shows whether the file is the
     one that the manifest describes."""
-    path = directory / group.name
+    path = where(directory, group.name)
     chain = Chain(group.group)
     digest = hashlib.sha256()
     try:
-        with path.open("rb") as file:
+        with _open(directory, group.name) as file:
             while head := file.read(LENGTH.size):
                 if len(head) < LENGTH.size or (size := LENGTH.unpack(head)[0]) > CHUNK_BYTES_MAX:
                     raise ChunkInvalid("a chunk has an invalid length")
@@ -217,4 +225,15 @@ def read_chunks(directory: Path, group: GroupFile) -> Iterator[bytes]:
         raise BackupInvalid(f"{path} is damaged: {error}; {_DAMAGED}") from None
     except OSError as error:
         raise BackupInvalid(f"{path} cannot be read: {error.strerror}") from None
+    except StoreError as error:
+        raise BackupInvalid(str(error)) from None
+
+
+def where(directory: Path | Bucket, name: str) -> str:
+    """Returns the path or URL of a backup's file, to be shown."""
+    return directory.where(name) if isinstance(directory, Bucket) else str(directory / name)
+
+
+def _open(directory: Path | Bucket, name: str) -> BinaryIO:
+    return directory.download(name) if isinstance(directory, Bucket) else (directory / name).open("rb")
 

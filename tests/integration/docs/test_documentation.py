@@ -11,7 +11,8 @@ import pytest
 from tests.integration.doc_page import ROOT, Block, Page, PageError, blocks, checkout, commands, matches
 
 RUN = {"build/client.md", "build/languages.md", "deliver/mapping.md", "start/migrating.md",
-       "operate/archive.md", "operate/production.md", "build/protocol.md", "start/quickstart.md"}
+       "operate/archive.md", "operate/production.md", "build/protocol.md", "start/quickstart.md",
+       "operate/recovery.md"}  # the last one in tests/integration/stores
 ENVIRONMENT = {"PATH": f"{Path(sys.executable).parent}:/usr/local/bin:/usr/bin:/bin"}
 
 

@@ -7,14 +7,16 @@ import os
 import socket
 import subprocess
 import sys
+import urllib.request
 
 import pytest
-from spillway.contract.stores import Missing, Store, StoreError, clouds, open_store
+from spillway.contract.stores import Bucket, Missing, Store, StoreError, bucket, clouds, open_store
 from spillway.contract.stores.directory import ABANDONED_SECONDS, UNFINISHED
 
 from tests.integration.s3_server import SECRET, failing_s3
 
 pytestmark = pytest.mark.xdist_group("s3")
+OF_AN_UPLOAD = "the store is unreachable or too slow"
 
 
 @pytest.fixture(params=["directory", "bucket", "prefix"])
@@ -26,8 +28,13 @@ def store(request, tmp_path) -> Store:
 
 async def reasons(store: Store) -> set[str]:
     """Returns why each kind of call fails."""
+    async def upload() -> None:
+        file = store.upload("a/b")
+        await file.write(b"x")
+        await file.finish()
+
     errors = await asyncio.gather(store.put("a/b", b"x"), store.get("a/b"), store.get("a/b", 1, 2), store.list("a"), store.folders("a"),
-                                  store.delete("a/b"), return_exceptions=True)
+                                  store.delete("a/b"), *([upload()] if isinstance(store, Bucket) else []), return_exceptions=True)
     for error in errors:
         assert type(error) is StoreError and str(error).startswith(f"{store.url}/a"), error
         assert not any(word in str(error) for word in ("\n", SECRET, "Signature="))
@@ -131,6 +138,26 @@ async def test_a_file_is_no_store(tmp_path):
     assert await reasons(open_store(str(tmp_path / "file"))) == {"Not a directory"}
 
 
+async def test_a_large_object_is_streamed_and_appears_only_when_it_is_finished(s3, monkeypatch):
+    monkeypatch.setattr(bucket, "PART_BYTES", 5 << 20)  # the least that S3 takes
+    store, data = open_store(s3.new_bucket() + "/prefix"), os.urandom(6 << 20)
+    upload = store.upload("large")
+    for start in range(0, len(data), 1 << 20):
+        await upload.write(data[start:start + (1 << 20)])
+    assert await store.is_empty()
+    await upload.finish()
+    assert not await store.is_empty() and store.size("large") == len(data)
+    with store.download("large") as file:
+        assert b"".join(iter(lambda: file.read(100_000), b"")) == data
+
+
+async def test_a_folder_that_a_console_made_is_empty(s3):
+    url = s3.new_bucket()
+    for marker in ("made/", "made/by-hand/"):
+        urllib.request.urlopen(urllib.request.Request(f"{s3.url}/{url.removeprefix('s3://')}/{marker}", method="PUT"), timeout=60).close()
+    assert await open_store(url + "/made/by-hand").is_empty() and await open_store(url + "/made").list("by-hand") == {}
+
+
 async def test_a_missing_bucket_is_not_a_missing_object(s3):
     assert await reasons(open_store("s3://nowhere/prefix")) == {"the bucket does not exist"}
 
@@ -148,7 +175,7 @@ async def test_a_server_that_fails_is_explained(s3, monkeypatch, status, code, r
         monkeypatch.setattr(clouds, "REQUEST_SECONDS", 0.2)
     with failing_s3(status, code) as endpoint:
         monkeypatch.setenv("AWS_ENDPOINT_URL", endpoint)
-        assert await reasons(open_store("s3://bucket")) == {reason}
+        assert await reasons(open_store("s3://bucket")) == ({reason} if status else {reason, OF_AN_UPLOAD})
 
 
 async def test_a_server_that_is_away_is_explained(s3, monkeypatch):
@@ -156,7 +183,7 @@ async def test_a_server_that_is_away_is_explained(s3, monkeypatch):
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{closed.getsockname()[1]}")
-        assert await reasons(open_store("s3://bucket")) == {"the store is unreachable"}
+        assert await reasons(open_store("s3://bucket")) == {"the store is unreachable", OF_AN_UPLOAD}
 
 
 async def test_credentials_are_looked_for_again_and_may_come_from_a_profile(s3, monkeypatch, tmp_path):
@@ -170,6 +197,14 @@ async def test_credentials_are_looked_for_again_and_may_come_from_a_profile(s3, 
     (tmp_path / "credentials").write_text("[backups]\naws_access_key_id = a\naws_secret_access_key = b\n")
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "credentials"))
     assert await store.list("") == {}
+
+
+def test_azures_errors_are_understood():
+    """obstore raised these against Azurite."""
+    deletion = "Object at location a not found: Bulk delete request failed for key a: The specified {} does not exist. (code: 404)"
+    assert clouds.is_missing_object(FileNotFoundError(deletion.format("blob")))
+    assert not clouds.is_missing_object(FileNotFoundError(deletion.format("container")))
+    assert clouds.is_beyond_the_end(Exception("InvalidRangeRequest { source: StartTooLarge { requested: 10, length: 10, }, }"))
 
 
 def test_plain_http_beyond_loopback_must_be_asked_for(monkeypatch):

@@ -66,14 +66,14 @@ async def backup(tmp_path: Path) -> Path:
     await world.put("d", b"second", key="k1")
     await world.take(world.consumer(1))
     path = tmp_path / "backup"
-    with BackupWriter(path, lambda progress: None) as writer:
+    async with BackupWriter(path, lambda progress: None) as writer:
         while (group := writer.next_group()) is not None:
             reading = asyncio.ensure_future(writer.reader(group).read(Stub(world)))
             while not reading.done():
                 await asyncio.sleep(0)
                 world.host.turn()
             reading.result()
-        writer.finish()
+        await writer.finish()
     world.store.close()
     change(path, begun=(datetime.now(UTC) - timedelta(days=DAYS)).isoformat())
     return path

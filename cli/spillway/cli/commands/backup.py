@@ -1,7 +1,6 @@
 """Writes and verifies backups: backup. `spillway restore` comes with the broker, because it makes a node's data directory."""
 from __future__ import annotations
 
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -15,8 +14,8 @@ from spillway.cli.output.progress import Bar
 if TYPE_CHECKING:
     from spillway.client import BackupProgress, Manifest
 
-Directory = Annotated[Path, typer.Argument(metavar="DIRECTORY", help=(
-    "A new or empty directory."))]
+Directory = Annotated[str, typer.Argument(metavar="DIRECTORY", help=(
+    "A new or empty directory, or a URL: s3://BUCKET/PREFIX, gs://... or az://..."))]
 Verify = Annotated[bool, typer.Option("--verify", help="Check every byte of an existing backup instead. Needs no cluster.")]
 
 app = typer.Typer()
@@ -27,6 +26,7 @@ def backup(directory: Directory, verify: Verify = False, output: Format = Output
     """Writes a backup of the whole cluster while it serves. It contains everything acknowledged before it began. `spillway restore`
     makes a new cluster from it."""
     from spillway.client import verify_backup
+    from spillway.contract.stores import locate
 
     async def work() -> int:
         with Bar("checking" if verify else "writing") as bar:
@@ -38,13 +38,13 @@ def backup(directory: Directory, verify: Verify = False, output: Format = Output
             else:
                 async with connect(connection) as client:
                     found = await client.cluster.back_up(directory, on_progress=show)
-        _print(directory, found, verify, output)
+        _print(str(locate(directory)), found, verify, output)
         return 0
 
     run_async(work)
 
 
-def _print(directory: Path, found: Manifest, verified: bool, output: Output) -> None:
+def _print(directory: str, found: Manifest, verified: bool, output: Output) -> None:
     print_done(f"{'verified' if verified else 'written'}: {directory}, cluster {found.cluster!r} as of {when(found.begun)} or later, "
                f"{plural(found.shards, 'shard')}, {found.bytes:,} bytes",
-               output, directory=str(directory), **plain(found), bytes=found.bytes, rows=found.rows)
+               output, directory=directory, **plain(found), bytes=found.bytes, rows=found.rows)

@@ -416,7 +416,8 @@ class Cluster:
 
     def back_up(self, directory: str | Path, *, on_progress: Callable[[BackupProgress], None] = lambda progress: None) -> Manifest:
         """Writes a backup into a new or empty directory while the cluster keeps serving. It has everything that was acknowledged before the
-        call. If a group's leader goes away, that group is begun again, up to BACKUP_ATTEMPTS times in all.
+        call. If a group's leader goes away, that group is begun again, up to BACKUP_ATTEMPTS times in all. `directory` may be a URL as a
+        string: `s3://bucket/prefix`, `gs://…` or `az://…`. That needs the extra `archive`.
 
         Raises InvalidArgument if the directory is not empty, BackupError if it cannot be written, and Unavailable if a group's leader
         cannot be reached; then what was written is no backup, and may be removed."""

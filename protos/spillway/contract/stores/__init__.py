@@ -10,11 +10,11 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from spillway.contract.stores.bucket import Bucket
+from spillway.contract.stores.bucket import Bucket, Upload
 from spillway.contract.stores.directory import Directory
 from spillway.contract.stores.store import Missing, Store, StoreError
 
-__all__ = ["Bucket", "Directory", "Missing", "Store", "StoreError", "locate", "open_store"]
+__all__ = ["Bucket", "Directory", "Missing", "Store", "StoreError", "Upload", "locate", "open_store"]
 
 
 def open_store(url: str) -> Store:

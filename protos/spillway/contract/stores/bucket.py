@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import builtins
 import contextlib
+import io
 import re
 import threading
 from collections.abc import Callable, Iterator
@@ -18,16 +19,18 @@ from spillway.contract.stores import clouds
 from spillway.contract.stores.store import Missing, Store, StoreError, checked_folder, checked_path
 
 if TYPE_CHECKING:
+    from obstore import WritableFile
     from obstore.store import AzureStore, GCSStore, S3Store
 
 REQUESTS_MAX = 32  # at once in a process; each has a thread
+PART_BYTES = 16 << 20  # of a large object, in one request. S3 takes 10,000 parts, so an object may have 156 GiB
 _URL = re.compile(r"(s3|gs|az)://([A-Za-z0-9][\w.-]*)(?:/([^?#]*))?", re.ASCII)
 _THREADS = ThreadPoolExecutor(REQUESTS_MAX, "store")  # its own, so that a store that hangs holds up nothing else
 _T = TypeVar("_T")
 
 
 class Bucket(Store):
-    """A store under a prefix of a bucket, which must exist."""
+    """A store under a prefix of a bucket, which must exist. Beyond what all stores do, it streams objects in constant memory."""
 
     def __init__(self, url: str) -> None:
         """Raises ValueError, which does not repeat the URL: a wrong one may have a secret."""
@@ -46,7 +49,8 @@ class Bucket(Store):
         return await _in_thread(self._get, checked_path(path), start, end)
 
     async def list(self, folder: str) -> dict[str, int]:
-        return await _in_thread(self._list, checked_folder(folder))
+        objects = self._objects(checked_folder(folder), 1000)
+        return await _in_thread(lambda: dict(sorted(objects)))
 
     async def folders(self, folder: str) -> builtins.list[str]:
         return await _in_thread(self._folders, checked_folder(folder))
@@ -54,6 +58,23 @@ class Bucket(Store):
     async def delete(self, path: str) -> None:
         with contextlib.suppress(Missing):
             await _in_thread(self._delete, checked_path(path))
+
+    async def is_empty(self) -> bool:
+        """Tells whether the store has no object, without listing them all."""
+        return not await _in_thread(lambda: any(self._objects("", 2)))
+
+    def upload(self, path: str) -> Upload:
+        """Begins an object that is written piece by piece."""
+        return Upload(self, checked_path(path))
+
+    def download(self, path: str) -> io.BufferedReader:
+        """Opens an object as a file, whose reads block. They raise StoreError."""
+        return io.BufferedReader(_Download(self, checked_path(path)), PART_BYTES)
+
+    def size(self, path: str) -> int:
+        """Returns the size of an object, and blocks meanwhile. Raises Missing, here also for a missing bucket."""
+        with self._request(path, "read") as client:
+            return int(client.head(path)["size"])
 
     def _put(self, path: str, data: bytes) -> None:
         with self._request(path, "written") as client:
@@ -73,9 +94,11 @@ class Bucket(Store):
             client.get(path, options={"head": True})  # an empty range of a missing object is missing, too
             return b""
 
-    def _list(self, folder: str) -> dict[str, int]:
+    def _objects(self, folder: str, at_once: int) -> Iterator[tuple[str, int]]:
         with self._request(folder, "listed") as client:
-            return dict(sorted((found["path"], found["size"]) for page in client.list(folder or None, chunk_size=1000) for found in page))
+            for page in client.list(folder or None, chunk_size=at_once):
+                # The clouds' consoles mark a new folder with an empty object of its name.
+                yield from ((found["path"], found["size"]) for found in page if found["path"] != folder)
 
     def _folders(self, folder: str) -> builtins.list[str]:
         with self._request(folder, "listed") as client:
@@ -97,6 +120,56 @@ class Bucket(Store):
             if verb in ("read", "deleted") and clouds.is_missing_object(error):
                 raise Missing(f"{self.where(path)} does not exist") from None
             raise StoreError(f"{self.where(path)} cannot be {verb}: {clouds.reason(error)}") from None
+
+
+class Upload:
+    """A multipart upload. The object appears when it is finished. The parts of one that never is stay hidden in the bucket, until a
+    lifecycle rule removes them."""
+
+    def __init__(self, bucket: Bucket, path: str) -> None:
+        self._bucket = bucket
+        self._path = path
+        self._file: WritableFile | None = None
+
+    async def write(self, data: bytes) -> None:
+        """Appends to the object, and waits while the store is behind. Raises StoreError."""
+        await _in_thread(self._with_file, lambda file: file.write(data))
+
+    async def finish(self) -> None:
+        """Completes the object. It is durable when this returns. Raises StoreError."""
+        await _in_thread(self._with_file, lambda file: file.close())
+
+    def close(self) -> None:
+        """Gives the upload up, unless it is finished."""
+        self._file = None
+
+    def _with_file(self, work: Callable[[WritableFile], object]) -> None:
+        with self._bucket._request(self._path, "written") as client:
+            if self._file is None:
+                from obstore import open_writer
+
+                self._file = open_writer(client, self._path, buffer_size=PART_BYTES, max_concurrency=2)
+            work(self._file)
+
+
+class _Download(io.RawIOBase):
+    """Reads an object in ranges, so that no request has to last long."""
+
+    def __init__(self, bucket: Bucket, path: str) -> None:
+        self._bucket = bucket
+        self._path = path
+        self._position = 0
+        self._ended = False
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        data = b"" if self._ended else self._bucket._get(self._path, self._position, self._position + len(buffer))
+        buffer[:len(data)] = data
+        self._position += len(data)
+        self._ended = len(data) < len(buffer)
+        return len(data)
 
 
 async def _in_thread(work: Callable[..., _T], *arguments: Any) -> _T:

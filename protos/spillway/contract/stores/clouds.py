@@ -23,9 +23,9 @@ _ENDPOINTS = {"s3": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"),
 _ALLOW_HTTP = {"s3": "AWS_ALLOW_HTTP", "gs": "GOOGLE_ALLOW_HTTP", "az": "AZURE_ALLOW_HTTP"}
 
 # obstore's errors are long texts. They quote URLs and responses, which may have signatures and tokens, so only these parts are shown.
-_STATUS = re.compile(r"status code: (\d{3})")
+_STATUS = re.compile(r"(?:status |\()code: (\d{3})")  # the second form is that of Azure's deletions
 _CODE = re.compile(r"<Code>(\w{1,64})</Code>")
-_NO_BUCKET = re.compile(r"<Code>(NoSuchBucket|ContainerNotFound)<|specified bucket does not exist")
+_NO_BUCKET = re.compile(r"<Code>(NoSuchBucket|ContainerNotFound)<|specified (bucket|container) does not exist")
 _FULL = re.compile(r"status code: 507|<Code>\w*(StorageFull|QuotaExceeded)\w*<")
 _OTHER_REGION = re.compile(r"redirect without LOCATION|<Code>(PermanentRedirect|IllegalLocationConstraintException)<|"
                            r"the region '[\w-]+' is wrong")
@@ -112,7 +112,7 @@ def is_missing_object(error: Exception) -> bool:
 
 def is_beyond_the_end(error: Exception) -> bool:
     """Tells whether a range begins after the end of its object."""
-    return _status(error) == "416"
+    return _status(error) == "416" or "StartTooLarge" in str(error)
 
 
 def reason(error: Exception) -> str:
@@ -121,7 +121,7 @@ def reason(error: Exception) -> str:
     if isinstance(error, Misconfigured):
         return text
     if isinstance(error, ImportError):
-        return f"{error.name} is not installed; install Spillway with the extra 'all'"
+        return f"{error.name} is not installed; install Spillway with the extra 'archive'"
     if type(error).__module__.startswith("botocore"):
         refusal = (getattr(error, "response", None) or {}).get("Error", {}).get("Code")
         return f"the login failed: no AWS credentials could be obtained ({refusal or kind})"
@@ -147,7 +147,7 @@ def reason(error: Exception) -> str:
     if _TOO_SLOW.search(text):
         return "the store is too slow: the request timed out"
     if _UNREACHABLE.search(text):
-        return "the store is unreachable"
+        return "the store is unreachable" + " or too slow" * isinstance(error, OSError)  # an upload's errors do not say which
     return f"its settings are invalid, or its response is not understood ({kind}); check the cloud's environment variables"
 
 

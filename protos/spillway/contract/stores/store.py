@@ -50,6 +50,9 @@ class Store(ABC):
         """Returns the address of an object or folder, to be shown."""
         return f"{self.url.rstrip('/')}/{path}" if path else self.url
 
+    def __str__(self) -> str:
+        return self.url
+
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.url}>"
 

@@ -1,0 +1,68 @@
+"""Writes the files of a backup into a local directory, durably, and for their owner only. Everything here raises BackupError."""
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+from spillway.client.errors import BackupError
+from spillway.contract.stores.directory import sync_folder
+
+
+def make_directory(directory: Path) -> bool:
+    """Makes the directory if it is missing. Returns whether it is empty."""
+    with _translated(directory):
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)  # it holds payloads and secrets
+        return next(directory.iterdir(), None) is None
+
+
+class LocalFile:
+    """A file that is being written. It has the methods of an upload to a bucket."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        with _translated(path):
+            self._file = open(path, "wb", opener=lambda name, flags: os.open(name, flags, 0o600))  # noqa: SIM115
+
+    async def write(self, data: bytes) -> None:
+        """Appends to the file."""
+        with _translated(self._path):
+            self._file.write(data)
+
+    async def finish(self) -> None:
+        """Syncs and closes the file."""
+        await asyncio.get_running_loop().run_in_executor(None, self._sync)
+
+    def _sync(self) -> None:
+        with _translated(self._path):
+            self._file.flush()
+            os.fsync(self._file.fileno())
+            self._file.close()
+
+    def close(self) -> None:
+        """Closes the file, finished or not."""
+        with contextlib.suppress(OSError):  # it was reported when it happened
+            self._file.close()
+
+
+def write_last(file: Path, text: str) -> None:
+    """Writes a file whole or not at all, and makes the names of all files beside it durable."""
+    with _translated(file):
+        temporary = file.with_suffix(".tmp")
+        with temporary.open("w") as f:
+            f.write(text)
+            f.flush()
+            os.fsync(f.fileno())
+        temporary.replace(file)
+        for folder in (file.parent, file.parent.absolute().parent):
+            sync_folder(folder)
+
+
+@contextlib.contextmanager
+def _translated(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise BackupError(f"{path} cannot be written: {error.strerror or error}") from None
