@@ -25,6 +25,7 @@ from spillway.cli.plugins import PLUGINS
 from spillway.client.programs.exit_codes import EXIT_CODES
 from spillway.dispatcher import program as dispatcher
 from spillway.dispatcher.preview import program as preview
+from spillway.ingest import program as ingest
 from spillway.web import program as web
 
 PAGE = Path(__file__).parents[1] / "docs" / "reference/cli.md"
@@ -86,7 +87,7 @@ def leaves(group: Any = None, path: tuple[str, ...] = ()) -> Iterator[Leaf]:
 def plugin_parser(name: str) -> argparse.ArgumentParser:
     """Returns the parser of a command that parses its own arguments."""
     parsers = {"dev": node.dev_parser, "restore": node.restore_parser, "dispatch": dispatcher.parser, "map": preview.parser,
-               "web": web.parser}
+               "web": web.parser, "ingest": ingest.parser}
     with mock.patch.dict(os.environ, clear=True):  # some defaults come from environment variables
         return parsers.get(name, config.parser)()
 

@@ -12,6 +12,7 @@ from spillway.broker.telemetry import registry
 from spillway.contract.telemetry import process
 from spillway.contract.telemetry.metrics import table
 from spillway.dispatcher.monitor import metrics
+from spillway.ingest import metrics as ingest_metrics
 from spillway.web.monitor import metrics as web_metrics
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -31,7 +32,8 @@ def filled(text: str, what: str, rows: str) -> str:
 def wanted() -> dict[Path, str]:
     """Returns path -> what the file should say."""
     text = PAGE.read_text()
-    for program, defined in (("a node", registry.ALL), ("a dispatcher", metrics.ALL), ("spillway web", web_metrics.ALL)):
+    for program, defined in (("a node", registry.ALL), ("a dispatcher", metrics.ALL), ("spillway web", web_metrics.ALL),
+                             ("spillway ingest", ingest_metrics.ALL)):
         text = filled(text, f"metrics of {program}", table(one for one in defined if one not in process.ALL))
     text = filled(text, "metrics of every process", table(process.ALL))
     return {PAGE: text, **{BOARDS_AT / f"{name}.json": dashboards.rendered(name) for name in dashboards.BOARDS}}

@@ -324,7 +324,7 @@ def test_the_locks_are_what_the_project_asks_for() -> None:
 
     run, dev = pinned("run.txt"), pinned("dev.txt")
     assert run.items() | pinned("native.txt").items() <= dev.items(), "run: make lock"
-    for lock, names in (run, ("broker", "jwt", "dispatch", "web", "cli")), (dev, ("dev",)):
+    for lock, names in (run, ("broker", "jwt", "dispatch", "web", "kafka", "cli")), (dev, ("dev",)):
         for asked in map(Requirement, [*project["dependencies"], *(one for name in names for one in extras[name])]):
             if asked.name != project["name"]:
                 assert asked.specifier.contains(lock.get(canonicalize_name(asked.name), "0")), f"{asked} is not pinned; run: make lock"

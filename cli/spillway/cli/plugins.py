@@ -34,6 +34,8 @@ PLUGINS = {
     "archive": Plugin("archive", "Writes a destination's messages to an object store.",
                       ("spillway archive archive", "spillway archive archive ./events --every 5m")),
     "web": Plugin("web", "Serves the console and the HTTP/JSON API.", ("spillway web", "spillway web --hooks hooks.toml")),
+    "ingest": Plugin("kafka", "Stores the records of Kafka topics.",
+                     ("spillway ingest kafka --brokers kafka:9092 --topic t --group g --to billing",)),
 }
 
 

@@ -22,6 +22,7 @@ from spillway.contract.http.seal_keys import new_key
 
 from demo.ports import free_ports
 from tests.integration.cluster_process import ClusterProcesses
+from tests.integration.ingest.mock_kafka import mock_kafka
 from tests.scripts import load
 
 pytestmark = pytest.mark.xdist_group("cli-examples")  # one process runs all tests that share the cluster
@@ -32,8 +33,8 @@ SECONDS_MAX = 90.0
 # The examples of these commands run without new messages. Those of all others, and so of a new command, get some first.
 UNFILLED = {"dev", "serve", "dispatch", "web", "config", "restore", "produce", "status", "check", "destination", "route", "token", "export",
             "secret", "cluster", "backup", "bench", "context", "completion", "archive", "scrub"}
-GOES_ON = re.compile(r"spillway (serve|dev|dispatch|web|archive)\b|--watch")  # these run until they are ended
-SAYS = {"web": "the console", "archive": "archives ",
+GOES_ON = re.compile(r"spillway (serve|dev|dispatch|web|archive|ingest)\b|--watch")  # these run until they are ended
+SAYS = {"web": "the console", "archive": "archives ", "ingest": "ingests ",
         "serve": "serves ", "dev": "serves ", "dispatch": "destinations=", "cluster": "cluster 'spillway'"}  # printed once it works
 
 
@@ -91,6 +92,9 @@ class World:
     def type(self, line: str) -> None:
         """Runs a line exactly as written. It must succeed."""
         line = line.replace("127.0.0.1:7070", self.address)
+        if "kafka:9092" in line:
+            with mock_kafka() as kafka:
+                return self.type(line.replace("kafka:9092", kafka.brokers))
         if "token revoke" in line:  # replaces the id in the help by one that exists in this cluster
             line = re.sub(r"\b[0-9a-f]{12}\b", self.token_id(), line)
         ports = free_ports(2)

@@ -1,0 +1,61 @@
+"""Checks the target, and makes the overflow."""
+from __future__ import annotations
+
+from spillway.client.admin.admin import Admin
+from spillway.client.errors import AlreadyExists, DestinationNotFound, InvalidArgument, NotFound, PermissionDenied
+from spillway.client.model import Destination
+from spillway.client.policy import DeliveryPolicy, NackPolicy
+
+DEDUP_SECONDS = 600.0  # the default of `dedup_window`
+# A repeat that entered the overflow would reach the target only after its tenant's wait, so ids are kept for long here.
+OVERFLOW = DeliveryPolicy(backoff_cap=10.0, dedup_window=24 * 3600.0)
+
+
+def overflow_of(group: str, target: str) -> str:
+    """Returns the name of the overflow. Only processes with the same rules may share one."""
+    return f"kafka.{group}.{target}"
+
+
+async def prepare(admin: Admin, target: str, overflow: str) -> None:
+    """Creates the overflow if it is missing. Raises SpillwayError if the target is missing, or the overflow would lose or reorder."""
+    try:
+        await _own_window(admin, target)
+    except NotFound:
+        raise DestinationNotFound(f"--to: there is no destination or route {target!r}; create it first") from None
+    except PermissionDenied:
+        pass  # reading a route takes scopes for all its targets, which producing does not
+    try:
+        found = await admin.get_destination(overflow)
+    except NotFound:
+        try:
+            found = await admin.create_destination(Destination(overflow, OVERFLOW))
+        except AlreadyExists:
+            found = await admin.get_destination(overflow)
+        except PermissionDenied:
+            raise PermissionDenied(f"this token may not create the overflow; run `spillway destination apply {overflow}`") from None
+    policy = found.policy
+    harmful = {"ordered = false": policy.ordered is False, "dead_letters_kept = false": policy.dead_letters_kept is False,
+               "nack_policy": policy.nack_policy not in (None, NackPolicy.BLOCK), "ttl": policy.ttl,
+               "message_bytes_max": policy.message_bytes_max, "disable_after": policy.disable_after, "http": found.http}
+    if settings := [name for name, is_set in harmful.items() if is_set]:
+        raise InvalidArgument(overflow, f"the overflow must keep every record, in order; remove {', '.join(settings)} from it")
+
+
+async def dedup_seconds(admin: Admin, target: str) -> float:
+    """Returns for how long a destination or the source of a route recognises a repeat. Raises SpillwayError."""
+    longest, names, seen = 0.0, [target], {target}
+    while names:
+        seconds, targets = await _own_window(admin, names.pop())
+        longest = max(longest, seconds)
+        names += targets - seen
+        seen |= targets
+    return longest
+
+
+async def _own_window(admin: Admin, name: str) -> tuple[float, set[str]]:
+    """Returns a dedup window, or for a route without one, the targets whose longest it has."""
+    try:
+        route = await admin.get_route(name)
+    except NotFound:
+        return (await admin.get_destination(name)).policy.dedup_window or DEDUP_SECONDS, set()
+    return (route.dedup_window, set()) if route.dedup_window else (0.0, {one.destination for one in route.targets})

@@ -1,0 +1,101 @@
+"""Passes the messages of the overflow on to the target. A tenant that is refused there is parked, and a bad record is dead-lettered."""
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+
+from spillway.client.consumer import Consumer
+from spillway.client.errors import InvalidArgument, SpillwayError, Unavailable
+from spillway.client.leases import LeasedRun
+from spillway.client.model import Record
+from spillway.ingest.records import POINTER, BadRecord, KafkaRecord, Place, Rules, place_of
+from spillway.ingest.sender import Sender
+
+IDLE_SECONDS = 0.2
+MESSAGES_MAX = 2000  # leased at a time
+POINTERS_MAX = 16  # runs that wait for a record from Kafka; more of them would use up the credit that other tenants need
+
+Fetch = Callable[[Place], Awaitable[KafkaRecord | None]]  # raises Unavailable
+
+
+class Forwarder:
+    """Settles each run of the overflow by what the target says to its records."""
+
+    def __init__(self, rules: Rules, sender: Sender, fetch: Fetch) -> None:
+        self._rules = rules
+        self._sender = sender
+        self._fetch = fetch
+        self._pointers: deque[LeasedRun] = deque()
+        self.stopping = False  # it is not cancelled, because what it has stored must also be acknowledged
+        self.forwarded_total = 0
+        self.rejected_total = 0
+
+    async def run(self, consumer: Consumer) -> None:
+        """Forwards until `stopping` is set. Raises the error with which the cluster refuses the consumer."""
+        while not self.stopping:
+            runs: list[LeasedRun] = []
+            while (run := await consumer.next_run(0 if runs else IDLE_SECONDS)) is not None:
+                runs.append(run)
+            await self.forward(runs)
+
+    async def forward(self, runs: Sequence[LeasedRun]) -> None:
+        """Sends the records of runs as one batch."""
+        parts = [self._restored(run) for run in runs]
+        refusals = await self._sender.to_target([record for records, _ in parts for record in records])
+        start = 0
+        for run, (records, bad) in zip(runs, parts, strict=True):
+            stored = next((i for i in range(len(records)) if start + i in refusals), len(records))
+            error = refusals[start + stored] if stored < len(records) else bad
+            start += len(records)
+            if stored or error is not None:
+                self._settle(run, stored, error)
+            elif len(self._pointers) >= POINTERS_MAX:
+                run.throttled(reason="large records wait to be read from Kafka again")
+            else:
+                self._pointers.append(run)
+
+    async def follow_pointers(self) -> None:
+        """Forwards the records that have to be read from Kafka again, until `stopping` is set. That is slow, so it runs beside `run`."""
+        while not self.stopping:
+            if not self._pointers:
+                await asyncio.sleep(IDLE_SECONDS)
+                continue
+            run = self._pointers.popleft()
+            message = run.messages[0]
+            try:
+                record = self._rules.fetched(message.id, await self._fetch(place_of(message.payload)))
+            except (BadRecord, Unavailable) as error:
+                self._settle(run, 0, error)
+            else:
+                refusals = await self._sender.to_target([record])
+                self._settle(run, 1 - len(refusals), refusals.get(0))
+
+    def _restored(self, run: LeasedRun) -> tuple[list[Record], BadRecord | None]:
+        """Returns a run's records up to the first pointer or bad one, and what is bad about that."""
+        records: list[Record] = []
+        tenant, key = run.tenant, run.key
+        for message in run.messages:
+            if message.id.startswith(POINTER):
+                break
+            try:
+                records.append(self._rules.restored(message.id, tenant, key, message.payload, message.headers))
+            except BadRecord as error:
+                return records, error
+        return records, None
+
+    def _settle(self, run: LeasedRun, stored: int, error: SpillwayError | BadRecord | None) -> None:
+        """Acknowledges the first messages of a run, and ends it. `error` is about the next one."""
+        if stored:
+            run.ack(run.messages[stored - 1])
+            self.forwarded_total += stored
+        if isinstance(error, BadRecord):
+            run.reject(str(error))
+            self.rejected_total += 1
+        elif isinstance(error, InvalidArgument):
+            run.reject(f"{error.field.rpartition('].')[2]}: {error.description}")  # without its position in the batch
+            self.rejected_total += 1
+        elif error is not None:
+            run.throttled(reason=str(error))
+        elif stored < len(run):
+            run.release()

@@ -1,0 +1,132 @@
+"""Runs the parts of one process together, and says how they are doing."""
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
+
+from spillway.client.client import Client
+from spillway.client.errors import SpillwayError, Unavailable
+from spillway.contract.telemetry import process
+from spillway.contract.telemetry.metrics import Family, Metric, Sample
+from spillway.ingest import metrics
+from spillway.ingest.destinations import DEDUP_SECONDS, dedup_seconds, prepare
+from spillway.ingest.forwarder import MESSAGES_MAX, Forwarder
+from spillway.ingest.intake import TENANTS_LISTED, Intake
+from spillway.ingest.kafka import Reader, Unfinished, fetch
+from spillway.ingest.kafka_settings import KafkaSettings
+from spillway.ingest.records import Rules
+from spillway.ingest.sender import RETRY_SECONDS, Sender
+
+log = logging.getLogger("spillway.ingest")
+
+CALL_SECONDS = 2.0  # for a call of the admin service, during which no partition moves
+STALLED_SECONDS = 10.0  # a batch that takes longer makes the process unready
+
+
+class Ingester:
+    """Reads, stores and commits one batch after the other, and forwards from the overflow beside that."""
+
+    def __init__(self, client: Client, settings: KafkaSettings, topics: list[str], rules: Rules) -> None:
+        self._client = client
+        self._settings = settings
+        self._topics = topics
+        self._rules = rules
+        self._reader: Reader | None = None
+        self._sender = Sender(client.producer())
+        self._intake = Intake(rules, self._sender, lambda: client.admin.top_tenants(rules.overflow, TENANTS_LISTED, timeout=CALL_SECONDS),
+                              time.monotonic)
+        # A producer of its own, because a refusal delays the records behind it in its shard.
+        self._forwarder = Forwarder(rules, Sender(client.producer()), lambda place: asyncio.to_thread(fetch, settings, place))
+        self._storing_since: float | None = None
+        self._late_total = 0
+        self.stopping = False
+
+    async def run(self) -> None:
+        """Works until `stopping` is set. Raises SpillwayError if it cannot go on."""
+        if not await self._prepare():
+            return
+        async with AsyncExitStack() as stack:
+            consumer = await stack.enter_async_context(self._client.consumer(self._rules.overflow, credit_messages=MESSAGES_MAX))
+            tasks = [asyncio.create_task(self._forwarder.run(consumer)), asyncio.create_task(self._forwarder.follow_pointers())]
+            stack.push_async_callback(self._end, tasks)
+            thread, loop = stack.enter_context(ThreadPoolExecutor(1, "kafka")), asyncio.get_running_loop()
+            reader = self._reader = await loop.run_in_executor(thread, Reader, self._settings, self._topics)
+            log.info("ingests %s into %s; refused records wait in %s", ", ".join(self._topics), self._rules.target, self._rules.overflow)
+            try:
+                while not self.stopping and not any(task.done() for task in tasks):
+                    await self._take_batch(reader, thread)
+            finally:
+                if not await loop.run_in_executor(thread, reader.close):
+                    log.warning("the last batch is stored but not committed, so it will be read again")
+
+    async def _end(self, forwarding: list[asyncio.Task[None]]) -> None:
+        self._forwarder.stopping = True
+        await asyncio.wait(forwarding)
+        for task in forwarding:
+            task.result()
+
+    async def _prepare(self) -> bool:
+        """Waits for the cluster. Returns False if it is told to stop meanwhile."""
+        warned = False
+        while not self.stopping:
+            try:
+                await self._client.wait_ready(CALL_SECONDS)
+                await prepare(self._client.admin, self._rules.target, self._rules.overflow)
+                return True
+            except Unavailable as error:
+                log.log(logging.DEBUG if warned else logging.WARNING, "waits for the cluster: %s", error)
+                warned = True
+            await asyncio.sleep(RETRY_SECONDS)
+        return False
+
+    async def _take_batch(self, reader: Reader, thread: ThreadPoolExecutor) -> None:
+        batch = await asyncio.get_running_loop().run_in_executor(thread, reader.read)
+        self._storing_since = time.monotonic()
+        if batch.reassigned:
+            self._intake.reassigned()
+        if batch.unfinished:
+            await self._warn_if_late(batch.unfinished)
+        await self._intake.store(batch.records)
+        reader.stored()
+        self._storing_since = None
+
+    async def _warn_if_late(self, unfinished: list[Unfinished]) -> None:
+        """Names the records that may be stored already, if the target no longer knows their ids. Leaving them out could lose some."""
+        try:
+            async with asyncio.timeout(CALL_SECONDS):
+                window = await dedup_seconds(self._client.admin, self._rules.target)
+            told = f"is {window:.0f} s"
+        except (SpillwayError, TimeoutError):
+            window, told = DEDUP_SECONDS, "cannot be read"
+        for one in unfinished:
+            if (age := time.time() - one.since) > window:
+                self._late_total += one.last + 1 - one.first
+                log.warning("offsets %d to %d of %s/%d may be stored twice, with the same ids: they were interrupted %.0f s ago, and the "
+                            "dedup_window of %s %s", one.first, one.last, one.topic, one.partition, age, self._rules.target, told)
+
+    def unready(self) -> str:
+        """Returns why records do not flow, or nothing."""
+        if self.stopping:
+            return "it stops"
+        if self._reader is None:
+            return "it waits for the cluster"
+        if self._batch_seconds() > STALLED_SECONDS:
+            return f"the cluster does not store its batch: {self._sender.problem or 'no response'}"
+        return "" if self._reader.reachable else "Kafka is unreachable"
+
+    def _batch_seconds(self) -> float:
+        return 0.0 if self._storing_since is None else time.monotonic() - self._storing_since
+
+    async def collect(self) -> list[Family]:
+        """Returns all metrics as they are now."""
+        intake, forwarder = self._intake, self._forwarder
+        outcomes = {"direct": intake.direct_total, "overflow": intake.overflow_total, "forwarded": forwarder.forwarded_total,
+                    "rejected": forwarder.rejected_total}
+        single = {metrics.LATE: self._late_total, metrics.PARTITIONS: len(self._reader.assigned) if self._reader else 0,
+                  metrics.DIVERTED: -1 if intake.diverted is None else len(intake.diverted), metrics.READY: int(not self.unready()),
+                  **process.values()}
+        samples: dict[Metric, list[Sample]] = {metrics.RECORDS: [((name,), count) for name, count in outcomes.items()]}
+        return [Family(metric, found) for metric, found in (samples | {one: [((), value)] for one, value in single.items()}).items()]

@@ -1,0 +1,220 @@
+"""Reads batches from Kafka as a member of a consumer group. Only this module touches confluent-kafka. Its calls block.
+
+A batch is handed out only after Kafka has accepted a commit of everything before it. So a process that has lost a partition sends at most
+the batch that it has, and after a crash at most one batch comes again. That commit also notes the batch, for whoever takes over.
+"""
+from __future__ import annotations
+
+import logging
+import re
+import time
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
+from spillway.client.errors import InvalidArgument, Unavailable
+from spillway.ingest.kafka_settings import KafkaSettings
+from spillway.ingest.records import Place
+
+log = logging.getLogger("spillway.ingest")
+
+RECORDS_MAX = 4000  # in a batch; one request takes them
+IDLE_SECONDS = 0.2  # how long a read waits for a record
+CALL_SECONDS = 10.0
+REPEAT_SECONDS = 30.0  # before an error of the same kind is logged again
+_SENDING = re.compile(r"spillway sends up to (\d{1,19}) since (\d{1,12})")
+
+Partition = tuple[str, int]
+
+
+class Unfinished(NamedTuple):
+    """Describes records that an earlier reader of a partition had begun to store."""
+
+    topic: str
+    partition: int
+    first: int
+    last: int
+    since: float  # seconds since 1970
+
+
+class Batch(NamedTuple):
+    """Holds what one read gave."""
+
+    records: list[Message]
+    reassigned: bool  # partitions were taken over since the last batch
+    unfinished: list[Unfinished]  # of those partitions
+
+
+class _Log(logging.Logger):
+    """Takes the log of librdkafka, and passes it on without secrets."""
+
+    def __init__(self, settings: KafkaSettings) -> None:
+        super().__init__("spillway.ingest.kafka")
+        self._settings = settings
+
+    def log(self, level: int, msg: object, *args: object, **_: Any) -> None:
+        logging.getLogger(self.name).log(level, "%s", self._settings.hidden(str(msg) % args))
+
+
+def _consumer(settings: KafkaSettings, **more: Any) -> Consumer:
+    try:
+        return Consumer({**settings.values, "logger": _Log(settings), **more})
+    except (KafkaException, ValueError, TypeError) as error:
+        raise InvalidArgument("--kafka-config", settings.hidden(_said(error))) from None
+
+
+def _said(error: Exception) -> str:
+    return str(error.args[0].str()) if isinstance(error, KafkaException) else str(error)
+
+
+class Reader:
+    """Reads topics. Call its methods from one thread at a time."""
+
+    def __init__(self, settings: KafkaSettings, topics: Sequence[str]) -> None:
+        """Raises InvalidArgument for settings that librdkafka refuses."""
+        self._settings = settings
+        self._consumer = _consumer(settings, error_cb=self._failed)
+        self.assigned: set[Partition] = set()
+        self.reachable = False
+        self._polled: list[Message] = []
+        self._stored: dict[Partition, int] = {}  # offsets that are yet to be committed
+        self._ends: dict[Partition, int] = {}  # of the batch that was handed out
+        self._reassigned = False
+        self._unfinished: list[Unfinished] = []
+        self._fatal = ""
+        self._logged: dict[int, float] = {}
+        try:
+            self._consumer.subscribe(list(topics), on_assign=self._assign, on_revoke=self._revoke, on_lost=self._lose)
+        except KafkaException as error:
+            self._consumer.close()
+            raise InvalidArgument("--topic", _said(error)) from None
+
+    def read(self) -> Batch:
+        """Returns the next batch, which may be empty. Raises Unavailable if the consumer cannot go on."""
+        records = self._poll()
+        if self._fatal:
+            raise Unavailable(f"Kafka: {self._fatal}")
+        firsts: dict[Partition, int] = {}
+        lasts: dict[Partition, int] = {}
+        for record in records:
+            partition: Any = record.topic(), record.partition()
+            offset: Any = record.offset()
+            firsts.setdefault(partition, offset)
+            lasts[partition] = offset
+        now = int(time.time())
+        if not self._commit([TopicPartition(*one, firsts[one], f"spillway sends up to {lasts[one]} since {now}") for one in firsts]):
+            self._rewind(firsts)
+            records, lasts = [], {}
+        self._ends = {partition: last + 1 for partition, last in lasts.items()}
+        batch = Batch(records, self._reassigned, self._unfinished)
+        self._reassigned, self._unfinished = False, []
+        return batch
+
+    def stored(self) -> None:
+        """Notes that the last batch is stored. The next read commits that."""
+        self._stored |= self._ends
+
+    def close(self) -> bool:
+        """Commits what is stored, and leaves the group. Returns whether Kafka has confirmed the commit."""
+        deadline = time.monotonic() + CALL_SECONDS
+        while not (committed := self._commit()) and not self._fatal and time.monotonic() < deadline:
+            self._poll()  # a rebalance has to end first
+        self._consumer.close()
+        return committed
+
+    def _poll(self) -> list[Message]:
+        first = self._consumer.poll(IDLE_SECONDS)
+        self._polled = [] if first is None else [first]
+        more = self._consumer.consume(RECORDS_MAX - 1, 0) if first is not None else []  # a rebalance in here may change `_polled`
+        polled, self._polled = self._polled + more, []
+        records = []
+        for one in polled:
+            if (error := one.error()) is not None:
+                self._failed(error)
+            elif (one.topic(), one.partition()) in self.assigned:
+                records.append(one)
+        self.reachable = self.reachable or bool(records) or self._responds()
+        return records
+
+    def _responds(self) -> bool:
+        try:
+            self._consumer.list_topics(timeout=IDLE_SECONDS * 5)
+        except KafkaException:
+            return False
+        return True
+
+    def _commit(self, starts: Sequence[TopicPartition] = ()) -> bool:
+        """Commits what is stored, and the starts of the next batch. Returns whether Kafka has accepted all of it."""
+        starting = {(one.topic, one.partition) for one in starts}
+        offsets = [*starts, *(TopicPartition(*one, offset) for one, offset in self._stored.items() if one not in starting)]
+        try:
+            answers = self._consumer.commit(offsets=offsets, asynchronous=False) if offsets else []
+            error = next((one.error for one in answers if one.error is not None), None)
+        except KafkaException as failure:
+            error = failure.args[0]
+        if error is not None:
+            self._failed(error, "cannot commit offsets: ")
+            return False
+        self._stored = {}
+        return True
+
+    def _rewind(self, firsts: dict[Partition, int]) -> None:
+        for partition, offset in firsts.items():
+            try:
+                self._consumer.seek(TopicPartition(*partition, offset))
+            except KafkaException as error:  # reading on would skip records
+                raise Unavailable(f"Kafka: cannot return to offset {offset} of {partition}: {_said(error)}") from None
+        time.sleep(IDLE_SECONDS)
+
+    # librdkafka calls these from within its calls
+
+    def _assign(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
+        if not partitions:
+            return
+        self.assigned |= {(one.topic, one.partition) for one in partitions}
+        self._reassigned = True
+        log.info("reads %d partitions", len(self.assigned))
+        try:
+            committed = consumer.committed([TopicPartition(one.topic, one.partition) for one in partitions], CALL_SECONDS)
+        except KafkaException as error:
+            self._failed(error.args[0], "cannot tell whether the last reader has finished its batch: ")
+            return
+        self._unfinished += [Unfinished(one.topic, one.partition, one.offset, int(note[1]), int(note[2]))
+                             for one in committed if (note := _SENDING.fullmatch(one.metadata or ""))]
+
+    def _revoke(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
+        self._commit()
+        self._lose(consumer, partitions)
+
+    def _lose(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
+        self.assigned -= {(one.topic, one.partition) for one in partitions}
+        self._stored = {partition: offset for partition, offset in self._stored.items() if partition in self.assigned}
+        self._polled = [one for one in self._polled if (one.topic(), one.partition()) in self.assigned]
+
+    def _failed(self, error: KafkaError, what: str = "") -> None:
+        text, now = self._settings.hidden(error.str()), time.monotonic()
+        if error.fatal():
+            self._fatal = text
+        if error.code() == KafkaError._ALL_BROKERS_DOWN:
+            self.reachable = False
+        if now >= self._logged.get(error.code(), now):
+            self._logged[error.code()] = now + REPEAT_SECONDS
+            log.warning("Kafka: %s%s", what, text)
+
+
+def fetch(settings: KafkaSettings, place: Place) -> Message | None:
+    """Returns the first record at or after a place, or None if there is none. Raises Unavailable."""
+    consumer = _consumer(settings, **{"auto.offset.reset": "error", "enable.partition.eof": "true", "queued.min.messages": "1",
+                                      "fetch.wait.max.ms": "10"})
+    gone = (KafkaError._AUTO_OFFSET_RESET, KafkaError._PARTITION_EOF, KafkaError._UNKNOWN_PARTITION, KafkaError.UNKNOWN_TOPIC_OR_PART)
+    try:
+        consumer.assign([TopicPartition(place.topic, place.partition, place.offset)])
+        record = consumer.poll(CALL_SECONDS)
+    except (KafkaException, OverflowError):
+        return None  # no such place can exist
+    finally:
+        consumer.close()
+    error = None if record is None else record.error()
+    if record is None or (error is not None and error.code() not in gone):
+        raise Unavailable(f"cannot read a large record from Kafka again: {settings.hidden(error.str()) if error else 'no response'}")
+    return record if error is None else None

@@ -1,0 +1,54 @@
+"""Makes the settings of librdkafka from a file and from flags, and keeps their secrets out of texts."""
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+DEFAULTS = {
+    "client.id": "spillway-ingest",
+    "auto.offset.reset": "earliest",  # for a new group and a recreated topic; "latest" would skip records
+    "isolation.level": "read_committed",
+    "queued.max.messages.kbytes": "16384",  # bounds what is read ahead, and with it a batch
+    "fetch.max.bytes": "16777216",
+    "fetch.queue.backoff.ms": "10",  # a full queue would stop fetching for a second
+}
+FIXED = {"enable.auto.commit": "false", "enable.partition.eof": "false"}  # an offset is committed only when its record is stored
+_SETTING = re.compile(r"([a-z][a-z0-9_.]*)\s*=\s*(.*)")
+_SECRET = re.compile(r"password|passphrase|secret|\.pem$|jaas|oauthbearer\.config")
+
+
+class KafkaSettings:
+    """Holds the settings. Its `repr` shows none."""
+
+    def __init__(self, file: Path | None, brokers: str, group: str) -> None:
+        """Raises ValueError, whose text has no value of the file."""
+        given = {} if file is None else _read(file)
+        for name, value in (FIXED | {"group.id": group}).items():
+            if given.get(name, value) != value:
+                raise ValueError(f"--kafka-config: {name} must be {value}; remove it")
+        self.values = DEFAULTS | given | FIXED | {"group.id": group} | ({"bootstrap.servers": brokers} if brokers else {})
+        if not self.values.get("bootstrap.servers"):
+            raise ValueError("give --brokers, or bootstrap.servers in --kafka-config")
+        self._secrets = sorted((value for name, value in given.items() if value and _SECRET.search(name)), key=len, reverse=True)
+
+    def hidden(self, text: str) -> str:
+        """Returns a text of librdkafka without the secrets, which its errors may quote."""
+        for secret in self._secrets:
+            text = text.replace(secret, "…")
+        return text
+
+
+def _read(file: Path) -> dict[str, str]:
+    try:
+        text = file.read_text("utf-8-sig")
+    except OSError as error:
+        raise ValueError(f"--kafka-config: cannot read {file}: {error.strerror}") from None
+    except UnicodeDecodeError:
+        raise ValueError(f"--kafka-config: {file} is not UTF-8") from None
+    settings = {}
+    for number, line in enumerate(map(str.strip, text.split("\n")), 1):
+        if line and not line.startswith(("#", "!")):
+            if (found := _SETTING.fullmatch(line)) is None or "\0" in line:
+                raise ValueError(f"--kafka-config: line {number} of {file} must be name=value, with a name of librdkafka")
+            settings[found[1]] = found[2]
+    return settings

@@ -1,0 +1,119 @@
+"""Runs ingestion as a program: `spillway ingest kafka`."""
+from __future__ import annotations
+
+import argparse
+import asyncio
+import gc
+import logging
+import os
+import signal
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+from spillway.client.errors import SpillwayError
+from spillway.client.programs.connecting import Connection, add_arguments, connect, from_arguments
+from spillway.client.programs.contexts import ContextError
+from spillway.client.programs.exit_codes import EXIT_FAILED, EXIT_USAGE, exit_code_of
+from spillway.client.programs.servers import LIVE, READY, Probes, event_loop, serve_pages
+from spillway.contract.telemetry import logs
+from spillway.contract.telemetry.scrape import PATH, ScrapeServer
+from spillway.ingest.destinations import overflow_of
+from spillway.ingest.ingester import Ingester
+from spillway.ingest.kafka_settings import KafkaSettings
+from spillway.ingest.records import SOURCES, Rules, Source, source_of
+
+log = logging.getLogger("spillway.ingest")
+
+GRACE_SECONDS = 25.0  # within the 30 s that Kubernetes gives
+GC_OBJECTS = 100_000  # new ones before a collection; a batch makes many, and leaves no cycles
+
+
+def parser() -> argparse.ArgumentParser:
+    """Returns the parser of `spillway ingest`."""
+    out = argparse.ArgumentParser(
+        prog="spillway ingest",
+        description="Stores the records of Kafka topics, once and in order for each key. Any number of processes may run; those of one "
+                    "group share the partitions.")
+    out.add_argument("source", metavar="SOURCE", choices=("kafka",), help="what to read: kafka")
+    add_arguments(out)
+    out.add_argument("--brokers", metavar="HOST:PORT", default=os.environ.get("SPILLWAY_KAFKA_BROKERS", ""),
+                     help="Kafka's bootstrap servers, with commas (env var: SPILLWAY_KAFKA_BROKERS)")
+    out.add_argument("--kafka-config", type=Path, metavar="FILE", default=os.environ.get("SPILLWAY_KAFKA_CONFIG") or None,
+                     help="settings of librdkafka, such as TLS and SASL, as lines of name=value (env var: SPILLWAY_KAFKA_CONFIG)")
+    out.add_argument("--topic", metavar="NAME", action="append", required=True,
+                     help="topic to read, or a regular expression that begins with ^; repeatable")
+    out.add_argument("--group", metavar="NAME", required=True, help="Kafka's consumer group")
+    out.add_argument("--to", metavar="NAME", required=True, help="destination, or source of a route")
+    out.add_argument("--tenant-from", type=_source, metavar="WHERE", action="append", default=[],
+                     help=f"{SOURCES}; repeat it for fallbacks (default: no tenant)")
+    out.add_argument("--key-from", type=_source, metavar="WHERE", action="append", default=[],
+                     help="the same for the ordering key (default: key)")
+    out.add_argument("--metrics-listen", metavar="HOST:PORT", default=os.environ.get("SPILLWAY_METRICS_LISTEN", ""),
+                     help="serve Prometheus metrics at /metrics on this address (env var: SPILLWAY_METRICS_LISTEN)")
+    out.add_argument("--probe-listen", metavar="HOST:PORT", default="",
+                     help=f"serve the health probes {LIVE} and {READY} on this address")
+    out.add_argument("--log-format", choices=logs.FORMATS, default=os.environ.get("SPILLWAY_LOG_FORMAT", "text"),
+                     help="format of log lines (default: %(default)s; env var: SPILLWAY_LOG_FORMAT)")
+    out.add_argument("--log-level", choices=("debug", "info", "warning", "error"), default="info",
+                     help="lowest level that is logged (default: %(default)s)")
+    return out
+
+
+def _source(text: str) -> Source:
+    try:
+        return source_of(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+
+
+async def ingest(connection: Connection, settings: KafkaSettings, options: argparse.Namespace) -> None:
+    """Ingests until SIGTERM or SIGINT. Raises SpillwayError if it cannot go on, and OSError if it cannot listen on a port."""
+    rules = Rules(options.to, overflow_of(options.group, options.to), options.tenant_from, options.key_from or [source_of("key")])
+    async with AsyncExitStack() as stack, connect(connection) as client:
+        ingester = Ingester(client, settings, options.topic, rules)
+        loop = asyncio.get_running_loop()
+
+        def stop() -> None:
+            ingester.stopping = True
+            loop.call_later(GRACE_SECONDS, _give_up)
+
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, stop)
+            stack.callback(loop.remove_signal_handler, number)
+        if options.probe_listen:
+            await serve_pages(stack, "probes", options.probe_listen, Probes(ingester.unready), READY)
+        if options.metrics_listen:
+            await serve_pages(stack, "metrics", options.metrics_listen, ScrapeServer(ingester.collect), PATH)
+        await ingester.run()
+
+
+def _give_up() -> None:
+    """Ends the process at once, because a call of librdkafka cannot be interrupted. That is as safe as a crash."""
+    log.error("could not finish within %.0f s; the last batch may be read again", GRACE_SECONDS)
+    logging.shutdown()
+    os._exit(EXIT_FAILED)
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Runs the program and returns the exit code, which is 0 after a signal. Waits for a cluster or a Kafka that cannot be reached."""
+    options = parser().parse_args(argv)
+    logs.configure(options.log_level, options.log_format, text="%(asctime)s %(levelname)s %(name)s %(message)s")
+    try:
+        settings = KafkaSettings(options.kafka_config, options.brokers, options.group)
+        connection = from_arguments(options)
+    except (ValueError, ContextError) as error:
+        log.error("%s", error)
+        return EXIT_USAGE
+    gc.set_threshold(GC_OBJECTS)
+    gc.freeze()  # the modules, which every full collection would go through
+    try:
+        with asyncio.Runner(loop_factory=event_loop) as runner:
+            runner.run(ingest(connection, settings, options))
+    except SpillwayError as error:
+        log.error("%s", error)
+        return exit_code_of(error)
+    except OSError as error:
+        log.error("cannot serve metrics on %s, or probes on %s: %s", options.metrics_listen or "-", options.probe_listen or "-", error)
+        return EXIT_USAGE
+    return 0

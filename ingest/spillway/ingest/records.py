@@ -1,0 +1,255 @@
+"""Turns Kafka's records into Spillway's, and gives them the forms in which they wait in the overflow. Pure.
+
+The id of a message in the overflow tells its form. These forms are stored data:
+
+    ID              as the target gets it
+    unnamed:ID      lacks a tenant or a key. The header KAFKA_KEY has Kafka's key, so that later rules can find them
+    pointer:ID      fits into no message. The payload is a `Place` as JSON
+"""
+from __future__ import annotations
+
+import re
+from base64 import b64decode, b64encode
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from operator import attrgetter, methodcaller
+from typing import Any, NamedTuple, Protocol
+
+import msgspec
+from spillway.client.model import Record
+from spillway.contract.limits import HEADERS_BYTES_MAX, NAME_BYTES_MAX, PAYLOAD_BYTES_CEILING
+from xxhash import xxh3_64_hexdigest, xxh3_128_hexdigest
+
+UNNAMED, POINTER = "unnamed:", "pointer:"  # no topic has a colon
+KAFKA_KEY, TOMBSTONE = "kafka-key-bin", "kafka-tombstone"
+TOPIC_CHARACTERS_MAX = 160  # in an id, which must also have room for the rest
+SOURCES = "key, header:NAME, field:PATH, key-field:PATH or const:TEXT"
+_CONTROL = re.compile("[\x00-\x1f\x7f-\x9f]")
+# For a name that is not UTF-8, confluent-kafka returns a list with a hole and also sets an exception. Python turns that into a SystemError,
+# but skips this check in a direct call once it has optimised it, and then crashes on the hole.
+_read_headers = methodcaller("headers")
+
+Headers = Mapping[str, str]
+
+
+class KafkaRecord(Protocol):
+    """The part of confluent-kafka's `Message` that is used."""
+
+    def topic(self) -> Any: ...
+    def partition(self) -> Any: ...
+    def offset(self) -> Any: ...
+    def timestamp(self) -> tuple[int, int]: ...
+    def key(self) -> bytes | None: ...
+    def value(self) -> bytes | None: ...
+    def headers(self) -> Any: ...
+
+
+class Place(msgspec.Struct, frozen=True):
+    """Says where a record lies in Kafka."""
+
+    topic: str
+    partition: int
+    offset: int
+
+
+class BadRecord(Exception):
+    """The record cannot become a message; the text is the reason of its dead letter."""
+
+
+class Source(NamedTuple):
+    """Finds a tenant or a key in a record."""
+
+    text: str  # as the user wrote it
+    read: Callable[[bytes, bytes, Headers], bytes]  # of key, value and headers; empty if the record has none. Raises BadRecord
+
+
+def source_of(text: str) -> Source:
+    """Parses one of SOURCES. Raises ValueError."""
+    kind, _, name = text.partition(":")
+    if text == "key":
+        return Source(text, lambda key, value, headers: key)
+    if kind == "header" and name:
+        return Source(text, lambda key, value, headers: headers.get(name, "").encode())
+    if kind == "const" and name:
+        constant = name.encode()
+        return Source(text, lambda key, value, headers: constant)
+    if kind in ("field", "key-field") and all(name.split(".")):
+        field = _field(name.split("."))
+        return Source(text, (lambda key, value, headers: field(value)) if kind == "field" else (lambda key, value, headers: field(key)))
+    raise ValueError(f"{text!r} must be {SOURCES}")
+
+
+def _field(path: list[str]) -> Callable[[bytes], bytes]:
+    """Makes a function that reads one field of JSON. It builds nothing of the other fields."""
+    shape: Any = str | int | None
+    for name in reversed(path):
+        shape = msgspec.defstruct("Part", [("part", shape)], rename={"part": name})
+    decode, inner = msgspec.json.Decoder(shape).decode, attrgetter(".".join(["part"] * len(path)))
+
+    def read(text: bytes) -> bytes:
+        if not text:
+            return b""
+        try:
+            found = inner(decode(text))
+        except msgspec.DecodeError as error:
+            raise BadRecord(str(error)) from None
+        except (UnicodeDecodeError, RecursionError):
+            raise BadRecord("the JSON is not UTF-8, or is nested too deeply") from None
+        return b"" if found is None else str(found).encode()
+
+    return read
+
+
+class Rules:
+    """Says where records go, and where their tenant and key come from: the first source that has one."""
+
+    def __init__(self, target: str, overflow: str, tenant_from: Sequence[Source], key_from: Sequence[Source]) -> None:
+        self.target = target
+        self.overflow = overflow
+        self._tenant_from = tenant_from
+        self._key_from = key_from
+        self._key_optional = any(source.text == "key" for source in key_from)  # Kafka's records need no key
+
+    def convert(self, record: KafkaRecord) -> Record:
+        """Returns the record for the target. If it is bad, returns it for the overflow."""
+        id, key, value = id_of(record), record.key() or b"", record.value() or b""
+        headers: Headers = {}
+        try:
+            headers = _headers_of(record)
+            _check_size(value, headers)
+        except BadRecord:
+            return self.pointer(record, headers)
+        try:
+            return self._named(id, key, value, headers)
+        except BadRecord:
+            headers = {**headers, KAFKA_KEY: b64encode(key).decode()}
+        try:
+            _check_size(value, headers)
+        except BadRecord:
+            return self.pointer(record, headers)
+        return self._bad(UNNAMED + id, value, headers, key, value, headers)
+
+    def pointer(self, record: KafkaRecord, headers: Headers) -> Record:
+        """Returns what stands in the overflow for a record that does not fit there. It takes the headers as they were read: asked again
+        for those that it could not decode, the library crashes."""
+        place = msgspec.json.encode(Place(record.topic(), record.partition(), record.offset()))
+        return self._bad(POINTER + id_of(record), place, {}, record.key() or b"", record.value() or b"", headers)
+
+    def restored(self, id: str, tenant: str, key: str, payload: bytes, headers: Headers) -> Record:
+        """Returns the record for the target of a message in the overflow that is no pointer. Raises BadRecord."""
+        if not id.startswith(UNNAMED):
+            return Record(self.target, payload, tenant, key, headers, id, None, None, None, id)
+        own = dict(headers)
+        try:
+            kafka_key = b64decode(own.pop(KAFKA_KEY, ""))
+        except ValueError:
+            raise BadRecord(f"the header {KAFKA_KEY} is not base64") from None
+        return self._named(id.removeprefix(UNNAMED), kafka_key, payload, own)
+
+    def fetched(self, id: str, record: KafkaRecord | None) -> Record:
+        """Returns the record for the target of a pointer. `record` is what Kafka now has at its place. Raises BadRecord."""
+        if record is None or POINTER + id_of(record) != id:
+            raise BadRecord("it was too large to keep, and Kafka no longer has it")
+        value, headers = record.value() or b"", _headers_of(record)
+        _check_size(value, headers)
+        return self._named(id.removeprefix(POINTER), record.key() or b"", value, headers)
+
+    def _named(self, id: str, key: bytes, value: bytes, headers: Headers) -> Record:
+        return Record(self.target, value, self._tenant(key, value, headers), self._key(key, value, headers), headers, id,
+                      None, None, None, id)
+
+    def _bad(self, id: str, payload: bytes, own: Headers, key: bytes, value: bytes, headers: Headers) -> Record:
+        """Gives a bad record the names that it has, so that searches and erasures find it. Without a key it gets a queue of its own."""
+        names = []
+        for find in (self._tenant, self._key):
+            try:
+                names.append(find(key, value, headers))
+            except BadRecord:
+                names.append("")
+        return Record(self.overflow, payload, names[0], names[1] or id, own, id, dedup_id=id)
+
+    def _tenant(self, key: bytes, value: bytes, headers: Headers) -> str:
+        if not self._tenant_from:
+            return ""
+        name = _name(_first("tenant", self._tenant_from, False, key, value, headers))
+        if name is None:
+            raise BadRecord(f"the tenant must be UTF-8 of at most {NAME_BYTES_MAX} bytes, without control characters")
+        return name
+
+    def _key(self, key: bytes, value: bytes, headers: Headers) -> str:
+        found = _first("key", self._key_from, self._key_optional, key, value, headers)
+        name = _name(found)
+        if name is not None:
+            return name
+        return found.hex() if 2 * len(found) <= NAME_BYTES_MAX else xxh3_128_hexdigest(found)  # equal keys stay equal, as order needs
+
+
+def id_of(record: KafkaRecord) -> str:
+    """Returns a record's id. It has a hash of time and value, because offsets repeat in a recreated topic, and in another cluster."""
+    topic = record.topic()
+    if len(topic) > TOPIC_CHARACTERS_MAX:
+        topic = topic[:TOPIC_CHARACTERS_MAX] + xxh3_64_hexdigest(topic.encode())
+    return f"{topic}/{record.partition()}/{record.offset()}/{xxh3_64_hexdigest(record.value() or b'', record.timestamp()[1] % (1 << 64))}"
+
+
+def place_of(pointer: bytes) -> Place:
+    """Reads the payload of a pointer. Raises BadRecord."""
+    try:
+        return msgspec.json.decode(pointer, type=Place)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        raise BadRecord("its id is that of a pointer, but its payload names no place in Kafka") from None
+
+
+def _first(what: str, sources: Sequence[Source], optional: bool, key: bytes, value: bytes, headers: Headers) -> bytes:
+    whys = []
+    for source in sources:
+        try:
+            if found := source.read(key, value, headers):
+                return found
+            whys.append(f"{source.text} is missing or empty")
+        except BadRecord as error:
+            whys.append(f"{source.text}: {error}")
+    if optional:
+        return b""
+    raise BadRecord(f"no {what} (--{what}-from): {'; '.join(whys)}")
+
+
+def _name(found: bytes) -> str | None:
+    """Returns bytes as a tenant or a key, or None if they cannot be one."""
+    try:
+        text = found.decode()
+    except UnicodeDecodeError:
+        return None
+    return text if len(found) <= NAME_BYTES_MAX and (text.isprintable() or not _CONTROL.search(text)) else None
+
+
+def _headers_of(record: KafkaRecord) -> Headers:
+    """Returns the headers as text. As in gRPC, NAME-bin has a binary value in base64. Of a repeated name the last one counts in Kafka,
+    so the earlier ones become NAME.1, NAME.2 and so on. Raises BadRecord."""
+    try:
+        pairs = _read_headers(record)
+    except (UnicodeDecodeError, SystemError):
+        raise BadRecord("the name of a header is not UTF-8") from None
+    headers: dict[str, str] = {}
+    repeats: Counter[str] | None = None
+    for name, raw in pairs or ():
+        try:
+            text = "" if raw is None else raw.decode()
+        except UnicodeDecodeError:
+            name, text = f"{name}-bin", b64encode(raw).decode()
+        if name in headers:
+            repeats = repeats or Counter()
+            repeats[name] += 1
+            headers[f"{name}.{repeats[name]}"] = headers[name]
+        headers[name] = text
+    if record.value() is None:
+        headers[TOMBSTONE] = "true"
+    return headers
+
+
+def _check_size(value: bytes, headers: Headers) -> None:
+    """Raises BadRecord for what the client would refuse, as it would refuse the whole batch with it."""
+    if len(value) > PAYLOAD_BYTES_CEILING:
+        raise BadRecord(f"the value has {len(value)} bytes; no node takes more than {PAYLOAD_BYTES_CEILING}")
+    if headers and (size := len("".join([*headers, *headers.values()]).encode())) > HEADERS_BYTES_MAX:
+        raise BadRecord(f"the headers have {size} bytes; at most {HEADERS_BYTES_MAX}")
