@@ -108,7 +108,7 @@ class Replay:
             await asyncio.shield(sending)
             await asyncio.sleep(min(REST * (time.monotonic() - began), REST_SECONDS_MAX))
 
-        async with self._client.producer(close_timeout=LOOK_SECONDS) as producer:
+        async with self._client.producer(close_timeout=STOP_SECONDS) as producer:
             try:
                 # History need not wait for the archiver to write the last minute.
                 if (archived_ms := await self._archived_until()) < mark.until_ms:
