@@ -37,7 +37,7 @@ async def merged(archive: Archive, chosen: Selection, after: Place, on_damage: O
     chosen = chosen._replace(since_ms=max(chosen.since_ms, after[0]))
     try:
         with closing(_Spool(after)) as spool:
-            async for hour in archive.hours(chosen.since_ms, chosen.until_ms):
+            async for hour in archive.hours(chosen.since_ms, chosen.until_ms, on_damage):
                 async with aclosing(fetched(archive, hour, chosen, on_damage)) as objects:
                     async for one, data, count in objects:
                         for batch in spool.before(one.first_ms):

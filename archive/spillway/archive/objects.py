@@ -27,7 +27,7 @@ LABEL = "archive.json"
 BLOCK_BYTES = 64 << 10  # before compression. A tenant's replay reads whole blocks; gzip looks back only half as far
 HOUR_MS = 3_600_000
 _NAME = re.compile(r"(\d{1,15})-(\d{1,15})-(\d{1,9})-[0-9a-f]+")
-_HOUR = re.compile(r"dt=\d{4}-\d\d-\d\d/hour=\d\d")
+_DAY, _HOUR = re.compile(r"dt=\d{4}-\d\d-\d\d"), re.compile(r"hour=\d\d")
 _ISAL_ERROR: Any = isal_zlib.error  # its stub says that this is an instance
 _UNREADABLE: tuple[type[Exception], ...] = (OSError, EOFError, ValueError, TypeError, RecursionError, _ISAL_ERROR)
 _decompress: Callable[[bytes], bytes] = igzip.decompress
@@ -131,18 +131,22 @@ class Archive:
         await self.store.delete(one.index_path)
         await self.store.delete(one.path)
 
-    async def hours(self, since_ms: int, until_ms: int) -> AsyncIterator[str]:
-        """Yields the folders that may have events of a span, in order."""
+    async def hours(self, since_ms: int, until_ms: int, on_damage: OnDamage) -> AsyncIterator[str]:
+        """Yields the folders that may have events of a span, in order. Reports those that do not belong there."""
         first, last = hour_of(since_ms), hour_of(max(until_ms - 1, 0))
-        for day in await self._folders(""):
+        for day in await self._folders("", _DAY, on_damage):
             if first.partition("/")[0] <= day <= last.partition("/")[0]:
-                for hour in await self._folders(day):
-                    if first <= (folder := f"{day}/{hour}") <= last and _HOUR.fullmatch(folder):
+                for hour in await self._folders(day, _HOUR, on_damage):
+                    if first <= (folder := f"{day}/{hour}") <= last:
                         yield folder
 
-    async def _folders(self, below: str) -> list[str]:
+    async def _folders(self, below: str, form: re.Pattern[str], on_damage: OnDamage) -> list[str]:
         events, indexes = await asyncio.gather(self.store.folders(f"events/{below}"), self.store.folders(f"index/{below}"))
-        return sorted({*events, *indexes})
+        for name in events:
+            if not form.fullmatch(name) and not name.startswith(("_", ".")):
+                folder = self.store.where(f"events/{below}".removesuffix("/"))
+                on_damage(Damaged(f"{folder}/{name} does not have the name of an archive's folder"))
+        return sorted(filter(form.fullmatch, {*events, *indexes}))
 
     async def objects(self, hour: str, on_damage: OnDamage) -> list[Object]:
         """Returns the objects of an hour, sorted. Reports those that are missing, and files that do not belong there."""

@@ -47,7 +47,7 @@ async def scrub(admin: Admin, archive: Archive, report: Report, dry_run: bool = 
     if not entries:
         return
     erased, chosen = Erased(entries), Selection(0, max(one.until_ms for one in entries) + 1)
-    async for hour in archive.hours(0, chosen.until_ms):
+    async for hour in archive.hours(0, chosen.until_ms, report.add):
         async with aclosing(fetched(archive, hour, chosen, report.add, erased.tenants)) as objects:
             async for one, data, count in objects:
                 report.objects += 1
@@ -84,7 +84,7 @@ async def verify(archive: Archive, report: Report) -> None:
             await archive.unpacked(path, File)
         except Damaged as error:
             report.add(error)
-    async for hour in archive.hours(0, END_MS):
+    async for hour in archive.hours(0, END_MS, report.add):
         async with aclosing(fetched(archive, hour, Selection(0, END_MS), report.add)) as objects:
             async for one, data, count in objects:
                 report.objects += 1

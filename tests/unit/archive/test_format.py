@@ -162,6 +162,17 @@ async def test_a_damaged_index_costs_only_reading_and_strange_files_are_named(ar
         await read(archive)
 
 
+@pytest.mark.parametrize("pattern", ["*/dt=*", "*/dt=*/hour=*"])
+async def test_a_folder_that_a_transfer_renamed_is_named(archive, tmp_path, pattern):
+    await archive.write([line(T0, 2)])
+    for folder in list(tmp_path.glob(pattern)):
+        folder.rename(folder.with_name(folder.name.replace("=", "%3D")))
+    with pytest.raises(Damaged, match="%3D"):
+        await read(archive)
+    await verify(archive, report := Report())
+    assert len(report.damaged) == 1
+
+
 async def test_only_an_archive_of_this_format_and_destination_is_used(archive, tmp_path):
     with pytest.raises(ArchiveError, match="archive of destination 'archive'"):
         await archive.claim("other")
