@@ -2476,8 +2476,11 @@ type DestinationStats struct {
 	LastFailure *Failure `protobuf:"bytes,28,opt,name=last_failure,json=lastFailure,proto3" json:"last_failure,omitempty"`
 	// When the first of the stuck queues got stuck; unset if there is none.
 	StuckSinceTime *timestamppb.Timestamp `protobuf:"bytes,29,opt,name=stuck_since_time,json=stuckSinceTime,proto3" json:"stuck_since_time,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// None of `messages` was stored before this time; unset if there is none. With very many queues,
+	// the search for `oldest_enqueue_time` may leave out shards; then this time is earlier.
+	EnqueueFloorTime *timestamppb.Timestamp `protobuf:"bytes,30,opt,name=enqueue_floor_time,json=enqueueFloorTime,proto3" json:"enqueue_floor_time,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *DestinationStats) Reset() {
@@ -2709,6 +2712,13 @@ func (x *DestinationStats) GetLastFailure() *Failure {
 func (x *DestinationStats) GetStuckSinceTime() *timestamppb.Timestamp {
 	if x != nil {
 		return x.StuckSinceTime
+	}
+	return nil
+}
+
+func (x *DestinationStats) GetEnqueueFloorTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.EnqueueFloorTime
 	}
 	return nil
 }
@@ -8036,7 +8046,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"y\n" +
 	"\x1bGetDestinationStatsResponse\x123\n" +
 	"\x05stats\x18\x01 \x01(\v2\x1d.spillway.v1.DestinationStatsR\x05stats\x12%\n" +
-	"\x0eshards_missing\x18\x02 \x03(\rR\rshardsMissing\"\xb0\t\n" +
+	"\x0eshards_missing\x18\x02 \x03(\rR\rshardsMissing\"\xfa\t\n" +
 	"\x10DestinationStats\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12\x16\n" +
 	"\x06leased\x18\x02 \x01(\x04R\x06leased\x12\x16\n" +
@@ -8068,7 +8078,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x10overflowed_total\x18\x1a \x01(\x04R\x0foverflowedTotal\x12!\n" +
 	"\fqueues_stuck\x18\x1b \x01(\x04R\vqueuesStuck\x127\n" +
 	"\flast_failure\x18\x1c \x01(\v2\x14.spillway.v1.FailureR\vlastFailure\x12D\n" +
-	"\x10stuck_since_time\x18\x1d \x01(\v2\x1a.google.protobuf.TimestampR\x0estuckSinceTime\"\x8a\x01\n" +
+	"\x10stuck_since_time\x18\x1d \x01(\v2\x1a.google.protobuf.TimestampR\x0estuckSinceTime\x12H\n" +
+	"\x12enqueue_floor_time\x18\x1e \x01(\v2\x1a.google.protobuf.TimestampR\x10enqueueFloorTime\"\x8a\x01\n" +
 	"\aFailure\x127\n" +
 	"\tfail_time\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\bfailTime\x12.\n" +
 	"\aoutcome\x18\x02 \x01(\x0e2\x14.spillway.v1.OutcomeR\aoutcome\x12\x16\n" +
@@ -8814,184 +8825,185 @@ var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	124, // 47: spillway.v1.DestinationStats.parked_until_time:type_name -> google.protobuf.Timestamp
 	34,  // 48: spillway.v1.DestinationStats.last_failure:type_name -> spillway.v1.Failure
 	124, // 49: spillway.v1.DestinationStats.stuck_since_time:type_name -> google.protobuf.Timestamp
-	124, // 50: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
-	125, // 51: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
-	4,   // 52: spillway.v1.ListDestinationStatsRequest.order:type_name -> spillway.v1.DestinationOrder
-	37,  // 53: spillway.v1.ListDestinationStatsResponse.destinations:type_name -> spillway.v1.DestinationReport
-	38,  // 54: spillway.v1.ListDestinationStatsResponse.totals:type_name -> spillway.v1.DestinationTotals
-	33,  // 55: spillway.v1.DestinationReport.stats:type_name -> spillway.v1.DestinationStats
-	41,  // 56: spillway.v1.ListDeadLettersResponse.dead_letters:type_name -> spillway.v1.DeadLetter
-	124, // 57: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
-	124, // 58: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
-	126, // 59: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
-	43,  // 60: spillway.v1.PurgeDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
-	43,  // 61: spillway.v1.RedriveDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
-	49,  // 62: spillway.v1.ListQueuesResponse.queues:type_name -> spillway.v1.WaitingQueue
-	124, // 63: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
-	52,  // 64: spillway.v1.ListStuckQueuesResponse.queues:type_name -> spillway.v1.StuckQueue
-	124, // 65: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
-	124, // 66: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
-	34,  // 67: spillway.v1.StuckQueue.last_failure:type_name -> spillway.v1.Failure
-	118, // 68: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
-	59,  // 69: spillway.v1.PeekMessagesResponse.messages:type_name -> spillway.v1.PeekedMessage
-	124, // 70: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
-	124, // 71: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
-	124, // 72: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
-	126, // 73: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
-	34,  // 74: spillway.v1.PeekedMessage.last_failure:type_name -> spillway.v1.Failure
-	5,   // 75: spillway.v1.FindMessageResponse.fate:type_name -> spillway.v1.MessageFate
-	124, // 76: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
-	77,  // 77: spillway.v1.FindMessageResponse.explanation:type_name -> spillway.v1.ExplainResponse
-	124, // 78: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
-	124, // 79: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
-	62,  // 80: spillway.v1.FindMessageResponse.ways_out:type_name -> spillway.v1.WayOut
-	124, // 81: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
-	6,   // 82: spillway.v1.WayOut.kind:type_name -> spillway.v1.WayOutKind
-	118, // 83: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
-	75,  // 84: spillway.v1.ListGatesResponse.gates:type_name -> spillway.v1.Gate
-	7,   // 85: spillway.v1.Gate.cause:type_name -> spillway.v1.GateCause
-	124, // 86: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
-	34,  // 87: spillway.v1.Gate.last_failure:type_name -> spillway.v1.Failure
-	8,   // 88: spillway.v1.ExplainResponse.cause:type_name -> spillway.v1.StallCause
-	124, // 89: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
-	124, // 90: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
-	34,  // 91: spillway.v1.ExplainResponse.last_failure:type_name -> spillway.v1.Failure
-	127, // 92: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
-	80,  // 93: spillway.v1.ListTopTenantsResponse.tenants:type_name -> spillway.v1.TenantStats
-	128, // 94: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
-	14,  // 95: spillway.v1.Tenant.policy:type_name -> spillway.v1.TenantPolicy
-	116, // 96: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
-	124, // 97: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
-	128, // 98: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
-	81,  // 99: spillway.v1.PatchTenantsRequest.tenants:type_name -> spillway.v1.Tenant
-	84,  // 100: spillway.v1.PatchTenantsRequest.places:type_name -> spillway.v1.TenantPlace
-	117, // 101: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
-	88,  // 102: spillway.v1.PatchTenantsResponse.changes:type_name -> spillway.v1.TenantChange
-	81,  // 103: spillway.v1.UpdateTenantsRequest.tenants:type_name -> spillway.v1.Tenant
-	88,  // 104: spillway.v1.UpdateTenantsResponse.changes:type_name -> spillway.v1.TenantChange
-	81,  // 105: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
-	81,  // 106: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
-	96,  // 107: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
-	118, // 108: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
-	9,   // 109: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
-	95,  // 110: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
-	95,  // 111: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
-	95,  // 112: spillway.v1.UpdateRouteRequest.route:type_name -> spillway.v1.Route
-	95,  // 113: spillway.v1.UpdateRouteResponse.route:type_name -> spillway.v1.Route
-	10,  // 114: spillway.v1.ValidateDefinitionsRequest.destinations:type_name -> spillway.v1.Destination
-	95,  // 115: spillway.v1.ValidateDefinitionsRequest.routes:type_name -> spillway.v1.Route
-	103, // 116: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
-	17,  // 117: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
-	95,  // 118: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
-	95,  // 119: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
-	14,  // 120: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
-	3,   // 121: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
-	82,  // 122: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
-	18,  // 123: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
-	20,  // 124: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
-	22,  // 125: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
-	25,  // 126: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
-	27,  // 127: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
-	29,  // 128: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
-	31,  // 129: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
-	35,  // 130: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
-	39,  // 131: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
-	42,  // 132: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
-	45,  // 133: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
-	47,  // 134: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
-	50,  // 135: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
-	53,  // 136: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
-	55,  // 137: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
-	57,  // 138: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
-	60,  // 139: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
-	63,  // 140: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
-	65,  // 141: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
-	67,  // 142: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
-	69,  // 143: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
-	71,  // 144: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
-	73,  // 145: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
-	76,  // 146: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
-	78,  // 147: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
-	83,  // 148: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
-	86,  // 149: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
-	89,  // 150: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
-	91,  // 151: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
-	93,  // 152: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
-	129, // 153: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
-	130, // 154: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
-	131, // 155: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
-	132, // 156: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
-	133, // 157: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
-	134, // 158: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
-	135, // 159: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
-	136, // 160: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
-	137, // 161: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
-	97,  // 162: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
-	99,  // 163: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
-	104, // 164: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
-	106, // 165: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
-	108, // 166: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
-	101, // 167: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
-	138, // 168: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
-	139, // 169: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
-	140, // 170: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
-	141, // 171: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
-	142, // 172: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
-	19,  // 173: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
-	21,  // 174: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
-	23,  // 175: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
-	26,  // 176: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
-	28,  // 177: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
-	30,  // 178: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
-	32,  // 179: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
-	36,  // 180: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
-	40,  // 181: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
-	44,  // 182: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
-	46,  // 183: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
-	48,  // 184: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
-	51,  // 185: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
-	54,  // 186: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
-	56,  // 187: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
-	58,  // 188: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
-	61,  // 189: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
-	64,  // 190: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
-	66,  // 191: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
-	68,  // 192: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
-	70,  // 193: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
-	72,  // 194: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
-	74,  // 195: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
-	77,  // 196: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
-	79,  // 197: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
-	85,  // 198: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
-	87,  // 199: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
-	90,  // 200: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
-	92,  // 201: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
-	94,  // 202: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
-	143, // 203: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
-	144, // 204: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
-	145, // 205: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
-	146, // 206: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
-	147, // 207: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
-	148, // 208: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
-	149, // 209: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
-	150, // 210: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
-	151, // 211: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
-	98,  // 212: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
-	100, // 213: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
-	105, // 214: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
-	107, // 215: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
-	109, // 216: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
-	102, // 217: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
-	152, // 218: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
-	153, // 219: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
-	154, // 220: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
-	155, // 221: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
-	156, // 222: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
-	173, // [173:223] is the sub-list for method output_type
-	123, // [123:173] is the sub-list for method input_type
-	123, // [123:123] is the sub-list for extension type_name
-	123, // [123:123] is the sub-list for extension extendee
-	0,   // [0:123] is the sub-list for field type_name
+	124, // 50: spillway.v1.DestinationStats.enqueue_floor_time:type_name -> google.protobuf.Timestamp
+	124, // 51: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
+	125, // 52: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
+	4,   // 53: spillway.v1.ListDestinationStatsRequest.order:type_name -> spillway.v1.DestinationOrder
+	37,  // 54: spillway.v1.ListDestinationStatsResponse.destinations:type_name -> spillway.v1.DestinationReport
+	38,  // 55: spillway.v1.ListDestinationStatsResponse.totals:type_name -> spillway.v1.DestinationTotals
+	33,  // 56: spillway.v1.DestinationReport.stats:type_name -> spillway.v1.DestinationStats
+	41,  // 57: spillway.v1.ListDeadLettersResponse.dead_letters:type_name -> spillway.v1.DeadLetter
+	124, // 58: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
+	124, // 59: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
+	126, // 60: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
+	43,  // 61: spillway.v1.PurgeDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
+	43,  // 62: spillway.v1.RedriveDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
+	49,  // 63: spillway.v1.ListQueuesResponse.queues:type_name -> spillway.v1.WaitingQueue
+	124, // 64: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
+	52,  // 65: spillway.v1.ListStuckQueuesResponse.queues:type_name -> spillway.v1.StuckQueue
+	124, // 66: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
+	124, // 67: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
+	34,  // 68: spillway.v1.StuckQueue.last_failure:type_name -> spillway.v1.Failure
+	118, // 69: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
+	59,  // 70: spillway.v1.PeekMessagesResponse.messages:type_name -> spillway.v1.PeekedMessage
+	124, // 71: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
+	124, // 72: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
+	124, // 73: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
+	126, // 74: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
+	34,  // 75: spillway.v1.PeekedMessage.last_failure:type_name -> spillway.v1.Failure
+	5,   // 76: spillway.v1.FindMessageResponse.fate:type_name -> spillway.v1.MessageFate
+	124, // 77: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
+	77,  // 78: spillway.v1.FindMessageResponse.explanation:type_name -> spillway.v1.ExplainResponse
+	124, // 79: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
+	124, // 80: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
+	62,  // 81: spillway.v1.FindMessageResponse.ways_out:type_name -> spillway.v1.WayOut
+	124, // 82: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
+	6,   // 83: spillway.v1.WayOut.kind:type_name -> spillway.v1.WayOutKind
+	118, // 84: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
+	75,  // 85: spillway.v1.ListGatesResponse.gates:type_name -> spillway.v1.Gate
+	7,   // 86: spillway.v1.Gate.cause:type_name -> spillway.v1.GateCause
+	124, // 87: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
+	34,  // 88: spillway.v1.Gate.last_failure:type_name -> spillway.v1.Failure
+	8,   // 89: spillway.v1.ExplainResponse.cause:type_name -> spillway.v1.StallCause
+	124, // 90: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
+	124, // 91: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
+	34,  // 92: spillway.v1.ExplainResponse.last_failure:type_name -> spillway.v1.Failure
+	127, // 93: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
+	80,  // 94: spillway.v1.ListTopTenantsResponse.tenants:type_name -> spillway.v1.TenantStats
+	128, // 95: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
+	14,  // 96: spillway.v1.Tenant.policy:type_name -> spillway.v1.TenantPolicy
+	116, // 97: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
+	124, // 98: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
+	128, // 99: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
+	81,  // 100: spillway.v1.PatchTenantsRequest.tenants:type_name -> spillway.v1.Tenant
+	84,  // 101: spillway.v1.PatchTenantsRequest.places:type_name -> spillway.v1.TenantPlace
+	117, // 102: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
+	88,  // 103: spillway.v1.PatchTenantsResponse.changes:type_name -> spillway.v1.TenantChange
+	81,  // 104: spillway.v1.UpdateTenantsRequest.tenants:type_name -> spillway.v1.Tenant
+	88,  // 105: spillway.v1.UpdateTenantsResponse.changes:type_name -> spillway.v1.TenantChange
+	81,  // 106: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
+	81,  // 107: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
+	96,  // 108: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
+	118, // 109: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
+	9,   // 110: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
+	95,  // 111: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
+	95,  // 112: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
+	95,  // 113: spillway.v1.UpdateRouteRequest.route:type_name -> spillway.v1.Route
+	95,  // 114: spillway.v1.UpdateRouteResponse.route:type_name -> spillway.v1.Route
+	10,  // 115: spillway.v1.ValidateDefinitionsRequest.destinations:type_name -> spillway.v1.Destination
+	95,  // 116: spillway.v1.ValidateDefinitionsRequest.routes:type_name -> spillway.v1.Route
+	103, // 117: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
+	17,  // 118: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
+	95,  // 119: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
+	95,  // 120: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
+	14,  // 121: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
+	3,   // 122: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
+	82,  // 123: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
+	18,  // 124: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
+	20,  // 125: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
+	22,  // 126: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
+	25,  // 127: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
+	27,  // 128: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
+	29,  // 129: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
+	31,  // 130: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
+	35,  // 131: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
+	39,  // 132: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
+	42,  // 133: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
+	45,  // 134: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
+	47,  // 135: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
+	50,  // 136: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
+	53,  // 137: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
+	55,  // 138: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
+	57,  // 139: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
+	60,  // 140: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
+	63,  // 141: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
+	65,  // 142: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
+	67,  // 143: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
+	69,  // 144: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
+	71,  // 145: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
+	73,  // 146: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
+	76,  // 147: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
+	78,  // 148: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
+	83,  // 149: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
+	86,  // 150: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
+	89,  // 151: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
+	91,  // 152: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
+	93,  // 153: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
+	129, // 154: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
+	130, // 155: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
+	131, // 156: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
+	132, // 157: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
+	133, // 158: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
+	134, // 159: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
+	135, // 160: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
+	136, // 161: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
+	137, // 162: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
+	97,  // 163: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
+	99,  // 164: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
+	104, // 165: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
+	106, // 166: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
+	108, // 167: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
+	101, // 168: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
+	138, // 169: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
+	139, // 170: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
+	140, // 171: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
+	141, // 172: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
+	142, // 173: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
+	19,  // 174: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
+	21,  // 175: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
+	23,  // 176: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
+	26,  // 177: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
+	28,  // 178: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
+	30,  // 179: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
+	32,  // 180: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
+	36,  // 181: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
+	40,  // 182: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
+	44,  // 183: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
+	46,  // 184: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
+	48,  // 185: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
+	51,  // 186: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
+	54,  // 187: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
+	56,  // 188: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
+	58,  // 189: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
+	61,  // 190: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
+	64,  // 191: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
+	66,  // 192: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
+	68,  // 193: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
+	70,  // 194: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
+	72,  // 195: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
+	74,  // 196: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
+	77,  // 197: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
+	79,  // 198: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
+	85,  // 199: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
+	87,  // 200: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
+	90,  // 201: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
+	92,  // 202: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
+	94,  // 203: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
+	143, // 204: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
+	144, // 205: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
+	145, // 206: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
+	146, // 207: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
+	147, // 208: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
+	148, // 209: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
+	149, // 210: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
+	150, // 211: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
+	151, // 212: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
+	98,  // 213: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
+	100, // 214: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
+	105, // 215: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
+	107, // 216: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
+	109, // 217: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
+	102, // 218: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
+	152, // 219: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
+	153, // 220: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
+	154, // 221: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
+	155, // 222: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
+	156, // 223: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
+	174, // [174:224] is the sub-list for method output_type
+	124, // [124:174] is the sub-list for method input_type
+	124, // [124:124] is the sub-list for extension type_name
+	124, // [124:124] is the sub-list for extension extendee
+	0,   // [0:124] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_admin_service_proto_init() }

@@ -114,7 +114,8 @@ class Replay:
                 if (archived_ms := await self._archived_until()) < mark.until_ms:
                     await self._each(archived_ms, send)
                     while (archived_ms := await self._archived_until()) < mark.until_ms:
-                        self.waiting = f"{self._source!r} is archived only up to {time_text(archived_ms)}; does its archiver run?"
+                        self.waiting = (f"{self._source!r} is archived only up to {time_text(archived_ms)}; does its archiver run? If an "
+                                        "event there is delayed or paused, go on without it with --no-wait")
                         await asyncio.sleep(1)
                 await self._each(mark.until_ms, send)
                 mark.done = True
@@ -249,7 +250,8 @@ class Replay:
             while self._wait:
                 stats = await self._patiently(lambda: self._admin.destination_stats(self._source))
                 if not stats.shards_missing:
-                    return min(self.mark.until_ms, ms_of(stats.oldest_enqueue_time) if stats.oldest_enqueue_time else self.mark.until_ms)
+                    floor = stats.enqueue_floor_time or stats.oldest_enqueue_time  # nodes before 0.5.0 have no floor
+                    return min(self.mark.until_ms, ms_of(floor) if floor else 0) if stats.messages else self.mark.until_ms
                 self.waiting = "some shards do not respond"
                 await asyncio.sleep(1)
         except DestinationNotFound:  # the archive is of another cluster

@@ -524,6 +524,7 @@ class DestinationStats:
     queues_stuck: int = 0  # queues whose first message has failed
     stuck_since_time: datetime | None = None  # when the first of these got stuck
     last_failure: Failure | None = None
+    enqueue_floor_time: datetime | None = None  # no message is older; `oldest_enqueue_time` may leave out shards with very many queues
 
 
 class DestinationOrder(enum.Enum):

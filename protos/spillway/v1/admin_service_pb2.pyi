@@ -1527,6 +1527,7 @@ class DestinationStats(_message.Message):
     QUEUES_STUCK_FIELD_NUMBER: _builtins.int
     LAST_FAILURE_FIELD_NUMBER: _builtins.int
     STUCK_SINCE_TIME_FIELD_NUMBER: _builtins.int
+    ENQUEUE_FLOOR_TIME_FIELD_NUMBER: _builtins.int
     messages: _builtins.int
     """Messages that are stored and neither acknowledged nor dead letters."""
     leased: _builtins.int
@@ -1595,6 +1596,12 @@ class DestinationStats(_message.Message):
     def stuck_since_time(self) -> _timestamp_pb2.Timestamp:
         """When the first of the stuck queues got stuck; unset if there is none."""
 
+    @_builtins.property
+    def enqueue_floor_time(self) -> _timestamp_pb2.Timestamp:
+        """None of `messages` was stored before this time; unset if there is none. With very many queues,
+        the search for `oldest_enqueue_time` may leave out shards; then this time is earlier.
+        """
+
     def __init__(
         self,
         *,
@@ -1627,10 +1634,11 @@ class DestinationStats(_message.Message):
         queues_stuck: _builtins.int = ...,
         last_failure: Global___Failure | None = ...,
         stuck_since_time: _timestamp_pb2.Timestamp | None = ...,
+        enqueue_floor_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["last_failure", b"last_failure", "oldest_enqueue_time", b"oldest_enqueue_time", "parked_until_time", b"parked_until_time", "stuck_since_time", b"stuck_since_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["enqueue_floor_time", b"enqueue_floor_time", "last_failure", b"last_failure", "oldest_enqueue_time", b"oldest_enqueue_time", "parked_until_time", b"parked_until_time", "stuck_since_time", b"stuck_since_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_per_second", b"acked_per_second", "acked_total", b"acked_total", "consumers", b"consumers", "dead_lettered_total", b"dead_lettered_total", "dead_letters", b"dead_letters", "deduplicated_total", b"deduplicated_total", "discarded_total", b"discarded_total", "enqueued_total", b"enqueued_total", "expired_total", b"expired_total", "last_failure", b"last_failure", "leased", b"leased", "leases_limit", b"leases_limit", "message_bytes", b"message_bytes", "messages", b"messages", "oldest_enqueue_time", b"oldest_enqueue_time", "overflowed_total", b"overflowed_total", "parked_tenants", b"parked_tenants", "parked_until_time", b"parked_until_time", "paused", b"paused", "purged_total", b"purged_total", "queues", b"queues", "queues_leased", b"queues_leased", "queues_ready", b"queues_ready", "queues_stuck", b"queues_stuck", "queues_waiting", b"queues_waiting", "redriven_total", b"redriven_total", "retried_total", b"retried_total", "stuck_since_time", b"stuck_since_time", "ttl_expired_total", b"ttl_expired_total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_per_second", b"acked_per_second", "acked_total", b"acked_total", "consumers", b"consumers", "dead_lettered_total", b"dead_lettered_total", "dead_letters", b"dead_letters", "deduplicated_total", b"deduplicated_total", "discarded_total", b"discarded_total", "enqueue_floor_time", b"enqueue_floor_time", "enqueued_total", b"enqueued_total", "expired_total", b"expired_total", "last_failure", b"last_failure", "leased", b"leased", "leases_limit", b"leases_limit", "message_bytes", b"message_bytes", "messages", b"messages", "oldest_enqueue_time", b"oldest_enqueue_time", "overflowed_total", b"overflowed_total", "parked_tenants", b"parked_tenants", "parked_until_time", b"parked_until_time", "paused", b"paused", "purged_total", b"purged_total", "queues", b"queues", "queues_leased", b"queues_leased", "queues_ready", b"queues_ready", "queues_stuck", b"queues_stuck", "queues_waiting", b"queues_waiting", "redriven_total", b"redriven_total", "retried_total", b"retried_total", "stuck_since_time", b"stuck_since_time", "ttl_expired_total", b"ttl_expired_total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

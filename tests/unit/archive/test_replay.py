@@ -1,6 +1,7 @@
 """Tests what a replay concludes from the cluster's answers."""
 from __future__ import annotations
 
+from datetime import timedelta
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, call
 
@@ -8,7 +9,7 @@ import pytest
 from spillway.archive import bookmark
 from spillway.archive.erasures import RUNNING, Entry
 from spillway.archive.errors import Damaged
-from spillway.archive.events import Event, time_text
+from spillway.archive.events import EPOCH, Event, time_text
 from spillway.archive.objects import Archive
 from spillway.archive.replay import Replay
 from spillway.contract.hashing import digest_of
@@ -34,6 +35,17 @@ async def test_an_old_erasure_of_the_tenant_that_is_listed_again_is_not_repeated
     sent = [((2000, 1, i), Event(time_text(2000), 1, i, "acme", key)) for i, key in enumerate(("ada", "bob"))]
     await replay._erase_again([Entry("acme", "", 1000), Entry("acme", digest_of(b"acme", b"ada").hex(), RUNNING)], sent)
     assert admin.mock_calls == [call.erase_users("acme", ["ada"], wait=False)]
+
+
+@pytest.mark.parametrize(("messages", "oldest", "floor", "until"), [
+    (0, None, None, 9000), (5, 20, 20, 9000), (5, 3, 3, 3000),
+    (5, 20, 3, 3000), (5, None, 3, 3000),  # the search for the oldest message has not ended in some shards, or in any
+    (5, 3, None, 3000), (5, None, None, 0)])  # nodes before 0.5.0
+async def test_a_backlog_of_unknown_age_does_not_count_as_archived(replay, admin, messages, oldest, floor, until):
+    oldest, floor = (seconds and EPOCH + timedelta(seconds=seconds) for seconds in (oldest, floor))
+    admin.destination_stats.return_value = SimpleNamespace(messages=messages, oldest_enqueue_time=oldest, enqueue_floor_time=floor,
+                                                           shards_missing=())
+    assert await replay._archived_until() == until
 
 
 async def test_a_damaged_bookmark_is_named_with_the_remedy(archive):

@@ -398,7 +398,7 @@ def stats_from_pb(stats: pb.DestinationStats, shards_missing: tuple[int, ...]) -
     return DestinationStats(**plain, oldest_enqueue_time=_moment_of(stats, "oldest_enqueue_time"),
                             parked_until_time=_moment_of(stats, "parked_until_time"),
                             stuck_since_time=_moment_of(stats, "stuck_since_time"), last_failure=failure_from_pb(stats),
-                            shards_missing=shards_missing)
+                            enqueue_floor_time=_moment_of(stats, "enqueue_floor_time"), shards_missing=shards_missing)
 
 
 def dead_letter_from_pb(one: pb.DeadLetter) -> DeadLetter:

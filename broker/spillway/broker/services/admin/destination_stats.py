@@ -90,7 +90,7 @@ class Stats:
         """Returns the counts of shards that this node leads. `facts` has what was gathered for many destinations at once."""
         stats = pb.DestinationStats()
         destination = name.encode()
-        oldest = stuck_since = 0
+        oldest = floor = stuck_since = 0
         loop = asyncio.get_running_loop()
         facts = facts or self.facts(AGE_SECONDS_MAX)
 
@@ -105,12 +105,16 @@ class Stats:
             if c.messages:
                 if head := await runtime.ages.oldest(destination, max(0.0, facts.deadline - loop.time())):
                     oldest = min(oldest or head, head)
+                bound = head or runtime.ages.bound(destination) or 1
+                floor = min(floor or bound, bound)
                 if since := runtime.stuck.longest(destination):
                     stats.queues_stuck += runtime.stuck.count(destination)
                     stuck_since = min(stuck_since or since, since)
 
         if oldest:
             stats.oldest_enqueue_time.FromMilliseconds(oldest)
+        if floor:
+            stats.enqueue_floor_time.FromMilliseconds(floor)
         if stuck_since:
             stats.stuck_since_time.FromMilliseconds(stuck_since)
         if (failure := self._shards.shards.last_failure(destination)) is not None:
@@ -175,7 +179,7 @@ def add_stats(total: pb.DestinationStats, part: pb.DestinationStats) -> None:
     for field in _MAXIMA:
         setattr(total, field, max(getattr(total, field), getattr(part, field)))
     total.paused = total.paused or part.paused
-    for field in ("oldest_enqueue_time", "stuck_since_time"):
+    for field in ("oldest_enqueue_time", "enqueue_floor_time", "stuck_since_time"):
         if part.HasField(field) and (not total.HasField(field)  # type: ignore[arg-type]
                                      or getattr(part, field).ToMilliseconds() < getattr(total, field).ToMilliseconds()):
             getattr(total, field).CopyFrom(getattr(part, field))

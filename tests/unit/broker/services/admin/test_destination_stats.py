@@ -11,7 +11,8 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core.directory import Target
 from spillway.broker.core.policy import Adaptive, Limit, Policy, Retention
-from spillway.broker.services.admin import dead_letters
+from spillway.broker.runtime.replica import message_ages
+from spillway.broker.services.admin import dead_letters, destination_stats
 from spillway.broker.services.rpc import pages
 from spillway.broker.serving import admin_service
 from spillway.v1 import admin_service_pb2 as pb
@@ -152,6 +153,7 @@ async def test_the_counts_of_all_nodes_are_added(world: World) -> None:
     other = {f.name: f.number * 100 for f in total if f.message_type is None and f.name != "paused"}
     n2 = answer(paused=True, **other)
     n2.answers["GetDestinationStats"].stats.oldest_enqueue_time.FromMilliseconds(5)
+    n2.answers["GetDestinationStats"].stats.enqueue_floor_time.FromMilliseconds(4)
     n2.answers["GetDestinationStats"].stats.parked_until_time.FromMilliseconds(world.now + 7)
     own = await stats(world)
     shard = world.node.context.shard_of(b"d\0t\0k")
@@ -165,7 +167,30 @@ async def test_the_counts_of_all_nodes_are_added(world: World) -> None:
         assert getattr(found.stats, field) == (max(1 if field == "consumers" else 0, value) if field in (
             "consumers", "parked_tenants") else mine + value), field
     assert found.stats.paused and found.stats.oldest_enqueue_time.ToMilliseconds() == 5
-    assert found.stats.parked_until_time.ToMilliseconds() == world.now + 7
+    assert found.stats.parked_until_time.ToMilliseconds() == world.now + 7 and found.stats.enqueue_floor_time.ToMilliseconds() == 4
+
+
+async def test_no_message_is_older_than_the_floor_while_the_oldest_is_searched(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The floor is the oldest message's time, or what an earlier search has found, or else the beginning of time."""
+    async def hurried() -> tuple[int, int]:
+        with monkeypatch.context() as patch:
+            patch.setattr(destination_stats, "AGE_SECONDS_MAX", 0)
+            async with world.node.shards[1].ages._spare_time._turn:  # so that no search ends
+                found = await stats(world)
+        assert found.HasField("enqueue_floor_time")
+        return found.oldest_enqueue_time.ToMilliseconds(), found.enqueue_floor_time.ToMilliseconds()
+
+    monkeypatch.setattr(message_ages, "AT_ONCE_MAX", 0)
+    begin = world.now
+    for key in "abcdefghi":
+        await world.put("d", b"x", key=key)
+        world.now += 1000
+    assert await hurried() == (0, 1)
+    assert (await stats(world)).enqueue_floor_time.ToMilliseconds() == begin
+    await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d", tenant="t", key="a"))
+    world.now += 2000
+    assert (await hurried())[1] == begin
+    assert (await stats(world)).enqueue_floor_time.ToMilliseconds() == begin + 1000
 
 
 async def test_shards_that_are_not_counted_are_named(world: World) -> None:
