@@ -1,7 +1,7 @@
 """Ingests a million records of a real Kafka through kills and rebalances, and checks that each is stored once and in order: `make kafka`.
 
-One tenant stays over its budget until all others have arrived, and another keeps crossing its own. Faults follow the progress, not the
-clock. `--nodes 3 --route` adds failovers and a route, and takes three times as long.
+One tenant stays over its budget until all others have arrived, and another has a small one, too. Faults follow the progress, not the
+clock. `--nodes 3 --route` adds failovers and a route, and takes much longer.
 """
 from __future__ import annotations
 
