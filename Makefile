@@ -33,7 +33,7 @@ native: venv  ## compile the modules that every message passes through; `make ru
 wheel: native  ## build a wheel with the compiled modules in dist/
 	@$(PY) -m hatchling build -t wheel
 
-demo: venv  ## send 20,000 events through three nodes to nine moody HTTP receivers, kill a node, and check order and loss
+demo: venv  ## run a company's day: 20,000 events to failing tools, a killed node, an erasure, a replay from the archive
 	@$(PY) -m demo $(ARGS)
 
 test: dev  ## run all tests that need no Go (ARGS="-k name" to choose; ONCE=1 leaves simulations and models to test-native)

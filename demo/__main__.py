@@ -1,5 +1,5 @@
-"""Shows the main job: three nodes and a dispatcher deliver events to nine HTTP receivers, while eight of these are difficult and a node is
-killed. Then it verifies that all arrived in order.
+"""Shows a company's day. Events come in over HTTP, and three nodes route them to each customer's own tools and to an archive. Meanwhile
+tools fail, and a node is killed. Then a user is erased, and a new tool is filled from the archive. All of that is verified.
 
     python -m demo
     python -m demo --events 2000 --seconds-max 40
@@ -38,8 +38,8 @@ def _problems(error: BaseException) -> list[str]:
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the demo, and returns the exit code."""
     parser = argparse.ArgumentParser(
-        prog="python -m demo", description="Deliver events to nine HTTP receivers, most of them difficult, with three nodes of"
-                                           " which one is killed on the way, and verify that nothing is lost or out of order.")
+        prog="python -m demo", description="Route events to each customer's tools and to an archive, while tools fail and a node is"
+                                           " killed. Then erase a user, fill a new tool from the archive, and verify all of it.")
     parser.add_argument("--events", type=int, default=Plan.events, help="how many events (default: %(default)s)")
     parser.add_argument("--tenants", type=int, default=Plan.tenants, help="how many tenants the events are of (default: %(default)s)")
     parser.add_argument("--seed", type=int, default=Plan.seed, help="same seed, same events (default: %(default)s)")

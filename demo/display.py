@@ -4,13 +4,12 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from rich import box
 from rich.console import Console, Group
 from rich.live import Live
 from rich.table import Table
-from rich.text import Text
 
 from demo.cluster import NodeView
 from demo.verify import Report
@@ -44,7 +43,6 @@ class View:
     rate: float  # recent deliveries per second
     destinations: Sequence[DestinationView] = ()
     nodes: Sequence[NodeView] = ()
-    notes: Sequence[str] = field(default_factory=tuple)
 
 
 @dataclass(frozen=True)
@@ -78,7 +76,7 @@ def tables(view: View) -> Group:
         nodes.add_row(node.name, node.state, *(("", "", "") if node.state != "up" else (
             str(node.leads), str(node.follows), str(node.other) if node.other else "")),
             style="" if node.state == "up" else "bold red")
-    return Group(destinations, "", nodes, "", *(Text(note, style="dim") for note in view.notes[-4:]))
+    return Group("", destinations, "", nodes)
 
 
 def line(view: View) -> str:
@@ -116,7 +114,6 @@ class Display:
         self._live = None if plain or not self._console.is_terminal else Live(
             console=self._console, auto_refresh=False, transient=False)
         self._line_due = 0.0
-        self._notes_shown = 0
 
     def __enter__(self) -> Display:
         if self._live is not None:
@@ -128,21 +125,18 @@ class Display:
             self._live.stop()
 
     def show(self, view: View, last: bool = False) -> None:
-        """Shows a view. Without a terminal, notes are printed at once, and the rest at most every LINE_SECONDS."""
+        """Shows a view. Without a terminal, that happens at most every LINE_SECONDS."""
         if self._live is not None:
             self._live.update(tables(view), refresh=True)
             return
-        for note in view.notes[self._notes_shown:]:
-            self.say(f"{view.seconds:5.1f} s  {note}")
-        self._notes_shown = len(view.notes)
         if last or time.monotonic() >= self._line_due:
             self._line_due = time.monotonic() + LINE_SECONDS
             self.say(line(view))
 
     def say(self, text: str) -> None:
-        """Prints a line."""
+        """Prints a line, on a terminal above the tables."""
         if self._live is not None:
-            self._console.print(text, highlight=False)
+            self._console.print(text, highlight=False, markup=False)
         else:
             sys.stdout.write(text + "\n")
             sys.stdout.flush()

@@ -27,7 +27,7 @@ from demo.history import ACCEPTED, REFUSED, REJECTED, STALE, History
 from demo.http_server import Request, Server, response
 from demo.ports import free_ports
 
-EVENT_HEADER = "X-Event"  # set by the producer: the event's number among those of its destination
+EVENT_HEADER = "X-Event"  # set by the producer: the event's number
 _EVENT_NAME = EVENT_HEADER.lower().encode()
 _HEADER_LINE_BYTES = 900  # of one header: some servers and clients take none above 8 kB
 

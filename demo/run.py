@@ -1,38 +1,40 @@
-"""Runs the demo: produces events, kills a node and starts it again, waits until all is delivered, and verifies what arrived."""
+"""Runs the demo: sends events while tools fail and a node is killed, erases a user, fills a new tool, and verifies what arrived."""
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import gzip
 import json
 import logging
 import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import aiohttp
 from spillway.client.client import Client
-from spillway.client.model import Destination, HttpTarget, Record
-from spillway.client.policy import DeliveryPolicy
 
 from demo.children import Child, Children
-from demo.cluster import Cluster, Node, spillway
+from demo.cluster import Cluster, Node
+from demo.commands import Commands
+from demo.company import ARCHIVE, SOURCE, Company
 from demo.display import Display, Verdict
 from demo.events import SEED, TENANTS, Event, read, write
 from demo.history import History
-from demo.kinds import Kind, kinds
+from demo.kinds import DEAD_TOOL, NEW_TOOL, Kind
+from demo.ports import free_ports
 from demo.receivers import EVENT_HEADER, Mood
 from demo.verify import Report, verify
 from demo.watch import LOOK_SECONDS, Progress, Watch
 
-BATCH_SECONDS = 0.1  # events of this much time are produced together
+BATCH_SECONDS = 0.1  # events of this much time are sent together
+BATCH_EVENTS_MAX = 2000  # within the limits of one request
 DOWN_SECONDS = 5.0  # between the kill and the restart of the node
 TROUBLE_BEGINS = 0.15  # part of the time for producing that has passed when receivers get into trouble
-TIMEOUT_SECONDS = 5.0  # of requests to receivers
-SETTLED_LOOKS = 2  # looks in a row at which nothing may be left, before the demo counts as finished
+RETRIED = (429, 503, 504)
 
 
 @dataclass(frozen=True)
@@ -57,14 +59,6 @@ class Plan:
                    trouble_seconds=max(2.0, cls.trouble_seconds * part), **others)  # type: ignore[arg-type]
 
 
-def poisoned(events: Sequence[Event]) -> int:
-    """Returns the number of an event in the middle of the longest queue, so that others wait behind it."""
-    queues = Counter((event.tenant, event.key) for event in events)
-    longest = max(queues, key=queues.__getitem__, default=None)
-    numbers = [event.number for event in events if (event.tenant, event.key) == longest]
-    return numbers[len(numbers) // 2] if numbers else 0
-
-
 class Demo:
     """Runs the demo once."""
 
@@ -73,35 +67,35 @@ class Demo:
         self.directory = directory
         self.children = children
         self.display = display
-        self.progress = Progress(plan.events)
-        self.events: dict[str, list[Event]] = {}  # by destination; numbered in each
-        self.kinds: dict[str, Kind] = {}  # the receivers, by destination
-        self.urls: dict[str, str] = {}  # of the receivers, by destination, and of `control`
+        self.progress = Progress(plan.events, display)
+        self.store = directory / "spillway-archive"
+        self.urls: dict[str, str] = {}  # of the receivers, by destination, and of `control` and `web`
         self.restarted = not plan.kill  # whether all nodes are up, and none will be killed
+        self.programs: list[Child] = []
+        self.company: Company
         self.cluster: Cluster
+        self.commands: Commands
         self.receivers: Child
-        self.dispatcher: Child
 
     async def run(self) -> bool:
         """Runs the whole demo, and returns whether it passed."""
-        events = await asyncio.to_thread(self.write_events)
+        await asyncio.to_thread(self.write_events)
         await self.start_receivers()
         self.cluster = Cluster(self.directory, self.children)  # after the receivers, so that it takes ports that they left
         try:
             for node in self.cluster.nodes:
                 await self.cluster.start(node)
             await self.cluster.ready()
-            self.progress.note(f"three nodes ready after {self.progress.seconds:.1f} s")
+            self.progress.note("three nodes of `spillway serve` are ready")
+            await self.set_up()
 
             async with Client(self.cluster.addresses) as client, aiohttp.ClientSession(self.urls["control"]) as control:
-                await self.create(client)
-                self.dispatcher = await self.children.start(
-                    "dispatcher", *spillway("dispatch"), "--address", ",".join(self.cluster.addresses), needs_others=True)
-                watch = Watch(client, control, self.cluster, [self.receivers, self.dispatcher], self.kinds, self.progress, self.display)
-                finished = await self.deliver(client, control, watch, events)
+                watch = Watch(client, control, self.cluster, [self.receivers, *self.programs], self.company.kinds, self.progress,
+                              self.display)
+                finished = await self.deliver(control, watch)
 
                 self.progress.phase = "verifying"
-                await self.dispatcher.end()
+                await asyncio.gather(*(program.end() for program in self.programs))
                 await watch.look_last()
                 return await self.judge(client, control, finished)
         finally:
@@ -109,103 +103,125 @@ class Demo:
 
     # Preparations
 
-    def write_events(self) -> list[tuple[str, Event]]:
-        """Makes the events, and gives those of each tenant to one destination. Returns them in order of time, with their
-        destinations."""
+    def write_events(self) -> None:
+        """Makes the events, and gives each customer its tools."""
         plan = self.plan
         path = self.directory / "events.jsonl"
         write(path, plan.events, plan.tenants, plan.seed)
         events = read(path)
-
-        names = list(kinds(plan.trouble_seconds, poisoned=0))
-        homes = {tenant: names[rank % len(names)] for rank, tenant in enumerate(sorted({event.tenant for event in events}))}
-        self.events = {name: [] for name in names}
-        ordered = []
-        for event in events:
-            own = self.events[homes[event.tenant]]
-            own.append(event._replace(number=len(own)))
-            ordered.append((homes[event.tenant], own[-1]))
-
-        self.kinds = kinds(plan.trouble_seconds, poisoned(self.events["picky"]))
-        self.progress.note(f"{len(events)} events of {len(homes)} tenants, in {len({(e.tenant, e.key) for e in events})} queues, for"
-                           f" {len(names)} receivers; see {path}")
-        return ordered
+        self.company = Company(events, plan.trouble_seconds)
+        self.progress.note(f"{len(events)} events of {len({(e.tenant, e.key) for e in events})} users of {len(self.company.tools)}"
+                           f" customers; the files are in {self.directory}")
 
     async def start_receivers(self) -> None:
         """Starts the process that has all receivers."""
-        moods = json.dumps({name: kind.mood._asdict() for name, kind in self.kinds.items()})
+        moods = json.dumps({name: kind.mood._asdict() for name, kind in self.company.kinds.items()})
         self.receivers = await self.children.start("receivers", sys.executable, "-m", "demo.receivers", moods, pipe=True)
         assert self.receivers.process.stdout is not None
         self.urls = json.loads(await self.receivers.process.stdout.readline())
 
-    async def create(self, client: Client) -> None:
-        """Creates the destinations."""
-        for name in self.kinds:
-            await client.admin.create_destination(Destination(
-                name, DeliveryPolicy(backoff_base=0.1, backoff_cap=2.0),
-                HttpTarget(self.urls[name], TIMEOUT_SECONDS, "auto", allow_private_addresses=True)))
+    async def set_up(self) -> None:
+        """Creates the route and the subscriptions, and starts the programs."""
+        self.commands = commands = Commands(self.children, self.directory, self.cluster.addresses, self.display.say)
+        tools, subscriptions = self.directory / "tools.toml", self.directory / "subscriptions.csv"
+        tools.write_text(self.company.route(self.urls))
+        subscriptions.write_text(self.company.subscriptions())
+        listen = f"127.0.0.1:{free_ports(1)[0]}"
+        self.urls["web"] = f"http://{listen}"
+
+        self.programs.append(await commands.start("web", "web", "--listen", listen))
+        await commands.run("route", "apply", "-f", tools)
+        self.programs.append(await commands.start("dispatcher", "dispatch"))
+        self.programs.append(await commands.start("archiver", "archive", ARCHIVE, self.store, "--every", "1s"))
+        await commands.run("tenant", "apply", SOURCE, "-f", subscriptions)
 
     # Course
 
-    async def deliver(self, client: Client, control: aiohttp.ClientSession, watch: Watch, events: Sequence[tuple[str, Event]]) -> bool:
-        """Produces and delivers all events while `watch` looks on. Returns whether that was finished in time."""
+    async def deliver(self, control: aiohttp.ClientSession, watch: Watch) -> bool:
+        """Goes through the day while `watch` looks on. Returns whether that was finished in time."""
         finished = False
         async with asyncio.TaskGroup() as group:
-            working = group.create_task(self.work(client, control, watch, events))
+            working = group.create_task(self.work(control, watch))
             looking = group.create_task(watch.look_on())
             try:
                 async with asyncio.timeout(self.plan.seconds_max - self.progress.seconds):
                     await asyncio.shield(working)
                     finished = True
             except TimeoutError:
-                self.progress.note(f"gave up after {self.plan.seconds_max:.0f} s")
+                self.progress.note(f"gave up while {self.progress.phase}")
                 working.cancel()
             looking.cancel()
         return finished
 
-    async def work(self, client: Client, control: aiohttp.ClientSession, watch: Watch, events: Sequence[tuple[str, Event]]) -> None:
-        """Produces, while receivers fail and a node is killed, and waits until all is delivered."""
-        self.progress.phase = "delivering"
+    async def work(self, control: aiohttp.ClientSession, watch: Watch) -> None:
+        """Goes through the day while receivers fail and a node is killed, and waits until all is delivered."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self.produce(client, events))
+            group.create_task(self.day(control))
             group.create_task(self.trouble(control))
             if self.plan.kill:
                 group.create_task(self.kill())
 
         self.progress.phase = "delivering the rest"
-        settled = 0
-        while settled < SETTLED_LOOKS:
+        await self.wait_for_tools(control, self.company.kinds)
+        while not watch.all_delivered:  # noqa: ASYNC110 - it changes only with each look
             await asyncio.sleep(LOOK_SECONDS)
-            settled = settled + 1 if watch.all_delivered else 0
 
-    async def produce(self, client: Client, events: Sequence[tuple[str, Event]]) -> None:
-        """Sends all events in order, spread over `produce_seconds`."""
-        plan, progress = self.plan, self.progress
-        batch = max(1, int(len(events) * BATCH_SECONDS / plan.produce_seconds))
+    async def day(self, control: aiohttp.ClientSession) -> None:
+        """Sends the events. Then one customer has a user erased, and switches on a new tool."""
+        company, run = self.company, self.commands.run
+        self.progress.phase = "delivering"
+        await self.produce(company.events)
+
+        # Any earlier, the erasure would also take events that the customer's own tools are checked for.
+        self.progress.phase = "archiving"
+        await self.wait_for_tools(control, company.tools[company.customer])
+        while len(await asyncio.to_thread(self.archived)) < len(company.events):  # noqa: ASYNC110 - another process writes the files
+            await asyncio.sleep(LOOK_SECONDS)
+        self.progress.note(f"the archive has all events, {len(company.erased)} of them of {company.user}, who asks to be erased")
+
+        self.progress.phase = "erasing"
+        await run("erase", company.customer, company.user, "--yes")
+        self.progress.phase = "filling the new tool"
+        await run("subscribe", SOURCE, company.customer, NEW_TOOL)
+        await run("replay", NEW_TOOL, company.customer, "--from", self.store, "--since", "90d", "--yes")
+        self.progress.phase = "scrubbing"  # only now, to show that the replay itself leaves the user out
+        await run("scrub", self.store)
+
+    async def produce(self, events: Sequence[Event]) -> None:
+        """Sends all events in order over HTTP, spread over `produce_seconds`."""
+        plan, progress, url = self.plan, self.progress, f"{self.urls['web']}/v1/send"
+        batch = min(max(1, int(len(events) * BATCH_SECONDS / plan.produce_seconds)), BATCH_EVENTS_MAX)
+        self.display.say(f"""$ curl {url} -H 'Idempotency-Key: batch-0' -d '{{"records": [{{"destination": "{SOURCE}", …}}, …]}}'""")
         begun = time.monotonic()
-        async with client.producer() as producer:
+        async with aiohttp.ClientSession() as session:
             for start in range(0, len(events), batch):
                 await asyncio.sleep(begun + start / len(events) * plan.produce_seconds - time.monotonic())
                 some = events[start:start + batch]
-                await producer.send_many([
-                    Record(name, event.line, tenant=event.tenant, key=event.key, id=f"event-{event.number}",
-                           headers={"Content-Type": "application/json", EVENT_HEADER: str(event.number)})
-                    for name, event in some])
+                while not await _sent(session, url, some):  # noqa: ASYNC110 - a retry, which the key makes safe
+                    await asyncio.sleep(BATCH_SECONDS)
                 progress.produced += len(some)
-        progress.note(f"all events produced, and acknowledged by a majority of nodes, after {progress.seconds:.1f} s")
+        progress.note("all events are sent, and acknowledged by a majority of nodes")
+
+    async def wait_for_tools(self, control: aiohttp.ClientSession, names: Iterable[str]) -> None:
+        """Waits until some tools have all their events. Empty destinations would not tell, as the route may still have copies to make."""
+        for name in names:
+            while (await self.report(control, name)).lost:  # noqa: ASYNC110 - another process knows
+                await asyncio.sleep(LOOK_SECONDS)
 
     async def trouble(self, control: aiohttp.ClientSession) -> None:
-        """Makes some receivers fail for a while."""
-        troubled = {name: kind.trouble for name, kind in self.kinds.items() if kind.trouble is not None}
+        """Makes some receivers fail for a while, and asks why one of them gets nothing."""
+        kinds = self.company.kinds
+        troubled = {name: kind.trouble for name, kind in kinds.items() if kind.trouble is not None}
         await asyncio.sleep(TROUBLE_BEGINS * self.plan.produce_seconds)
         for name, mood in troubled.items():
             await self.feel(control, name, mood)
-        self.progress.note(f"{', '.join(troubled)}: in trouble from {self.progress.seconds:.1f} s on")
+        self.progress.note(f"{', '.join(troubled)}: dead from now on")
 
         await asyncio.sleep(self.plan.trouble_seconds)
+        await self.commands.run("explain", DEAD_TOOL, check=False)  # it may meet the node that is killed
         for name in troubled:
-            await self.feel(control, name, self.kinds[name].mood)
-        self.progress.note(f"{', '.join(troubled)}: well again at {self.progress.seconds:.1f} s")
+            await self.feel(control, name, kinds[name].mood)
+        self.progress.note(f"{', '.join(troubled)}: well again")
 
     async def feel(self, control: aiohttp.ClientSession, name: str, mood: Mood) -> None:
         """Gives a receiver another mood."""
@@ -219,7 +235,7 @@ class Demo:
         views = {view.name: view for view in await self.cluster.statuses()}
         node = max(self.cluster.nodes, key=lambda n: views[n.name].leads)
         await self.cluster.kill(node)
-        self.progress.note(f"SIGKILL to {node.name}, leader of {views[node.name].leads} groups, at {self.progress.seconds:.1f} s")
+        self.progress.note(f"SIGKILL to {node.name}, leader of {views[node.name].leads} groups")
         await asyncio.sleep(DOWN_SECONDS)
         await self.restart(node)
 
@@ -227,29 +243,60 @@ class Demo:
         """Starts the killed node again."""
         await self.cluster.start(node)
         self.restarted = True
-        self.progress.note(f"{node.name} started again at {self.progress.seconds:.1f} s")
+        self.progress.note(f"{node.name} started again")
 
     # Verdict
 
     async def judge(self, client: Client, control: aiohttp.ClientSession, finished: bool) -> bool:
         """Verifies what arrived, shows the verdict, and returns whether all is well."""
         problems = [] if finished else ["not everything was delivered in time"]
-        if self.dispatcher.process.returncode != 0:
-            problems.append(f"the dispatcher ended with {self.dispatcher.process.returncode}:\n{self.dispatcher.tail()}")
+        problems += [f"{one.name} ended with {one.process.returncode}:\n{one.tail()}" for one in self.programs if one.process.returncode]
         if not self.restarted:
             problems.append("the node was not killed and started again in time")
 
         verdicts = []
-        for name, kind in self.kinds.items():
-            async with control.get(f"/history/{name}") as response:
-                history = History.load(await response.read())
-            report = await asyncio.to_thread(verify, self.events[name], history)
+        for name, kind in self.company.kinds.items():
+            report = await self.report(control, name)
             reasons = Counter([letter.reason async for letter in client.admin.list_dead_letters(name)])
             wrong = _wrong(report, kind, reasons)
             problems += [f"{name}: {one}" for one in wrong]
             verdicts.append(Verdict(name, kind.does, report, reasons.total(), not wrong))
+
+        company, kept = self.company, await asyncio.to_thread(self.archived)
+        in_tool = company.erased & {one.number for one in await self.history(control, NEW_TOOL)}
+        self.progress.note(f"events of {company.user}: {len(in_tool)} in {NEW_TOOL}, {len(kept & company.erased)} in the archive")
+        if wrong_events := kept ^ ({event.number for event in company.events} - company.erased):
+            problems.append(f"the archive lacks {len(wrong_events - kept)} events, and has {len(wrong_events & kept)} that it must not")
         self.display.verdict(verdicts, problems)
         return not problems
+
+    async def history(self, control: aiohttp.ClientSession, name: str) -> History:
+        """Returns what has arrived at a tool so far."""
+        async with control.get(f"/history/{name}") as response:
+            return History.load(await response.read())
+
+    async def report(self, control: aiohttp.ClientSession, name: str) -> Report:
+        """Verifies what has arrived at a tool so far."""
+        return await asyncio.to_thread(verify, *self.company.renumbered(name, await self.history(control, name)))
+
+    def archived(self) -> set[int]:
+        """Returns the numbers of the events in the archive. It reads the files as a warehouse does."""
+        return {int(json.loads(line)["id"].removeprefix("event-"))
+                for path in self.store.glob("events/*/*/*.jsonl.gz") for line in gzip.decompress(path.read_bytes()).splitlines()}
+
+
+async def _sent(session: aiohttp.ClientSession, url: str, events: Sequence[Event]) -> bool:
+    """Sends events, and returns False if that must be repeated. Raises RuntimeError if they are refused for good."""
+    records = [{"destination": SOURCE, "tenant": event.tenant, "key": event.key, "message": {
+        "id": f"event-{event.number}", "text": event.line.decode(),
+        "headers": {"Content-Type": "application/json", EVENT_HEADER: str(event.number)}}} for event in events]
+    try:
+        async with session.post(url, json={"records": records}, headers={"Idempotency-Key": f"batch-{events[0].number}"}) as response:
+            if not response.ok and response.status not in RETRIED:
+                raise RuntimeError(f"{url} responded with {response.status}: {await response.text()}")
+            return response.ok and not (await response.json())["errors"]
+    except aiohttp.ClientConnectionError:  # the server is still starting
+        return False
 
 
 def _wrong(report: Report, kind: Kind, reasons: Counter[str]) -> list[str]:

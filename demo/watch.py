@@ -27,12 +27,12 @@ LAST_LOOKS_MAX = 40
 class Progress:
     """Tells how far the demo is."""
 
-    def __init__(self, events: int) -> None:
+    def __init__(self, events: int, display: Display) -> None:
         """`events` is how many there will be."""
         self.events = events
         self.produced = 0
         self.phase = "starting"
-        self.notes: list[str] = []
+        self._display = display
         self._started = time.monotonic()
 
     @property
@@ -41,8 +41,8 @@ class Progress:
         return time.monotonic() - self._started
 
     def note(self, text: str) -> None:
-        """Adds a line for people."""
-        self.notes.append(text)
+        """Prints a line for people."""
+        self._display.say(f"{self.seconds:5.1f} s  {text}")
 
 
 class Watch:
@@ -133,4 +133,4 @@ class Watch:
         (before, earlier), (at, accepted) = self._accepted[0], self._accepted[-1]
         progress = self._progress
         return View(progress.seconds, progress.phase, progress.produced, progress.events,
-                    (accepted - earlier) / (at - before) if at > before else 0.0, rows, nodes, progress.notes)
+                    (accepted - earlier) / (at - before) if at > before else 0.0, rows, nodes)

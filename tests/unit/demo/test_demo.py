@@ -10,8 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from demo.company import Company
 from demo.events import EVENTS, Event, encode, generate, main, read, write
 from demo.history import ACCEPTED, REFUSED, REJECTED, STALE, Arrival, History
+from demo.kinds import NEW_TOOL
 from demo.verify import verify
 
 KEYS = ("a", "b")
@@ -95,6 +97,14 @@ def test_corrupt_and_misplaced() -> None:
     assert not verify(produced(2), [good[0]._replace(checksum=1), good[1]]).passed
     report = verify(produced(2), [*good, arrival(0, tenant="u"), arrival(9)])
     assert not report.passed and report.misplaced == 2
+
+
+def test_an_erased_user_in_the_new_tool() -> None:
+    """The new tool must get all events but those of the busiest user, who is erased."""
+    company = Company(produced(5), 1.0)
+    assert verify(*company.renumbered(NEW_TOOL, arrivals(1, 3))).passed
+    assert verify(*company.renumbered(NEW_TOOL, arrivals(1, 2, 3))).misplaced == 1
+    assert verify(*company.renumbered(NEW_TOOL, arrivals(3, 1))).overtaken == 1
 
 
 def test_history_survives_the_wire() -> None:
