@@ -1,4 +1,4 @@
-# Three nodes, a dispatcher and the console, for trying things out: there is no TLS, and there are no tokens. See docs/operate/cluster.md.
+# Three nodes, a dispatcher, an archiver and the console, for trying things out: no TLS, no tokens. See docs/operate/cluster.md.
 name: spillway
 
 x-program: &program
@@ -49,6 +49,14 @@ services:
     healthcheck:
       <<: *check
       test: [CMD, python, -c, *ready, "127.0.0.1:7080"]
+  archiver:
+    <<: *program
+    command: archive archive --every 5s --probe-listen 127.0.0.1:7080
+    stop_grace_period: 90s
+    volumes: ["archive:/var/lib/spillway"]
+    healthcheck:
+      <<: *check
+      test: [CMD, python, -c, *ready, "127.0.0.1:7080"]
   web:
     <<: *program
     command: web --listen 0.0.0.0:8070 --allow-insecure
@@ -61,3 +69,4 @@ volumes:
   n1:
   n2:
   n3:
+  archive:

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from unittest import mock
 
 import typer
+from spillway.archive import program as archive
 from spillway.broker import config
 from spillway.broker import main as node
 from spillway.cli.command_table import HEADINGS
@@ -87,7 +88,7 @@ def leaves(group: Any = None, path: tuple[str, ...] = ()) -> Iterator[Leaf]:
 def plugin_parser(name: str) -> argparse.ArgumentParser:
     """Returns the parser of a command that parses its own arguments."""
     parsers = {"dev": node.dev_parser, "restore": node.restore_parser, "dispatch": dispatcher.parser, "map": preview.parser,
-               "web": web.parser, "ingest": ingest.parser}
+               "web": web.parser, "archive": archive.parser, "ingest": ingest.parser}
     with mock.patch.dict(os.environ, clear=True):  # some defaults come from environment variables
         return parsers.get(name, config.parser)()
 

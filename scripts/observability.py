@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import dashboards
+from spillway.archive import metrics as archive_metrics
 from spillway.broker.telemetry import registry
 from spillway.contract.telemetry import process
 from spillway.contract.telemetry.metrics import table
@@ -35,6 +36,7 @@ def wanted() -> dict[Path, str]:
     for program, defined in (("a node", registry.ALL), ("a dispatcher", metrics.ALL), ("spillway web", web_metrics.ALL),
                              ("spillway ingest", ingest_metrics.ALL)):
         text = filled(text, f"metrics of {program}", table(one for one in defined if one not in process.ALL))
+    text = filled(text, "metrics of an archiver", table(one for one in archive_metrics.ALL if one not in process.ALL))
     text = filled(text, "metrics of every process", table(process.ALL))
     return {PAGE: text, **{BOARDS_AT / f"{name}.json": dashboards.rendered(name) for name in dashboards.BOARDS}}
 

@@ -87,6 +87,31 @@ tests:
         values: '9x120'
       - series: 'spillway_fairness_index{job="spillway",instance="a",destination="d"}'
         values: '0.99x120'
+      # A busy archive, whose messages are leased for up to 15 minutes.
+      - series: 'spillway_archive_broker_reachable{job="spillway-archiver",instance="e",destination="archive"}'
+        values: '1x120'
+      - series: 'spillway_archive_store_failing{job="spillway-archiver",instance="e",destination="archive"}'
+        values: '0x120'
+      - series: 'spillway_archive_write_failures_total{job="spillway-archiver",instance="e",destination="archive"}'
+        values: '3x120'
+      - series: 'spillway_archive_erasures_copied_timestamp_seconds{job="spillway-archiver",instance="e",destination="archive"}'
+        values: '1+60x120'
+      - series: 'spillway_messages{job="spillway",instance="a",destination="archive",state="leased"}'
+        values: '60000x120'
+      - series: 'spillway_messages{job="spillway",instance="a",destination="archive",state="waiting"}'
+        values: '20x120'
+      - series: 'spillway_consumers{job="spillway",instance="a",destination="archive"}'
+        values: '1x120'
+      - series: 'spillway_parked{job="spillway",instance="a",destination="archive"}'
+        values: '0x120'
+      - series: 'spillway_oldest_message_seconds{job="spillway",instance="a",destination="archive",state="ready"}'
+        values: '1x120'
+      - series: 'spillway_oldest_message_seconds{job="spillway",instance="a",destination="archive",state="unsettled"}'
+        values: '900x120'
+      - series: 'spillway_messages_enqueued_total{job="spillway",instance="a",destination="archive"}'
+        values: '0+4000x120'
+      - series: 'spillway_messages_acked_total{job="spillway",instance="a",destination="archive"}'
+        values: '0x14 60000x14 120000x14 180000x14 240000x14 300000x14 360000x14 420000x14 480000x14'
       - series: 'spillway_web_broker_reachable{job="spillway-web",instance="c"}'
         values: '1x120'
       - series: 'spillway_web_requests_total{job="spillway-web",instance="c",route="/v1/send",status="200"}'
@@ -198,6 +223,16 @@ tests:
         values: '0+60x120'
       - series: 'spillway_fairness_index{job="spillway",instance="a",destination="d"}'
         values: '0.2x120'
+      - series: 'spillway_archive_broker_reachable{job="spillway-archiver",instance="e",destination="archive"}'
+        values: '1x20 _x100'
+      - series: 'spillway_archive_store_failing{job="spillway-archiver",instance="e",destination="archive"}'
+        values: '1x120'
+      - series: 'spillway_archive_write_failures_total{job="spillway-archiver",instance="e",destination="archive"}'
+        values: '0+1x120'
+      - series: 'spillway_archive_erasures_copied_timestamp_seconds{job="spillway-archiver",instance="e",destination="archive"}'
+        values: '-90000x120'
+      - series: 'spillway_archive_store_failing{job="spillway-archiver",instance="e",destination="d"}'
+        values: '0x120'
       - series: 'spillway_web_broker_reachable{job="spillway-web",instance="c"}'
         values: '0x120'
       - series: 'spillway_web_requests_total{job="spillway-web",instance="c",route="/v1/send",status="200"}'
@@ -228,6 +263,10 @@ tests:
       - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
         eval_time: 119m
         exp_samples:
+          - labels: '{alertname="SpillwayArchiveBehind"}'
+            value: 1
+          - labels: '{alertname="SpillwayArchiveStoreFails"}'
+            value: 1
           - labels: '{alertname="SpillwayBacklogGrows"}'
             value: 1
           - labels: '{alertname="SpillwayCertificateEnds"}'
@@ -246,6 +285,8 @@ tests:
             value: 1
           - labels: '{alertname="SpillwayDispatcherLost"}'
             value: 1
+          - labels: '{alertname="SpillwayErasuresNotCopied"}'
+            value: 1
           - labels: '{alertname="SpillwayEventLoopLags"}'
             value: 1
           - labels: '{alertname="SpillwayFilesNearLimit"}'
@@ -263,6 +304,8 @@ tests:
           - labels: '{alertname="SpillwayLeasesExpire"}'
             value: 1
           - labels: '{alertname="SpillwayMessagesWait"}'
+            value: 1
+          - labels: '{alertname="SpillwayNoArchiver"}'
             value: 1
           - labels: '{alertname="SpillwayNoConsumers"}'
             value: 1

@@ -102,6 +102,17 @@ def test_two_namespaces_do_not_hide_each_other(tmp_path: Path) -> None:
     firing(tmp_path, rules(), series, 60, "SpillwayNoConsumers queues d")
 
 
+@needs_promtool
+def test_only_a_store_that_still_fails(tmp_path: Path) -> None:
+    """An idle archiver's last write may have failed long ago. That counts only while the destination is parked, when probes may be rare."""
+    groups = [one for one in rules() if one["name"] == "spillway-archive"]
+    own = '{namespace="queues",pod="queue-spillway-archiver-5d4f-x2x",destination="d"}'
+    series = {f"spillway_archive_store_failing{own}": "0x5 1x55", f"spillway_archive_write_failures_total{own}": "0x5 1x55"}
+    parked = target('spillway_parked{destination="d"}', "queues")
+    firing(tmp_path, groups, {**series, parked: "0x5 1x2 0x52"}, 18)
+    firing(tmp_path, groups, {**series, parked: "0x5 1x55"}, 18, "SpillwayArchiveStoreFails queues d")
+
+
 def test_links_lead_to_the_runbook() -> None:
     """Each alert links to its entry in the runbook, at the configured address. Without an address it only names the entry, because a broken
     link helps nobody."""

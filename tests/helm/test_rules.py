@@ -8,6 +8,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from spillway.archive import metrics as archive
 from spillway.broker.telemetry import registry
 from spillway.contract.telemetry.metrics import Metric
 from spillway.dispatcher.monitor import metrics as dispatcher
@@ -17,7 +18,7 @@ ROOT = Path(__file__).resolve().parents[2]
 RULES = ROOT / "helm/spillway/rules/spillway.yaml"
 BOARDS = sorted((ROOT / "helm/spillway/dashboards").glob("*.json"))
 PROMTOOL = shutil.which("promtool")
-METRICS = {m.name: m for m in (*registry.ALL, *dispatcher.ALL, *web.ALL)}
+METRICS = {m.name: m for m in (*registry.ALL, *dispatcher.ALL, *web.ALL, *archive.ALL)}
 OF_THE_SCRAPE = {"instance", "job", "namespace"}  # labels that Prometheus adds
 needs_promtool = pytest.mark.skipif(PROMTOOL is None, reason="promtool is not installed: apt-get install prometheus")
 

@@ -2,6 +2,7 @@
 
     program.py   `spillway archive`
     archiver.py  leases, writes and acknowledges
+    metrics.py   what the archiver reports
     replay.py    sends archived events to a destination
     scrub.py     rewrites the objects that have erased users, and finds damaged ones
     merging.py   reads a span in order, each event once

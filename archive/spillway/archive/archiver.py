@@ -45,6 +45,7 @@ class Archiver:
         self.archive = archive
         self.consumer: Consumer | None = None
         self.events = 0  # that were written
+        self.held = 0  # messages that are gathered, or being written
         self.failures = 0  # of writes
         self.failure = ""  # why the last write failed; "": it did not
         self.leases_lost = 0  # whose events were written, and will come again
@@ -55,6 +56,15 @@ class Archiver:
         self._batch = _Batch()
         self._changed = asyncio.Event()
         self._stopping = self._claimed = self._warned = False
+
+    @property
+    def reachable(self) -> bool:
+        """Whether a node can be reached that gives leases."""
+        return self.consumer is not None and self.consumer.reachable
+
+    def unready(self) -> str:
+        """Returns why it is not ready, or "". The store does not count: it fails for all archivers alike, and must not stop a rollout."""
+        return "it stops" if self._stopping else "" if self.reachable else "no node gives it leases"
 
     def stop(self) -> None:
         """Makes `run` write what it holds, and return."""
@@ -94,6 +104,7 @@ class Archiver:
             batch.runs.append((run, lines))
             batch.messages += run.count
             batch.size += run.bytes
+            self.held += run.count
             if lines[0][1] < batch.oldest_ms:
                 batch.oldest_ms, batch.began = lines[0][1], batch.began or time.monotonic()
                 self._changed.set()
@@ -142,6 +153,7 @@ class Archiver:
                 log.info("archives %r again", self.destination)
         del lines
         await self._settle(runs, lambda run: run.ack() if run in written else run.release())
+        self.held = self._batch.messages
 
     async def _settle(self, runs: list[LeasedRun], settle: Callable[[LeasedRun], Settlement]) -> None:
         runs.sort(key=lambda run: run.shard)  # so that a request becomes one entry in one log

@@ -5,21 +5,22 @@ import argparse
 import asyncio
 import gc
 import logging
-import os
 import signal
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 
 from spillway.archive.archiver import EVERY_SECONDS, Archiver
+from spillway.archive.metrics import collect
 from spillway.archive.objects import Archive
 from spillway.client.errors import SpillwayError
 from spillway.client.files.policy_file import parse_duration
 from spillway.client.programs.connecting import Connection, add_arguments, connect, from_arguments
 from spillway.client.programs.contexts import ContextError
 from spillway.client.programs.exit_codes import EXIT_USAGE, exit_code_of
+from spillway.client.programs.monitoring import add_log_arguments, add_monitor_arguments, configure_logs, publish
 from spillway.client.programs.servers import event_loop
 from spillway.contract.stores import Store, open_store
-from spillway.contract.telemetry import logs
 
 log = logging.getLogger("spillway.archive")
 
@@ -41,10 +42,8 @@ def parser() -> argparse.ArgumentParser:
                      help="write events at this age, unless they fill an object sooner (default: 60s)")
     out.add_argument("--name", default="", help="display name of this archiver")
     add_arguments(out)
-    out.add_argument("--log-format", choices=logs.FORMATS, default=os.environ.get("SPILLWAY_LOG_FORMAT", "text"),
-                     help="format of log lines (default: %(default)s; env var: SPILLWAY_LOG_FORMAT)")
-    out.add_argument("--log-level", choices=("debug", "info", "warning", "error"), default="info",
-                     help="lowest level that is logged (default: %(default)s)")
+    add_monitor_arguments(out)
+    add_log_arguments(out)
     return out
 
 
@@ -78,6 +77,7 @@ async def archive(connection: Connection, options: argparse.Namespace) -> None:
         for number in (signal.SIGTERM, signal.SIGINT):  # until the very end, so that a second signal cuts nothing short
             loop.add_signal_handler(number, archiver.stop)
             stack.callback(loop.remove_signal_handler, number)
+        await publish(stack, options, "spillway-archiver", archiver.unready, partial(collect, archiver), options.name)
         log.info("archives %r of %s in %s", options.destination, ", ".join(connection.address), options.store.url)
         await archiver.run()
 
@@ -85,7 +85,7 @@ async def archive(connection: Connection, options: argparse.Namespace) -> None:
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the archiver and returns the exit code, which is 0 after a signal. Waits for a cluster or a store that cannot be reached."""
     options = parser().parse_args(argv)
-    logs.configure(options.log_level, options.log_format, text="%(asctime)s %(levelname)s %(name)s %(message)s")
+    configure_logs(options)
     try:
         connection = from_arguments(options)
     except ContextError as error:

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING
 from spillway.client.errors import InvalidArgument, SpillwayError
 from spillway.client.programs.connecting import Connection, add_arguments, connect, from_arguments
 from spillway.client.programs.contexts import ContextError
-from spillway.client.programs.servers import LIVE, READY, event_loop, serve_pages
+from spillway.client.programs.monitoring import add_log_arguments, add_monitor_arguments, configure_logs
+from spillway.client.programs.servers import READY, event_loop, serve_pages
 from spillway.client.tracing import tracing
-from spillway.contract.telemetry import logs
 from spillway.contract.telemetry.endpoint import is_http
 from spillway.contract.telemetry.metrics import Family
 from spillway.contract.telemetry.scrape import PATH, ScrapeServer
@@ -63,16 +63,8 @@ def parser() -> argparse.ArgumentParser:
                      help="send all requests through this proxy, http://[user:password@]host:port (env var: SPILLWAY_EGRESS_PROXY)")
     out.add_argument("--status-port", type=int, metavar="PORT",
                      help="serve GET /status as JSON on this port of 127.0.0.1; 0 picks a free port and logs it")
-    out.add_argument("--metrics-listen", metavar="HOST:PORT", default=os.environ.get("SPILLWAY_METRICS_LISTEN", ""),
-                     help="serve Prometheus metrics at /metrics on this address (env var: SPILLWAY_METRICS_LISTEN)")
-    out.add_argument("--probe-listen", metavar="HOST:PORT", default="",
-                     help=f"serve the health probes {LIVE} and {READY} on this address")
-    out.add_argument("--otlp-endpoint", metavar="URL", default=os.environ.get("SPILLWAY_OTLP_ENDPOINT", ""),
-                     help="OTLP/HTTP collector for metrics and traces, such as http://host:4318 (env var: SPILLWAY_OTLP_ENDPOINT)")
-    out.add_argument("--log-format", choices=logs.FORMATS, default=os.environ.get("SPILLWAY_LOG_FORMAT", "text"),
-                     help="format of log lines; json includes trace ids (default: %(default)s; env var: SPILLWAY_LOG_FORMAT)")
-    out.add_argument("--log-level", choices=("debug", "info", "warning", "error"), default="info",
-                     help="lowest level that is logged (default: %(default)s)")
+    add_monitor_arguments(out, "metrics and traces")
+    add_log_arguments(out, traces=True)
     return out
 
 
@@ -146,7 +138,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Runs the dispatcher and returns the exit code: 0 after a signal, 2 for options that cannot be used and for ports that are taken.
     Waits for a cluster that cannot be reached."""
     options = parser().parse_args(argv)
-    logs.configure(options.log_level, options.log_format, text="%(asctime)s %(levelname)s %(name)s %(message)s")
+    configure_logs(options)
     if options.secrets_dir is not None and not options.secrets_dir.is_dir():
         log.error("--secrets-dir: %s is not a directory", options.secrets_dir)
         return EXIT_USAGE

@@ -15,7 +15,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: 'A node, dispatcher or web server cannot be scraped: {{ $labels.instance }}'
+          summary: 'A node, dispatcher, archiver or web server cannot be scraped: {{ $labels.instance }}'
           description: 'The process is down or hangs, or Prometheus cannot reach it over the network.'
           runbook_url: docs/operate/runbook.md#node-down
       - alert: SpillwayGone
@@ -313,6 +313,51 @@ groups:
           summary: '{{ $labels.destination }}: p95 latency is {{ $value | humanizeDuration }}'
           description: 'The receiver is slow. With a fixed concurrency_max, throughput falls.'
           runbook_url: docs/operate/runbook.md#backlog-grows
+  # An archiver holds its leases for a minute or more, so no rule may count leased messages, or take their age, as a backlog.
+  - name: spillway-archive
+    rules:
+      # An archiver that has had nothing to write since its failure still reports it, though another may have caught up.
+      - alert: SpillwayArchiveStoreFails
+        expr: >-
+          max by (namespace, destination) (spillway_archive_store_failing) == 1 and (max by (namespace, destination) (spillway_parked) == 1 or sum by (namespace, destination) (increase(spillway_archive_write_failures_total[5m])) > 0)
+        for: 10m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.destination }}: the store of the archive has failed for 10 minutes'
+          description: 'It is slow, full, away or refuses the login. Events wait on the disks of the nodes.'
+          runbook_url: docs/operate/runbook.md#archive-store-fails
+      - alert: SpillwayArchiveBehind
+        expr: >-
+          max by (namespace, destination) (spillway_oldest_message_seconds{state="ready"}) > 900 and on (namespace, destination) spillway_archive_store_failing == 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.destination }}: the archive is {{ $value | humanizeDuration }} behind'
+          description: 'Events arrive faster than the archivers write them. Warehouses lack them, and replays wait.'
+          runbook_url: docs/operate/runbook.md#archive-is-behind
+      - alert: SpillwayNoArchiver
+        expr: >-
+          max by (namespace, destination) (max_over_time(spillway_archive_broker_reachable[1d])) unless max by (namespace, destination) (spillway_archive_broker_reachable) == 1
+        for: 10m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.destination }}: no archiver runs, or none reaches the cluster'
+          description: 'One was seen within the last day. Events wait on the disks of the nodes.'
+          runbook_url: docs/operate/runbook.md#archive-is-behind
+      # Over two days, because an archiver that restarts forgets the time.
+      - alert: SpillwayErasuresNotCopied
+        expr: >-
+          time() - max by (namespace, destination) (max_over_time(spillway_archive_erasures_copied_timestamp_seconds[2d])) > 86400
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.destination }}: erasures have not been copied to the archive for a day, or never'
+          description: 'The cluster forgets an erasure after 30 days. A replay could then bring the user back.'
+          runbook_url: docs/operate/runbook.md#erasures-not-copied
   - name: spillway-web
     rules:
       - alert: SpillwayWebLost

@@ -34,7 +34,7 @@ def test_the_services_form_a_cluster_and_deliver_an_event(tmp_path):
         checks = [start(name, *SERVICES[name]["healthcheck"]["test"][1:]) for name in names]
         return [check.wait() == 0 for check in checks]
 
-    assert not any(healthy("dispatcher", "web"))
+    assert not any(healthy("dispatcher", "archiver", "web"))
     with ExitStack() as stack:
         for name, service in SERVICES.items():
             stack.callback(stack.enter_context(start(name, "spillway", *service["command"].split())).kill)
@@ -44,6 +44,8 @@ def test_the_services_form_a_cluster_and_deliver_an_event(tmp_path):
             "name": "out", "http": {"url": f"http://{server.address}/v1/send/in", "allow_private_addresses": True}})
         assert server.request("/v1/send/out", b"around")[0] == 200
         assert server.take("in", 1)[0]["message"]["text"] == "around"
+        assert server.request("/v1/send/archive", b"kept")[0] == 200
+        until(lambda: list((tmp_path / "archiver" / "spillway-archive" / "events").rglob("*.jsonl.gz")))
 
 
 def test_the_lines_of_the_page_start_the_same_and_ports_stay_on_loopback():

@@ -24,9 +24,9 @@ from spillway.client.net.security import Security
 from spillway.client.programs.connecting import add_arguments, from_arguments
 from spillway.client.programs.contexts import ContextError
 from spillway.client.programs.exit_codes import EXIT_USAGE
+from spillway.client.programs.monitoring import add_log_arguments, configure_logs
 from spillway.client.programs.servers import event_loop, host_and_port
 from spillway.contract.listening import bound_host
-from spillway.contract.telemetry import logs
 from spillway.web.application import STOP, application
 from spillway.web.guards.connections import Connection, close_late, drain
 from spillway.web.incoming.hook_file import load_hooks
@@ -65,10 +65,7 @@ def parser() -> argparse.ArgumentParser:
                      help="OTLP/HTTP collector for metrics and traces, such as http://host:4318 (env var: SPILLWAY_OTLP_ENDPOINT)")
     out.add_argument("--trace-sample-ratio", type=_up_to(1), metavar="RATIO", default=0.0,
                      help="fraction of untraced requests that start a trace, 0 to 1 (default: 0)")
-    out.add_argument("--log-format", choices=logs.FORMATS, default=os.environ.get("SPILLWAY_LOG_FORMAT", "text"),
-                     help="format of log lines; json includes trace ids (default: %(default)s; env var: SPILLWAY_LOG_FORMAT)")
-    out.add_argument("--log-level", choices=("debug", "info", "warning", "error"), default="info",
-                     help="lowest level that is logged (default: %(default)s)")
+    add_log_arguments(out, traces=True)
     return out
 
 
@@ -147,7 +144,7 @@ def _is_our_fault(record: logging.LogRecord) -> bool:
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the server, and returns the exit code. Waits for a cluster that cannot be reached."""
     options = parser().parse_args(argv)
-    logs.configure(options.log_level, options.log_format, text="%(asctime)s %(levelname)s %(name)s %(message)s")
+    configure_logs(options)
     logging.getLogger("aiohttp.server").addFilter(_is_our_fault)
     with suppress(ValueError, OSError):  # each connection is a file
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]

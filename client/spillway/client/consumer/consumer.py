@@ -138,6 +138,11 @@ class Consumer:
         return ConsumerState.CONSUMING if streams and all(s.open for s in streams) else ConsumerState.CONNECTING
 
     @property
+    def reachable(self) -> bool:
+        """Whether any node can be reached."""
+        return any(stream.open for stream in self._streams.values())
+
+    @property
     def closed(self) -> bool:
         """Whether the consumer has stopped delivering."""
         return self._closed

@@ -151,11 +151,6 @@ class OnDemandConsumer(Consumer):
         return self._gathering.lead_seconds
 
     @property
-    def reachable(self) -> bool:
-        """Whether any node can be reached."""
-        return any(stream.open for stream in self._streams.values())
-
-    @property
     def wants_stand_in(self) -> bool:
         """Whether an ordinary consumer must help out, because some node is too old to lease on demand, or leads shards but cannot be
         reached from here."""
