@@ -2,7 +2,7 @@
 
 locals {
   # The chart's service accounts that get the role, without the release's name.
-  bucket_users = ["backup"]
+  bucket_users = ["archiver", "backup"]
 }
 
 resource "aws_s3_bucket" "this" {

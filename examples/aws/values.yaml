@@ -86,6 +86,22 @@ web:
         labelSelector:
           matchLabels: {app.kubernetes.io/instance: "${name}", app.kubernetes.io/component: web}
 
+archiver:
+  enabled: true
+  url: "s3://${bucket}/archive"
+  extraEnv: [{name: AWS_REGION, value: "${bucket_region}"}]
+  serviceAccount:
+    annotations:
+      eks.amazonaws.com/role-arn: "${bucket_role_arn}"
+  replicas: 2
+  podSpec:
+    topologySpreadConstraints:
+      - maxSkew: 1
+        topologyKey: topology.kubernetes.io/zone
+        whenUnsatisfiable: ScheduleAnyway
+        labelSelector:
+          matchLabels: {app.kubernetes.io/instance: "${name}", app.kubernetes.io/component: archiver}
+
 backup:
   enabled: true
   url: "s3://${bucket}/backups"

@@ -43,7 +43,7 @@ ports:
   client: 7070
   # -- Peer port.
   peer: 7071
-  # -- Plaintext health probe port of nodes and dispatchers.
+  # -- Plaintext health probe port of nodes, dispatchers and archivers.
   probe: 7072
   # -- Prometheus port.
   metrics: 7073
@@ -85,7 +85,7 @@ auth:
   mode: none
   # -- Secret with the first admin token (key `token`). Empty: generated; `helm upgrade` keeps it, but each `helm template` makes a new one.
   adminTokenSecret: ""
-  # -- Further tokens: NAME: {scopes: [{action, destinations, tenants}], secret}. Without `secret`, RELEASE-NAME-token is generated like the admin's. The chart adds `backup`, `dispatcher` and `hooks` with their scopes, where needed.
+  # -- Further tokens: NAME: {scopes: [{action, destinations, tenants}], secret}. Without `secret`, RELEASE-NAME-token is generated like the admin's. The chart adds `archiver`, `backup`, `dispatcher` and `hooks` with their scopes, where needed.
   tokens: {}
   jwt:
     # -- Secret with JWT public keys (key `jwks.json`); empty: no JWTs.
@@ -282,6 +282,57 @@ dispatcher:
   # -- Extra arguments for `spillway dispatch`.
   extraArgs: []
   # -- Extra environment variables, such as SSL_CERT_FILE for a private CA.
+  extraEnv: []
+  # -- Extra volumes.
+  extraVolumes: []
+  # -- Extra volume mounts.
+  extraVolumeMounts: []
+  # -- Merged last into the pod spec. Lists are replaced.
+  podSpec: {}
+
+archiver:
+  # -- Run `spillway archive` (docs/operate/archive.md).
+  enabled: false
+  # -- The destination to archive.
+  destination: archive
+  # -- The store: s3://BUCKET/PREFIX, gs://… or az://….
+  url: ""
+  # -- Instead of a URL, a PersistentVolumeClaim. Several archivers need ReadWriteMany.
+  existingClaim: ""
+  # -- Write events at this age, 100ms to 15m.
+  every: 60s
+  # -- Number of archivers. Each uses at most one core, and more make smaller objects.
+  replicas: 1
+  # -- Secret (key `token`) with a token from `spillway token create`; empty: auth.tokens.archiver.
+  tokenSecret: ""
+  # -- PodDisruptionBudget, as a number or percentage; empty: none.
+  maxUnavailable: 25%
+  serviceAccount:
+    # -- Give archivers a service account of their own, RELEASE-archiver, so that only they get the bucket's role.
+    create: true
+    # -- Its annotations, such as eks.amazonaws.com/role-arn.
+    annotations: {}
+  # -- With networkPolicy.egress: `egress` rules for the bucket and its credentials.
+  egress:
+    - ports: [{port: 443}]
+  # -- Archiver resources. Memory does not grow with the backlog.
+  resources:
+    requests:
+      cpu: 250m
+      memory: 768Mi
+    limits:
+      memory: 768Mi
+  # -- Node selector.
+  nodeSelector: {}
+  # -- Tolerations.
+  tolerations: []
+  # -- Extra pod annotations.
+  podAnnotations: {}
+  # -- Extra pod labels, such as azure.workload.identity/use.
+  podLabels: {}
+  # -- Extra arguments for `spillway archive`.
+  extraArgs: []
+  # -- Extra environment variables, such as AWS_REGION, AWS_ENDPOINT_URL or credentials.
   extraEnv: []
   # -- Extra volumes.
   extraVolumes: []

@@ -60,6 +60,10 @@ NEW_CASES: dict[str, Values] = {  # values that the last release does not know
                         "auth": {"mode": "tokens", "tokens": {"shop": {"scopes": [{"action": "produce", "destinations": "orders"}]}}}},
     "backups": {**SECURE, "backup": {"enabled": True, "url": "s3://bucket/backups/"}, "networkPolicy": {"egress": True}},
     "a restore": {**SECURE, "restore": {"from": "s3://bucket/backups/20260301T103000Z"}},
+    "an archive in a bucket": {**SECURE, "networkPolicy": {"egress": True}, "archiver": {
+        "enabled": True, "url": "s3://bucket/archive", "podLabels": {"a": "b"}, "serviceAccount": {"annotations": {"role": "bucket"}}},
+        "metrics": {"enabled": True, "serviceMonitor": {"enabled": True}}},
+    "an archive on a volume": {"archiver": {"enabled": True, "existingClaim": "events", "destination": "all", "every": "5m"}},
     "protocol by hand": {"service": {"appProtocol": "grpc"}},
     "a runbook of one's own": {"metrics": {"enabled": True, "prometheusRule": {"enabled": True, "runbookUrl": "https://wiki/runbook"}}},
     "receivers with an authority of their own": {"dispatcher": {

@@ -69,6 +69,7 @@
 {{- end }}
 {{- end }}
 {{- include "spillway.webChecks" . }}
+{{- include "spillway.archiverChecks" . }}
 {{- end }}
 
 {{- define "spillway.webChecks" -}}

@@ -5,7 +5,7 @@ The Deployment, the disruption budget and any service account of a program that 
   name     the component, which also names the objects and the container
   of       the component's values
   program  what only this program has: command, args, ports, probe (httpGet without a path) and stopSeconds,
-           and optionally tokenSecret, env, preStop, volumeMounts, volumes and annotations
+           and optionally tokenSecret, strategy, env, preStop, volumeMounts, volumes and annotations
 */}}
 {{- define "spillway.deployment" -}}
 {{- $selector := include "spillway.component" (list .root .name) -}}
@@ -19,6 +19,10 @@ spec:
   {{- if not (.of.autoscaling).enabled }}
   replicas: {{ int .of.replicas }}
   {{- end }}
+  {{- with .program.strategy }}
+  strategy:
+    type: {{ . }}
+  {{- end }}
   selector:
     matchLabels:
       {{- $selector | nindent 6 }}
@@ -26,6 +30,9 @@ spec:
     metadata:
       labels:
         {{- $selector | nindent 8 }}
+        {{- with .of.podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       {{- with merge dict (default dict .program.annotations) (default dict .of.podAnnotations) }}
       annotations:
         {{- toYaml . | nindent 8 }}
@@ -159,4 +166,33 @@ volumes:
   {{- with concat (default list .program.volumes) (default list .of.extraVolumes) }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
+{{- end }}
+
+{{/* The options for probes and metrics, which dispatchers and archivers share. */}}
+{{- define "spillway.monitorArgs" -}}
+- {{ printf "--probe-listen=%s:%d" .Values.listenHost (int .Values.ports.probe) | quote }}
+{{- if .Values.metrics.enabled }}
+- {{ printf "--metrics-listen=%s:%d" .Values.listenHost (int .Values.ports.metrics) | quote }}
+{{- end }}
+{{- with .Values.tracing.otlpEndpoint }}
+- {{ printf "--otlp-endpoint=%s" . | quote }}
+{{- end }}
+{{- end }}
+
+{{/* The env, ports and probe of a program that has those options. */}}
+{{- define "spillway.monitoredProgram" -}}
+env:
+  - name: POD_NAME
+    valueFrom:
+      fieldRef:
+        fieldPath: metadata.name
+ports:
+  - name: probe
+    containerPort: {{ int .Values.ports.probe }}
+  {{- if .Values.metrics.enabled }}
+  - name: metrics
+    containerPort: {{ int .Values.ports.metrics }}
+  {{- end }}
+probe:
+  port: probe
 {{- end }}

@@ -10,6 +10,8 @@ stored token in its tokenSecret. Nodes never see such a token, so it keeps its o
 {{- define "spillway.programTokens" -}}
 {{- $d := .Values.dispatcher }}
 {{- $w := default dict .Values.web }}
+{{- $a := include "spillway.archiverValues" . | fromJson }}
+{{- $archive := list (dict "action" "lease" "destinations" $a.destination) (dict "action" "read" "destinations" "*") }}
 {{- $deliver := list }}
 {{- range $d.destinations | default (list "*") }}
 {{- $deliver = concat $deliver (list (dict "action" "lease" "destinations" .) (dict "action" "admin" "destinations" .)) }}
@@ -19,6 +21,7 @@ stored token in its tokenSecret. Nodes never see such a token, so it keeps its o
 {{- if .secrets }}{{ $store = append $store (dict "action" "produce" "destinations" .destination) | uniq }}{{ end }}
 {{- end }}
 {{- toJson (dict
+  "archiver" (dict "scopes" $archive "needed" (and $a.enabled (not $a.tokenSecret)))
   "backup" (dict "scopes" (list (dict "action" "admin" "destinations" "*")) "needed" (and (.Values.backup).enabled (not (.Values.backup).tokenSecret)))
   "dispatcher" (dict "scopes" $deliver "needed" (and $d.enabled (not $d.tokenSecret)))
   "hooks" (dict "scopes" $store "needed" (and $w.enabled (not $w.tokenSecret) (not (empty $store))))) }}

@@ -34,28 +34,11 @@ args:
   {{- range $d.destinations }}
   - {{ printf "--destination=%s" . | quote }}
   {{- end }}
-  - {{ printf "--probe-listen=%s:%d" .Values.listenHost (int .Values.ports.probe) | quote }}
-  {{- if .Values.metrics.enabled }}
-  - {{ printf "--metrics-listen=%s:%d" .Values.listenHost (int .Values.ports.metrics) | quote }}
-  {{- end }}
-  {{- with .Values.tracing.otlpEndpoint }}
-  - {{ printf "--otlp-endpoint=%s" . | quote }}
-  {{- end }}
+  {{- include "spillway.monitorArgs" . | nindent 2 }}
   {{- if (.Values.sealing).keysSecret }}
   - --seal-keys=/etc/spillway/seal/keys.pem
   {{- end }}
-env:
-  - name: POD_NAME
-    valueFrom:
-      fieldRef:
-        fieldPath: metadata.name
-ports:
-  - name: probe
-    containerPort: {{ int .Values.ports.probe }}
-  {{- if .Values.metrics.enabled }}
-  - name: metrics
-    containerPort: {{ int .Values.ports.metrics }}
-  {{- end }}
+{{ include "spillway.monitoredProgram" . }}
 {{- with (.Values.sealing).keysSecret }}
 volumeMounts:
   - name: seal-keys
@@ -67,8 +50,6 @@ volumes:
       secretName: {{ . | quote }}
       defaultMode: 0440
 {{- end }}
-probe:
-  port: probe
 stopSeconds: {{ add $d.graceSeconds 15 }}
 tokenSecret: {{ include "spillway.programTokenSecret" (list . "dispatcher" $d.tokenSecret) | toJson }}
 {{- end }}

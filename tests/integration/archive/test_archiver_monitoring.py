@@ -92,7 +92,7 @@ async def test_held_leases_raise_no_alarm(tmp_path):
             archiver = Archiver(client, "kept", Archive(open_store(str(tmp_path / "store"))), every=900)
             running = asyncio.create_task(archiver.run())
             await producer.send_many([Record("kept", b"{}", f"t{n % 20}", f"k{n % 500}") for n in range(HELD)])
-            while archiver.held < HELD:  # noqa: ASYNC110
+            while archiver.held < HELD:
                 await asyncio.sleep(0.05)
             told = await client.admin.explain("kept")
             assert "is leased" in told.sentence and not told.remedy and not told.slots_full
