@@ -9,6 +9,8 @@ from pathlib import Path
 from demo.children import Child, Children
 from demo.cluster import spillway
 
+LINES_MAX = 4  # of longer output, only the last line is shown
+
 
 class Commands:
     """Shows paths relative to the demo's directory, and the addresses only once."""
@@ -30,7 +32,8 @@ class Commands:
         child = await self._start(str(words[0]), words, pipe=True)
         output, _ = await child.process.communicate()
         self._show(words)  # only now, so that nothing comes between it and its output
-        for line in output.decode().strip().splitlines()[-3:]:
+        lines = output.decode().strip().splitlines()
+        for line in lines if len(lines) <= LINES_MAX else ("…", lines[-1]):
             self._say(f"  {line.replace(self._prefix, '')}")
         if check and child.process.returncode:
             raise RuntimeError(f"spillway {words[0]} ended with {child.process.returncode}:\n{child.tail()}")
