@@ -15,9 +15,8 @@ from spillway.client.errors import SpillwayError
 from spillway.client.programs.connecting import Connection, add_arguments, connect, from_arguments
 from spillway.client.programs.contexts import ContextError
 from spillway.client.programs.exit_codes import EXIT_FAILED, EXIT_USAGE, exit_code_of
-from spillway.client.programs.servers import LIVE, READY, Probes, event_loop, serve_pages
-from spillway.contract.telemetry import logs
-from spillway.contract.telemetry.scrape import PATH, ScrapeServer
+from spillway.client.programs.monitoring import add_log_arguments, add_monitor_arguments, configure_logs, publish
+from spillway.client.programs.servers import event_loop
 from spillway.ingest.destinations import overflow_of
 from spillway.ingest.ingester import Ingester
 from spillway.ingest.kafka_settings import KafkaSettings
@@ -49,14 +48,8 @@ def parser() -> argparse.ArgumentParser:
                      help=f"{SOURCES}; repeat it for fallbacks (default: no tenant)")
     out.add_argument("--key-from", type=_source, metavar="WHERE", action="append", default=[],
                      help="the same for the ordering key (default: key)")
-    out.add_argument("--metrics-listen", metavar="HOST:PORT", default=os.environ.get("SPILLWAY_METRICS_LISTEN", ""),
-                     help="serve Prometheus metrics at /metrics on this address (env var: SPILLWAY_METRICS_LISTEN)")
-    out.add_argument("--probe-listen", metavar="HOST:PORT", default="",
-                     help=f"serve the health probes {LIVE} and {READY} on this address")
-    out.add_argument("--log-format", choices=logs.FORMATS, default=os.environ.get("SPILLWAY_LOG_FORMAT", "text"),
-                     help="format of log lines (default: %(default)s; env var: SPILLWAY_LOG_FORMAT)")
-    out.add_argument("--log-level", choices=("debug", "info", "warning", "error"), default="info",
-                     help="lowest level that is logged (default: %(default)s)")
+    add_monitor_arguments(out)
+    add_log_arguments(out)
     return out
 
 
@@ -68,7 +61,7 @@ def _source(text: str) -> Source:
 
 
 async def ingest(connection: Connection, settings: KafkaSettings, options: argparse.Namespace) -> None:
-    """Ingests until SIGTERM or SIGINT. Raises SpillwayError if it cannot go on, and OSError if it cannot listen on a port."""
+    """Ingests until SIGTERM or SIGINT. Raises SpillwayError if it cannot go on."""
     rules = Rules(options.to, overflow_of(options.group, options.to), options.tenant_from, options.key_from or [source_of("key")])
     async with AsyncExitStack() as stack, connect(connection) as client:
         ingester = Ingester(client, settings, options.topic, rules)
@@ -81,10 +74,7 @@ async def ingest(connection: Connection, settings: KafkaSettings, options: argpa
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stop)
             stack.callback(loop.remove_signal_handler, number)
-        if options.probe_listen:
-            await serve_pages(stack, "probes", options.probe_listen, Probes(ingester.unready), READY)
-        if options.metrics_listen:
-            await serve_pages(stack, "metrics", options.metrics_listen, ScrapeServer(ingester.collect), PATH)
+        await publish(stack, options, "spillway-ingest", ingester.unready, ingester.collect)
         await ingester.run()
 
 
@@ -98,7 +88,7 @@ def _give_up() -> None:
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the program and returns the exit code, which is 0 after a signal. Waits for a cluster or a Kafka that cannot be reached."""
     options = parser().parse_args(argv)
-    logs.configure(options.log_level, options.log_format, text="%(asctime)s %(levelname)s %(name)s %(message)s")
+    configure_logs(options)
     try:
         settings = KafkaSettings(options.kafka_config, options.brokers, options.group)
         connection = from_arguments(options)
@@ -113,7 +103,4 @@ def main(argv: Sequence[str] | None = None) -> int:
     except SpillwayError as error:
         log.error("%s", error)
         return exit_code_of(error)
-    except OSError as error:
-        log.error("cannot serve metrics on %s, or probes on %s: %s", options.metrics_listen or "-", options.probe_listen or "-", error)
-        return EXIT_USAGE
     return 0
