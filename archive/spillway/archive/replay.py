@@ -79,6 +79,10 @@ class Replay:
         if not self.mark.exact and time.time() - self.mark.saved_ms / 1000 > (policy.dedup_window or 0):
             log.warning("this replay was killed longer ago than the dedup_window of %r, so the events of its last second may come twice",
                         self._destination)
+        with suppress(DestinationNotFound):
+            stats = await self._patiently(lambda: self._admin.destination_stats(self._source))
+            if lost := stats.dead_letters + stats.overflowed_total + stats.discarded_total:
+                log.warning("the archive may lack events: %r has dead-lettered, discarded or had no room for %d", self._source, lost)
         await self._look()  # from the beginning, as the stored list lacks erasures that were running when it was copied
         for file in (await erasures.stored(self._archive)).values():
             self._erased.add(file.erasures)
@@ -113,6 +117,7 @@ class Replay:
                 # History need not wait for the archiver to write the last minute.
                 if (archived_ms := await self._archived_until()) < mark.until_ms:
                     await self._each(archived_ms, send)
+                    mark.place = max(mark.place, (archived_ms, 0, 0))  # shards begin at 1
                     while (archived_ms := await self._archived_until()) < mark.until_ms:
                         self.waiting = (f"{self._source!r} is archived only up to {time_text(archived_ms)}; does its archiver run? If an "
                                         "event there is delayed or paused, go on without it with --no-wait")

@@ -213,6 +213,15 @@ async def test_a_replay_keeps_little_queued_and_goes_on_where_it_was(scene, monk
     assert (await scene.queued(), mark.queued, (await bookmark.load(scene.archive, "replays/one")).done) == (0, 100, True)
 
 
+async def test_a_replay_warns_of_events_that_never_reached_the_archive(scene, caplog):
+    await scene.history(1)
+    await scene.send(1)
+    async with scene.client.consumer(scene.source) as consumer:
+        await (await consumer.next_message(LONG)).reject()
+    await scene.replay()
+    assert "may lack events" in caplog.text
+
+
 async def test_a_paused_tenant_does_not_stop_the_replay_of_the_others(scene):
     await scene.history(90, ["paused", "paused", "fine"])
     await scene.admin.pause(scene.tool, "paused")
