@@ -6,6 +6,7 @@ import contextlib
 import gzip
 import json
 import logging
+import math
 import sys
 import tempfile
 import time
@@ -190,13 +191,14 @@ class Demo:
     async def produce(self, events: Sequence[Event]) -> None:
         """Sends all events in order over HTTP, spread over `produce_seconds`."""
         plan, progress, url = self.plan, self.progress, f"{self.urls['web']}/v1/send"
-        batch = min(max(1, int(len(events) * BATCH_SECONDS / plan.produce_seconds)), BATCH_EVENTS_MAX)
+        per_second = len(events) / plan.produce_seconds
         self.display.say(f"""$ curl {url} -H 'Idempotency-Key: batch-0' -d '{{"records": [{{"destination": "{SOURCE}", …}}, …]}}'""")
         begun = time.monotonic()
         async with aiohttp.ClientSession() as session:
-            for start in range(0, len(events), batch):
-                await asyncio.sleep(begun + start / len(events) * plan.produce_seconds - time.monotonic())
-                some = events[start:start + batch]
+            while (start := progress.produced) < len(events):
+                await asyncio.sleep(begun + start / per_second - time.monotonic())
+                due = math.ceil((time.monotonic() - begun + BATCH_SECONDS) * per_second)  # so a slow response makes the next batch larger
+                some = events[start:start + min(max(due - start, 1), BATCH_EVENTS_MAX)]
                 while not await _sent(session, url, some):  # noqa: ASYNC110 - a retry, which the key makes safe
                     await asyncio.sleep(BATCH_SECONDS)
                 progress.produced += len(some)
