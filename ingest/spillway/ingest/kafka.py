@@ -208,6 +208,8 @@ def fetch(settings: KafkaSettings, place: Place) -> Message | None:
                                       "fetch.wait.max.ms": "10"})
     gone = (KafkaError._AUTO_OFFSET_RESET, KafkaError._PARTITION_EOF, KafkaError._UNKNOWN_PARTITION, KafkaError.UNKNOWN_TOPIC_OR_PART)
     try:
+        if _is_deleted(consumer, place):
+            return None
         consumer.assign([TopicPartition(place.topic, place.partition, place.offset)])
         record = consumer.poll(CALL_SECONDS)
     except (KafkaException, OverflowError):
@@ -218,3 +220,14 @@ def fetch(settings: KafkaSettings, place: Place) -> Message | None:
     if record is None or (error is not None and error.code() not in gone):
         raise Unavailable(f"cannot read a large record from Kafka again: {settings.hidden(error.str()) if error else 'no response'}")
     return record if error is None else None
+
+
+def _is_deleted(consumer: Consumer, place: Place) -> bool:
+    """Returns whether Kafka says that a partition does not exist. A read would only wait for it, as in an outage."""
+    try:
+        topic = consumer.list_topics(place.topic, CALL_SECONDS).topics.get(place.topic)
+    except KafkaException:
+        return False
+    if topic is None:
+        return False
+    return place.partition not in topic.partitions if topic.error is None else topic.error.code() == KafkaError.UNKNOWN_TOPIC_OR_PART

@@ -271,6 +271,16 @@ def test_a_batch_is_handed_out_only_after_kafka_has_noted_it(kafka: MockKafka, p
         member.close()
 
 
+def test_a_record_is_gone_with_its_topic_or_partition(kafka: MockKafka) -> None:
+    """If that passed for an outage, its pointer would hold up its key for ever."""
+    kafka.producer.produce("t", b"x", partition=0)
+    kafka.producer.flush()
+    settings = KafkaSettings(None, kafka.brokers, "g")
+    assert fetch(settings, Place("t", 0, 0)) is not None
+    assert fetch(settings, Place("deleted", 0, 0)) is None
+    assert fetch(settings, Place("t", 4, 0)) is None
+
+
 async def test_destinations_are_checked_first(client: Client) -> None:
     """A missing target and an overflow that could lose records are refused. A route has the longest dedup window of its targets."""
     with pytest.raises(DestinationNotFound, match="--to: there is no destination or route 'typo'"):
