@@ -36,7 +36,8 @@ async def prepare(admin: Admin, target: str, overflow: str) -> None:
     policy = found.policy
     harmful = {"ordered = false": policy.ordered is False, "dead_letters_kept = false": policy.dead_letters_kept is False,
                "nack_policy": policy.nack_policy not in (None, NackPolicy.BLOCK), "ttl": policy.ttl,
-               "message_bytes_max": policy.message_bytes_max, "disable_after": policy.disable_after, "http": found.http}
+               "message_bytes_max": policy.message_bytes_max, "disable_after": policy.disable_after, "http": found.http,
+               "retention": policy.retention, "tenant_retention": policy.tenant_retention}
     if settings := [name for name, is_set in harmful.items() if is_set]:
         raise InvalidArgument(overflow, f"the overflow must keep every record, in order; remove {', '.join(settings)} from it")
 

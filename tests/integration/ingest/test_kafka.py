@@ -285,8 +285,9 @@ async def test_destinations_are_checked_first(client: Client) -> None:
     """A missing target and an overflow that could lose records are refused. A route has the longest dedup window of its targets."""
     with pytest.raises(DestinationNotFound, match="--to: there is no destination or route 'typo'"):
         await prepare(client.admin, "typo", "kafka.g.typo")
-    await client.admin.create_destination(Destination("lossy", DeliveryPolicy(ordered=False, ttl=60, dedup_window=7200)))
-    with pytest.raises(InvalidArgument, match="remove ordered = false, ttl from it"):
+    await client.admin.create_destination(Destination("lossy", DeliveryPolicy(ordered=False, ttl=60, dedup_window=7200,
+                                                                              tenant_retention=Retention(bytes_max=1000))))
+    with pytest.raises(InvalidArgument, match="remove ordered = false, ttl, tenant_retention from it"):
         await prepare(client.admin, "lossy", "lossy")
     await client.admin.create_destination("plain")
     await client.admin.create_route(Route("inner", (RouteTarget("lossy"),)))

@@ -81,7 +81,8 @@ async def test_no_path_leaves_the_store(store):
                 await call(path)
 
 
-@pytest.mark.parametrize("url", ["", "s3://", "s3:///a", "gcs://b", "https://b/a", "s3://key:hush@b/a", "az://c/a?sig=hush", "s3://b/a/../c"])
+@pytest.mark.parametrize("url", ["", "s3://", "s3:///a", "s3:/b/a", "gcs://b", "https://b/a", "s3://key:hush@b/a",
+                                 "az://c/a?sig=hush", "s3://b/a/../c"])
 def test_a_bad_url_is_refused_without_its_secret(url):
     with pytest.raises(ValueError, match=r"s3://BUCKET/PREFIX|not a path") as caught:
         open_store(url)

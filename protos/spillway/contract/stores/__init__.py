@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 
 from spillway.contract.stores.bucket import Bucket, Upload
@@ -28,4 +29,6 @@ def open_store(url: str) -> Store:
 
 def locate(url: str | os.PathLike[str]) -> Bucket | Path:
     """Returns the bucket or the directory that `url` names. Raises ValueError."""
+    if re.match(r"(s3|gs|az):/(?!/)", os.fspath(url)):  # as a directory, it would pass for a backup in the cloud
+        raise ValueError("this URL lacks a slash; write s3://BUCKET/PREFIX, and in Python as a string, not as a Path")
     return Bucket(url) if isinstance(url, str) and "://" in url and "/" not in url.partition("://")[0] else Path(url)
