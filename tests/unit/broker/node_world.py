@@ -269,7 +269,7 @@ class World:
         node.granting.fire_timers(self.now)
         for runtime in node.shards.values():
             if runtime.leading:
-                runtime.leases.expire_due(self.now)
+                runtime.leases.expire_due(self.now, len(runtime.state.leases))
                 runtime.chores.sweep(self.now)
                 runtime.side_rows.sweep(self.now, runtime.led_since_ms)
         self.host.turn()

@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+from collections import deque
 from contextlib import suppress
 
 from spillway.broker.core.scheduler import Scheduler
@@ -22,6 +23,7 @@ from spillway.cluster.raft.host import RaftHost
 from spillway.cluster.state_store import StateStore
 
 TICK_SECONDS = 0.005  # how late a timer may be
+EXPIRES_PER_TICK_MAX = 64  # a consumer that is killed may hold 65,536 leases, and the end of each reads a message
 SOON_MS = 1_100  # an idle process looks once a second, which is too seldom for a timer that is due within this time
 COUNTERS_AT_ONCE = 256  # others get a turn after a shard with more destinations
 CHECKPOINT_SECONDS = 5.0  # a shard with unsaved changes is saved about this often, or sooner
@@ -57,6 +59,7 @@ class Upkeep:
         self._expiring: list[ShardRuntime] = []
         self._looked_at = -1.0
         self._log_bytes: dict[int, int] = {}  # by shard, at the last look
+        self._overdue: deque[ShardRuntime] = deque()  # shards that may have expired leases
         self._sync_due = asyncio.Event()
         self._trimmed = context.clock.monotonic()
 
@@ -65,7 +68,8 @@ class Upkeep:
         last_second = 0
         while True:
             soon = self._context.now_ms() + SOON_MS
-            if self._checkpoints or (self._timers.next_due() or soon) < soon or (self._scheduler.next_wake_ms() or soon) < soon:
+            if (self._checkpoints or self._overdue or (self._timers.next_due() or soon) < soon
+                    or (self._scheduler.next_wake_ms() or soon) < soon):
                 await asyncio.sleep(TICK_SECONDS)
             else:
                 await self._context.idle_timer.pause(TICK_SECONDS if self._timers else TICK_SECONDS * 10)
@@ -83,17 +87,31 @@ class Upkeep:
                 last_second = now // 1000
                 self._work_stealing.look(self._scheduler.subscriptions.values())
                 self._expire(now)
+            self._end_leases(now)
 
     def _expire(self, now: int) -> None:
-        """Ends leases and messages whose time has passed. Only work can give a shard some, so an idle process need not look again."""
+        """Ends messages whose time has passed, and begins to end such leases. Only work can give a shard some, so an idle process need
+        not look again."""
         if self._expiring or self._looked_at != self._host.busy_at:
             self._looked_at = self._host.busy_at
             has_ttl = bool(self._meta.ttl_destinations())
             self._expiring = [shard for shard in self._shards.led()
                               if has_ttl or shard.leases.watched or shard.chores.expiring or shard.state.kept.destinations()]
+        self._overdue = deque(self._expiring)
         for shard in self._expiring:
-            if shard.leases.expire_due(now) | shard.chores.sweep(now) | shard.side_rows.sweep(now, shard.led_since_ms):
+            if shard.chores.sweep(now) | shard.side_rows.sweep(now, shard.led_since_ms):
                 self._context.wake(shard.number)
+
+    def _end_leases(self, now: int) -> None:
+        """Ends a limited number of expired leases. Shards take turns."""
+        left = EXPIRES_PER_TICK_MAX
+        while left and self._overdue:
+            shard = self._overdue.popleft()
+            if shard.leading and (found := shard.leases.expire_due(now, left)):
+                self._context.wake(shard.number)
+                left -= found
+                if not left:
+                    self._overdue.append(shard)
 
     async def run(self) -> None:
         """Saves and syncs what has changed, watches the disk, and tidies up."""

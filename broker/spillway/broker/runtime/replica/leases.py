@@ -58,12 +58,16 @@ class Leases:
         """Whether `expire_due` has anything to look at."""
         return bool(self._by_second)
 
-    def expire_due(self, now: int) -> bool:
-        """Proposes to end expired leases. Returns whether there are any."""
+    def expire_due(self, now: int, most: int) -> int:
+        """Proposes to end up to `most` expired leases, and returns their number."""
         second = now // 1000
-        found = False
+        found = 0
         for bucket in [b for b in self._by_second if b < second]:
-            for token in self._by_second.pop(bucket):
+            tokens = self._by_second.pop(bucket)
+            for i, token in enumerate(tokens):
+                if found == most:
+                    self._by_second[bucket] = tokens[i:]
+                    return found
                 queue = self._state.leases.get(token)
                 if queue is None:
                     continue
@@ -72,7 +76,7 @@ class Leases:
                     continue
                 self.expired.append(self._end_of(token, queue, now))
                 self._by_second.setdefault(second + 1, []).append(token)  # looked at again, until the lease is gone
-                found = True
+                found += 1
         return found
 
     def _end_of(self, token: int, queue: Queue, now: int) -> e.Expire:
