@@ -12,7 +12,7 @@ COMPUTED := $(addprefix tests/,simulation $(patsubst %,properties/test_%.py,shar
 COMPILED := $(addprefix tests/,torture/test_torture.py delivery $(patsubst %,integration/broker/test_%.py,snapshots policies metrics tracing wrong_input) \
   web/test_segment.py tidy/test_tidy.py) $(COMPUTED)
 
-.PHONY: help kube tofu test-go go-code run native wheel demo test test-native test-newest lock sim sim-raft seeds torture delivery kafka fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
+.PHONY: help archive kube tofu test-go go-code run native wheel demo test test-native test-newest lock sim sim-raft seeds torture delivery kafka fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
 
 help:  ## list these commands
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 15
@@ -77,6 +77,11 @@ delivery: dev  ## deliver to hundreds of moody HTTP receivers while dispatchers 
 
 kafka: dev  ## ingest a million records of a real Kafka through kills and rebalances (needs Java and Maven; ARGS="--protocol consumer")
 	@$(PY) -m tests.integration.ingest.million $(ARGS)
+
+archive: dev  ## archive a million events in a real S3 server and replay them, through kills of every program (needs micromamba)
+	@test -x build/seaweedfs/bin/weed || micromamba create --quiet --yes --prefix $(CURDIR)/build/seaweedfs --channel conda-forge \
+	  seaweedfs=4.18
+	@$(PY) -m tests.archive $(ARGS)
 
 fuzz: dev  ## feed 100,000 inputs to every decoder (ARGS="--decoder entry --inputs 1000000 --seed 2", "--list")
 	@$(PY) -m tests.fuzz $(ARGS)
