@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from bench.archive import workload as archive
 from bench.go import comparison as go
 from bench.harness import limits, machine
 from bench.harness.medians import medians
@@ -191,9 +192,9 @@ WORKLOADS: dict[str, Callable[[Path, bool], Any]] = {
     "f": picks, "g": isolations, "h": all_changes, "i": transfers, "j": tracings,
     "k": slow_neighbour, "l": dispatches, "m": filtered, "n": several_processes, "o": large_clusters, "p": own_urls, "q": batches,
     "r": http_calls, "s": console, "t": real_job, "u": slow_urls, "w": hot_tenant, "x": subscriptions,
-    "y": customers_token, "z": mappings}
+    "y": customers_token, "z": mappings, "archive": archive.measure}
 REPEATED = ("a", "b", "c", "n", "p", "q", "r", "peers")  # the workloads that --rounds repeats; v and go have rounds of their own
-WITHOUT_LIMITS = {"v", "w", "x", "y", "z", "go"}  # workloads that have their yardstick in themselves
+WITHOUT_LIMITS = {"v", "w", "x", "y", "z", "go", "archive"}  # workloads that have their yardstick in themselves
 
 
 def main(argv: list[str]) -> int:
@@ -204,7 +205,7 @@ def main(argv: list[str]) -> int:
                              "h changes, i transfer, j tracing, k slow receiver, l dispatcher, m filters, n processes, o large clusters, "
                              "p own URLs, q batches, r HTTP calls, s console, t the real job, u slow URLs, "
                              "v beside the last release, w hot tenant, x subscriptions, y customer's token, z mappings, "
-                             "go the Go client; default: all of these. "
+                             "go the Go client, archive archivers and replays; default: all of these. "
                              "peers compares Spillway with other systems, and soak watches memory for an hour")
     parser.add_argument("--minutes", type=float, default=60.0, metavar="N", help="how long the workload soak runs; default: 60")
     parser.add_argument("--peers", metavar="NAMES", help=f"the systems for the workload peers; default: {','.join(comparison.PEERS)}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 from statistics import median
 from typing import Any
 
+from bench.archive.report import render_archive
 from bench.go.report import render_go
 from bench.job_report import render_hot_tenant, render_job, render_slow_urls, render_soak, render_subscriptions
 from bench.mapping_report import render_mapping
@@ -20,7 +21,8 @@ def render(results: dict[str, Any]) -> str:
                             ("k", _slow_receiver), ("l", _dispatch), ("m", _filters), ("n", _processes), ("o", _large),
                             ("p", _own_urls), ("q", _batches), ("r", _http_calls), ("s", _console), ("t", render_job),
                             ("u", render_slow_urls), ("v", render_release), ("w", render_hot_tenant), ("x", render_subscriptions),
-                            ("y", _customer), ("z", render_mapping), ("go", render_go), ("soak", render_soak), ("peers", render_peers)):
+                            ("y", _customer), ("z", render_mapping), ("go", render_go), ("archive", render_archive),
+                            ("soak", render_soak), ("peers", render_peers)):
         if letter in results:
             rounds = results.get("rounds", {}).get(letter)
             parts.append(section(results) + (f"\nThe figures of {letter} are medians of {len(rounds)} rounds." if rounds else ""))

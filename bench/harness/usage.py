@@ -63,6 +63,11 @@ def rss_bytes(pid: int) -> int:
     raise ValueError(f"process {pid} has no VmRSS")
 
 
+def peak_rss_bytes(pid: int) -> int:
+    """Returns the most resident memory that a process has had."""
+    return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) * 1024
+
+
 def pss_bytes(pid: int) -> int:
     """Returns the resident memory of a process, with shared pages divided among those that share them."""
     lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
