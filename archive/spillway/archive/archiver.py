@@ -103,7 +103,7 @@ class Archiver:
             batch, lines = self._batch, lines_of(run)
             batch.runs.append((run, lines))
             batch.messages += run.count
-            batch.size += run.bytes
+            batch.size += max(run.bytes, len(lines[0][2]) if run.count == 1 else sum([len(one[2]) for one in lines]))
             self.held += run.count
             if lines[0][1] < batch.oldest_ms:
                 batch.oldest_ms, batch.began = lines[0][1], batch.began or time.monotonic()
@@ -114,6 +114,8 @@ class Archiver:
                 self._warned = True
                 log.warning("%r is ordered, so a busy key makes objects small. A replay restores the order anyway, so run: "
                             "spillway destination apply %s --unordered", self.destination, self.destination)
+            while batch is self._batch and batch.size >= CREDIT_BYTES:  # noqa: ASYNC110  # rare: escaping can make lines six times as long
+                await asyncio.sleep(0.05)
 
     async def _wait(self) -> None:
         """Returns when the batch is due. That goes by the age of its events: whatever holds more of them back, such as a parking's

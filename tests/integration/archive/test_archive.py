@@ -150,6 +150,23 @@ async def test_stopping_writes_what_is_held(scene):
     assert (archiver.events, scene.archive.objects_written, await scene.queued(scene.source)) == (5, 1, 0)
 
 
+async def test_payloads_that_grow_as_lines_fill_no_more_than_the_credit(scene, monkeypatch):
+    monkeypatch.setattr("spillway.archive.archiver.CREDIT_BYTES", 60_000)
+    monkeypatch.setattr("spillway.archive.archiver.FULL_BYTES", 30_000)
+    write, sizes = scene.archive.write, []
+
+    async def measured(lines):
+        sizes.append(sum(len(one[2]) for one in lines))
+        await write(lines)
+
+    monkeypatch.setattr(scene.archive, "write", measured)
+    async with scene.client.producer() as producer:
+        await producer.send_many([Record(scene.source, bytes(1000), key=str(n)) for n in range(60)])
+    async with scene.archiving() as archiver:
+        await until(lambda: archiver.events == 60)
+    assert sum(sizes) > 360_000 and max(sizes) < 67_000
+
+
 async def test_a_store_that_refuses_parks_the_destination_with_its_reason_and_nothing_is_lost(scene, s3, monkeypatch):
     good = scene.archive.store
     await scene.send(30)
