@@ -4,6 +4,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import signal
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -24,6 +25,7 @@ from bench.harness.usage import exact_cpu_seconds, peak_rss_bytes
 
 LIVE_PER_SECOND = 1_000
 WAIT_SECONDS = 120.0
+TURNS = 3
 LEASES = 65_000  # nearly all of an archiver's credit
 
 
@@ -177,11 +179,19 @@ async def neighbours(directory: Path, seconds: float) -> dict[str, Any]:
 
         replay = setup.start("replay", TOOL, "--from", str(setup.store), "--yes", "--no-wait")
         await asyncio.to_thread(poll, lambda: any(setup.store.glob("replays/*")), WAIT_SECONDS, "the replay")
-        began, stored = time.monotonic(), (await setup.client.admin.destination_stats(TOOL)).enqueued_total
-        with phase("a replay of all tenants"):
-            while replay.running and time.monotonic() - began < seconds:
-                await asyncio.sleep(0.1)
-        replayed = ((await setup.client.admin.destination_stats(TOOL)).enqueued_total - stored) / (time.monotonic() - began)
+        stored, ran = (await setup.client.admin.destination_stats(TOOL)).enqueued_total, 0.0
+        began = time.monotonic()
+        for _ in range(TURNS):  # the host's speed changes within seconds
+            with phase("a replay of all tenants"):
+                await asyncio.sleep(seconds / 2)
+            ran += seconds / 2
+            os.kill(replay.pid, signal.SIGSTOP)
+            await alone()
+            os.kill(replay.pid, signal.SIGCONT)
+        stored += round(LIVE_PER_SECOND * (time.monotonic() - began))
+        replayed = ((await setup.client.admin.destination_stats(TOOL)).enqueued_total - stored) / ran
+        if not replay.running:
+            raise RuntimeError(f"the replay ended too soon:\n{replay.tail()}")
         replay.kill()
         counters[STOP] = 1
         arrivals = live.result(60)["arrivals"]
@@ -193,7 +203,7 @@ async def neighbours(directory: Path, seconds: float) -> dict[str, Any]:
     for one in phases.values():
         one |= {f"{name}_ratio": ratio(one[name], phases["alone"][name]) for name in ("per_second", "p99_ms")}
     return {"phases": phases, "hanging_peak_rss_bytes": hanging, "object_events_after_kill": sum(counts) // len(counts),
-            "replayed_per_second": round(replayed - LIVE_PER_SECOND)}
+            "replayed_per_second": round(replayed)}
 
 
 @contextmanager
