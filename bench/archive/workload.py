@@ -13,7 +13,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from spillway.client import Client, DeliveryPolicy, Destination, DestinationStats, Route, RouteTarget
+from spillway.client import Client, DeliveryPolicy, Destination, DestinationStats, Limit, Route, RouteTarget
 
 from bench.archive.load import ARCHIVE, SOURCE, TOOL, events, fill
 from bench.harness.checkout import TODAY
@@ -168,12 +168,20 @@ async def neighbours(directory: Path, seconds: float) -> dict[str, Any]:
             await setup.until(lambda stats: not stats.leased)
 
         before = setup.objects()
+        limited = DeliveryPolicy(ordered=False, limit=Limit(messages_per_second=2 * LIVE_PER_SECOND, burst=LIVE_PER_SECOND // 10))
+        await setup.client.admin.update_destination(Destination(ARCHIVE, limited))
         archiver = await setup.archiver("10s")
-        with phase("an archiver catches up"):
+        with phase("an archiver catches up, at twice the live rate"):
+            await asyncio.sleep(1.5 * seconds)
+        await setup.client.admin.update_destination(Destination(ARCHIVE, DeliveryPolicy(ordered=False)))
+        before |= setup.objects()
+        with phase("it catches up without a limit"):
             await asyncio.sleep(seconds)
             await asyncio.to_thread(poll, lambda: sum(setup.objects().values()) > 30_000, WAIT_SECONDS, "objects", step=0.1)
-        archiver.kill()
         counts = [count for path, count in setup.objects().items() if path not in before]
+        await asyncio.to_thread(archiver.end)  # after a kill, its leases would expire during the next phases
+        await setup.client.admin.pause(ARCHIVE)
+        await setup.until(lambda stats: not stats.leased)
         await asyncio.sleep(1)
         await alone()
 
