@@ -106,8 +106,23 @@ async def of_web(nodes: Any) -> dict[str, float]:
         await program.communicate()
 
 
+async def of_archiver(nodes: Any) -> dict[str, float]:
+    """Returns the series of `spillway archive`."""
+    metrics = f"127.0.0.1:{free_ports(1)[0]}"
+    program = await asyncio.create_subprocess_exec(sys.executable, "-m", "spillway.cli.main", "archive", "archive",
+                                                   str(nodes.directory / "archive"), "--address", nodes.addresses[0],
+                                                   "--metrics-listen", metrics, stderr=subprocess.PIPE)
+    try:
+        while b"metrics on" not in (line := await program.stderr.readline()):
+            assert line, "spillway archive has ended"
+        return await scraped(metrics)
+    finally:
+        program.kill()
+        await program.communicate()
+
+
 async def test_rules_and_dashboards_find_what_they_name(cluster: Cluster, target: TestServer) -> None:
-    """A node, a dispatcher and `spillway web` with traffic provide every metric that a rule or a dashboard names. The counts match the
+    """A node, a dispatcher, `spillway web` and an archiver provide every metric that a rule or a dashboard names. The counts match the
     traffic, and do not change while nothing happens."""
     address, of_dispatcher = (f"127.0.0.1:{port}" for port in free_ports(2))
     nodes = cluster(flags=["--metrics-listen", address])
@@ -136,7 +151,8 @@ async def test_rules_and_dashboards_find_what_they_name(cluster: Cluster, target
             again = await scraped(address)
             assert again['spillway_messages_acked_total{destination="web"}'] == 20
             assert {k for k in again if "tenant" not in k} == {k for k in node if "tenant" not in k}
-            there = OF_PROMETHEUS | WITH_TLS | {series.partition("{")[0] for series in (*node, *told, *await of_web(nodes))}
+            others = (*await of_web(nodes), *await of_archiver(nodes))
+            there = OF_PROMETHEUS | WITH_TLS | {series.partition("{")[0] for series in (*node, *told, *others)}
             missing = {name: where for name, where in named().items() if name not in there}
             assert not missing
         dispatcher.terminate()

@@ -77,8 +77,8 @@ def test_interpreted_programs_give_no_figures(runs: list[str], tmp_path: Path, m
 
 def test_the_measured_loop_is_the_documented_one() -> None:
     """If the examples ask for something else, the benchmark has to follow."""
-    example = (ROOT / "examples/go/main.go").read_text()
-    assert "client.SettleAndReceive(" in example and f'{{Destination: "example-go", MessagesMax: {MESSAGES_MAX}, Wait:' in example
+    example = (ROOT / "examples/typescript/main.ts").read_text()
+    assert "client.settleAndReceive(" in example and f"{{ destination, messagesMax: {MESSAGES_MAX}, wait:" in example
 
 
 def test_a_missing_commit_names_the_remedy() -> None:
