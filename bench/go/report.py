@@ -7,7 +7,7 @@ from bench.release_report import pairs_table
 
 
 def render_go(results: dict[str, Any]) -> str:
-    """Returns the table of both clients, or why there is none."""
+    """Returns the table that compares the clients, or the reason why the workload was skipped."""
     found = results["go"]
     if "skipped" in found:
         return f"go  SKIPPED: {found['skipped']}"

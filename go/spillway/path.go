@@ -133,7 +133,7 @@ func (c *Client) retrying(ctx context.Context, what string, failures int, err er
 	sleep(ctx, pause(failures))
 }
 
-// pause returns how long to wait after so many failures in a row.
+// pause returns how long to wait after the given number of consecutive failures.
 func pause(failures int) time.Duration {
 	limit := min(pauseMax, pauseMin<<min(max(failures-1, 0), 10))
 	return limit/2 + rand.N(limit/2)

@@ -35,7 +35,7 @@ def path_of(*command: str | None) -> str:
 
 
 async def load(archive: Archive, path: str) -> Bookmark | None:
-    """Returns a bookmark, or None if there is none. Raises Damaged."""
+    """Returns the saved bookmark, or None for a new replay. Raises Damaged."""
     try:
         return await archive.unpacked(path, Bookmark)
     except Missing:

@@ -107,7 +107,7 @@ def replay(
     store: Annotated[str | None, typer.Option("--from", metavar="STORE", help=(
         "Send the events of this archive, in the bulk lane. The same command continues a replay that stopped."))] = None,
     queued_max: Annotated[int | None, typer.Option(min=1, metavar="N", help=(
-        "With --from: wait while so many messages are queued; 10000 by default."))] = None,
+        "With --from: wait while N messages are queued; 10000 by default."))] = None,
     restart: Annotated[bool, typer.Option("--restart", help="With --from: begin anew, and send everything again.")] = False,
     skip_damaged: Annotated[bool, typer.Option("--skip-damaged", help="With --from: name damaged objects and go on.")] = False,
     no_wait: Annotated[bool, typer.Option("--no-wait", help="With --from: leave out what is not archived yet.")] = False,

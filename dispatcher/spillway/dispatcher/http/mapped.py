@@ -73,6 +73,7 @@ class TenantMapping:
         began = yielded = clock()
         size, payloads = 0, sum([run.bytes for run in runs])
         encoded: dict[int, tuple[list[bytes], Outcome | None]] = {}
+
         for run in sorted(runs, key=_is_bulk):
             events: list[bytes] = []
             unfit: Outcome | None = None
@@ -89,6 +90,7 @@ class TenantMapping:
                 if event is not None:
                     events.append(event)
                     size += len(event)
+
                 now = clock()
                 if now - began > BUNDLE_SECONDS or (unfit is not None and unfit.action in PARKING):
                     encoded[id(run)] = events, unfit or (RELEASED if len(events) < run.count else None)

@@ -44,7 +44,7 @@ class ErasureChanges:
         self.last = at
 
     def after(self, at: Moment, records: int) -> list[Change]:
-        """Returns the next changes, of about so many records. It never returns only a part of an entry's."""
+        """Returns the changes after `at`, up to about `records` records. It never splits the changes of one log entry."""
         found: list[Change] = []
         for i in range(bisect_right(self._changes, at, key=lambda change: change.at), len(self._changes)):
             change = self._changes[i]

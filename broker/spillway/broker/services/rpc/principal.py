@@ -107,7 +107,7 @@ def digest_of(secret: str) -> bytes:
 
 
 def token_in(path: Path) -> str:
-    """Returns the token that somebody made up and put into a file; "" if the text is none. Raises OSError and ValueError."""
+    """Returns the token in a file, or "" if its text is not a valid token. Raises OSError and ValueError."""
     text = text_of(path.read_bytes()).strip()
     return text if TOKEN_CHARACTERS_MIN <= len(text) <= TOKEN_CHARACTERS_MAX and all("!" <= c <= "~" for c in text) else ""
 

@@ -75,7 +75,7 @@ class Feed:
         except _TooOld:
             if self._context.feature(features.ERASURE):
                 raise
-            return ListErasuresResponse(), cursor  # this node's level alone would not prove that there are none: it may be out of date
+            return ListErasuresResponse(), cursor  # checked only after asking, because this node's feature level may be out of date
         finally:
             await cancel_all(calls)
 
