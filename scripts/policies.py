@@ -1,5 +1,5 @@
 """Writes what follows from the tables of policy fields and HTTP fields in `spillway/contract`: the fields of the client's classes, the
-tables of fields in the docs, and the console's list of secrets. `--check` only names the files that are not up to date.
+tables of fields in the docs, and the console's list of fields and recipes. `--check` only names the files that are not up to date.
 
 Each table of a page is between the lines `<!-- begin NAME -->` and `<!-- end NAME -->`, where NAME is a topic or a class. The text around
 them, and the docstrings of the classes, are written by hand.
@@ -10,7 +10,11 @@ import json
 import sys
 from pathlib import Path
 from textwrap import wrap
+from typing import Any
 
+from spillway.client.files.field_texts import DESTINATION_KEYS, text_of
+from spillway.client.files.recipes import recipes
+from spillway.client.policy import NackPolicy
 from spillway.contract import policy as kinds
 from spillway.contract.http import fields as http
 from spillway.contract.policy import Field, duration_text
@@ -22,6 +26,8 @@ ELSEWHERE = {"Batch": ROOT / "docs/deliver/batches.md", "OAuth2": ROOT / "docs/d
              "HttpMapping": ROOT / "docs/deliver/mapping.md"}  # tables that stand on the page about their subject
 CLASSES = {ROOT / "client/spillway/client/policy.py": kinds.FIELDS, ROOT / "client/spillway/client/endpoints.py": http.FIELDS}
 CONSOLE = ROOT / "web/spillway/web/console/secret_fields.js"
+FORMS = ROOT / "web/spillway/web/console/fields.js"
+NOT_IN_FORMS = ("tenants", "http.signing_secret_ends", "http.aws.external_id")  # tenant settings replace the first; nodes write the others
 LINE_CHARACTERS = 140
 OPTIONAL = {kinds.COUNT: "int", kinds.BYTES: "int", kinds.NUMBER: "float", kinds.SECONDS: "float", kinds.SWITCH: "bool",
             kinds.COUNT_OR_AUTO: 'int | Literal["auto"]'}  # kind -> type, of fields that may be None
@@ -95,10 +101,32 @@ def classes(path: Path) -> str:
     return text
 
 
+def form_field(key: str, field: Field) -> dict[str, Any]:
+    """Returns what a form must know of a field."""
+    first, second, *_ = *key.split("."), ""
+    top = DESTINATION_KEYS[f"http.{second}" if first == "http" else first]
+    choices = [name.lower() for name in NackPolicy.__members__] if field.kind == kinds.NACK_POLICY else field.choices
+    entry = {"key": key, "kind": field.kind, "group": top.topic or DESTINATION_KEYS[key.rpartition(".")[0]].kind, "help": field.help,
+             "range": field.range, "default": "" if field.default is None else text_of(field, field.default), "choices": choices,
+             "secret": field.secret, "tenant": top.tenant, "required": field.required}
+    return {name: value for name, value in entry.items() if value}
+
+
+def forms() -> str:
+    """Returns the module from which the console makes its forms."""
+    parts = {key: field for key, field in DESTINATION_KEYS.items() if field.kind in kinds.FIELDS | http.FIELDS}
+    lists = {"FIELDS": [form_field(key, field) for key, field in DESTINATION_KEYS.items() if key not in (*parts, *NOT_IN_FORMS)],
+             "PARTS": [{"key": key, "help": field.help} for key, field in parts.items() if field.help],
+             "RECIPES": [{"name": one.name, "summary": one.summary, "blanks": one.blanks} for one in recipes()]}
+    lines = {name: "".join(f"  {json.dumps(one, ensure_ascii=False)},\n" for one in entries) for name, entries in lists.items()}
+    return "// Written by `make policies` from the tables of fields and the recipes.\n" + "".join(
+        f"export const {name} = [\n{text}];\n" for name, text in lines.items())
+
+
 def wanted() -> dict[Path, str]:
     """Returns path -> what the file should say."""
     secrets = json.dumps({path: field.secret for path, field in http.SECRETS.items()}, indent=2)
-    return {**{path: page(path) for path in (PAGE, *ELSEWHERE.values())}, **{path: classes(path) for path in CLASSES},
+    return {**{path: page(path) for path in (PAGE, *ELSEWHERE.values())}, **{path: classes(path) for path in CLASSES}, FORMS: forms(),
             CONSOLE: f"// Written by `make policies` from the table of HTTP fields.\nexport const SECRETS = {secrets};\n"}
 
 
