@@ -94,7 +94,7 @@ class Node:
         # What shards share
         self.context = context = Context(config, clock or SystemClock(), chance, meta.policy, host.wake, host.fatal,
                                          idle_timer=IdleTimer(lambda: host.idle), tenancy=meta.tenancy, feature=meta.feature,
-                                         searches=SpareTime(lambda: self.context.clock.monotonic()))
+                                         searches=SpareTime(lambda: self.context.clock.monotonic(), lambda: self.context.clock.busy()))
         news = asyncio.Event()  # set when other nodes should hear something soon
         self.scheduler = scheduler = Scheduler(context.policy)
         self.checkpoints = Checkpoints()

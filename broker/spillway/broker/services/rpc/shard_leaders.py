@@ -36,6 +36,7 @@ class ShardLeaders:
         self.shards = shards
         self.wake = context.wake
         self.page = context.searches.page
+        self.glance = context.searches.glance
         self.peer = peer
         self._leaders = leaders
         self._links = links

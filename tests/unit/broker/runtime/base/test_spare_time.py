@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from spillway.broker.core.directory import Target
 from spillway.broker.runtime.base.calls import Call, RecordBatch
-from spillway.broker.runtime.base.spare_time import AT_ONCE_SECONDS, SpareTime
+from spillway.broker.runtime.base.spare_time import AT_ONCE_SECONDS, BURST_SECONDS, BUSY_SHARE, SpareTime
 from spillway.broker.runtime.peers import reroute
 from spillway.broker.services.traffic.fanout import FILTERS_MICROSECONDS_MAX, Fanout
 from spillway.broker.serving import intake_of
@@ -48,6 +48,45 @@ async def test_what_takes_long_lets_others_go_first() -> None:
     assert spare.begin(clock.work(1, done, "small")) and done == ["small"]
     await large
     assert done == ["small", "large"]
+
+
+class Loop(Clock):
+    """An event loop in which traffic takes a part of every pause."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, traffic: float) -> None:
+        self.now, self.busy, self.traffic = 1.0, traffic, traffic
+        self.spare = SpareTime(self, lambda: self.busy)
+        monkeypatch.setattr(asyncio, "sleep", self.sleep)
+
+    async def sleep(self, seconds: float) -> None:
+        self.now += seconds
+        self.busy += self.traffic * seconds
+
+    async def share(self, seconds: float, patient: bool = False, glance: bool = True) -> float:
+        """Scans for some seconds of work. Returns which part of the time that was."""
+        begun = self.now
+        for _ in range(round(seconds / AT_ONCE_SECONDS)):
+            async with self.spare.glance(patient) if glance else self.spare.page():
+                self.now += AT_ONCE_SECONDS
+                self.busy += AT_ONCE_SECONDS
+        return seconds / (self.now - begun)
+
+
+@pytest.mark.parametrize("patient", [False, True])
+@pytest.mark.parametrize(("traffic", "share"), [(0.0, 1 / 2), (0.1, 1 / 2), (0.6, BUSY_SHARE), (1.0, BUSY_SHARE)])
+async def test_glances_yield_to_traffic(monkeypatch: pytest.MonkeyPatch, traffic: float, share: float, patient: bool) -> None:
+    loop = Loop(monkeypatch, traffic)
+    assert await loop.share(1.0, patient) == pytest.approx(share, rel=0.1)
+    assert await loop.share(1.0, glance=False) == pytest.approx(1 / 3, rel=0.1)
+    loop.traffic = 0.0
+    assert await loop.share(1.0, patient) == pytest.approx(1 / 2, rel=0.1)
+
+
+async def test_a_short_scan_is_quick_in_a_busy_process_even_beside_a_long_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop = Loop(monkeypatch, 1.0)
+    await loop.share(1.0, patient=True)
+    assert await loop.share(0.8 * BURST_SECONDS) > 0.45
+    assert await loop.share(0.8 * BURST_SECONDS) < 0.1
 
 
 async def test_filters_hold_up_no_other_producer(tmp_path: Path) -> None:

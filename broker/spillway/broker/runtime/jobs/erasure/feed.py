@@ -34,9 +34,6 @@ from spillway.v1.erasure_pb2 import ListErasuresResponse
 
 LISTED_MAX = 2000  # in a page from scans, and as many from recent changes; the leaders share that
 SCAN_ROWS = 128  # at a time: about a millisecond if all are listed
-BUSY_PART = 0.2  # of the time. If other work takes more, scans get only 1/24 of the event loop
-BUSY_PAUSES = 21  # times as long as the work before
-PAUSE_SECONDS_MAX = 0.1  # slower work waited for the disk, or the process stood still
 SCAN_SECONDS = 0.5  # in one call, as a scan may find nothing for long
 CALL_SECONDS = 5.0
 
@@ -55,7 +52,6 @@ class Feed:
         self._members = members
         self._leaders = leaders
         self._links = links
-        self._scan_turn = asyncio.Lock()
 
     async def everywhere(self, cursor: pb.FeedCursor) -> tuple[ListErasuresResponse, pb.FeedCursor]:
         """Returns the next page, and the cursor after it. Raises Unavailable."""
@@ -120,7 +116,7 @@ class Feed:
         terms, config = self._host.terms(), self._context.config
         response = pb.ReadFeedResponse(node_id=config.node_id, terms=[terms.get(number, 0) for number in range(1, config.shards + 1)],
                                        places=sorted(request.places, key=lambda place: not place.after))  # few scans are left half done
-        page = _Page(self._context, self._scan_turn, min(request.limit, LISTED_MAX))
+        page = _Page(self._context, min(request.limit, LISTED_MAX))
         for place in response.places:
             led = Led(self._context, self._shards, place.shard)
             response.led_terms.append(led.shard.term)
@@ -160,10 +156,9 @@ class _Votes:
 class _Page:
     """Fills one process's part of a page."""
 
-    def __init__(self, context: Context, scan_turn: asyncio.Lock, limit: int) -> None:
+    def __init__(self, context: Context, limit: int) -> None:
         self.out = ListErasuresResponse()
         self._context = context
-        self._scan_turn = scan_turn
         self._scan_room = self._change_room = limit
         self._scan_until = context.clock.monotonic() + SCAN_SECONDS
         self._listed: set[tuple[bytes, bytes, int, int]] = set()
@@ -182,18 +177,9 @@ class _Page:
         return await self._follow(led, place) and not place.scanning  # after the scan, as rows may have moved under it
 
     async def _scan(self, led: Led, place: pb.FeedPlace) -> None:
-        """Scans are long, so in a busy process they pause more than spare time asks for."""
-        now, busy = self._context.clock.monotonic, self._context.clock.busy
-        begun, excused = now(), busy()
-        while place.scanning and self._scan_room > 0 and now() < self._scan_until:
-            async with self._scan_turn:
-                async with self._context.searches.page():
-                    before = now()
-                    self._scan_rows(led, place)
-                    worked = now() - before
-                excused += worked
-                if place.scanning and busy() - excused > BUSY_PART * (now() - begun):
-                    await asyncio.sleep(min(PAUSE_SECONDS_MAX, BUSY_PAUSES * worked))
+        while place.scanning and self._scan_room > 0 and self._context.clock.monotonic() < self._scan_until:
+            async with self._context.searches.glance(patient=True):
+                self._scan_rows(led, place)
 
     def _scan_rows(self, led: Led, place: pb.FeedPlace) -> None:
         led.check()
