@@ -237,7 +237,7 @@ class Route:
 class TokenScope:
     """Describes one thing that a token allows."""
 
-    action: str  # "produce", "lease", "admin", "read" or "manage"
+    action: str  # "produce", "lease", "admin", "read", "manage" or "resend"
     destinations: str = "*"  # a destination, or a pattern in which '*' stands for any run of characters
     tenants: str = "*"  # a tenant, or such a pattern; "" is the tenant without a name; always "*" for "lease"
 

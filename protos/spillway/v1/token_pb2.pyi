@@ -43,6 +43,10 @@ class _TokenActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TokenActi
     """Read, and change a tenant's own URL, credentials, subscriptions, filter and switch with
     PatchTenants. This is the scope for customers. Since 0.5.0.
     """
+    TOKEN_ACTION_RESEND: _TokenAction.ValueType  # 6
+    """Read, see payloads and dead letters, and have messages sent again: retry, redrive and replay.
+    Not purge, pause, resume or skip, and no secrets. ADMIN includes it. Since 0.5.0.
+    """
 
 class TokenAction(_TokenAction, metaclass=_TokenActionEnumTypeWrapper):
     """Says what a scope allows."""
@@ -62,6 +66,10 @@ TOKEN_ACTION_READ: TokenAction.ValueType  # 4
 TOKEN_ACTION_MANAGE: TokenAction.ValueType  # 5
 """Read, and change a tenant's own URL, credentials, subscriptions, filter and switch with
 PatchTenants. This is the scope for customers. Since 0.5.0.
+"""
+TOKEN_ACTION_RESEND: TokenAction.ValueType  # 6
+"""Read, see payloads and dead letters, and have messages sent again: retry, redrive and replay.
+Not purge, pause, resume or skip, and no secrets. ADMIN includes it. Since 0.5.0.
 """
 Global___TokenAction: _TypeAlias = TokenAction  # noqa: Y015
 

@@ -44,6 +44,7 @@ SCOPES = {  # by the headings of the table's columns
     "`read crm acme`": (token_pb2.TOKEN_ACTION_READ, "crm*", "acme"),
     "`read '*'`": (token_pb2.TOKEN_ACTION_READ, "*"),
     "`manage crm acme`": (token_pb2.TOKEN_ACTION_MANAGE, "crm*", "acme"),
+    "`resend crm acme`": (token_pb2.TOKEN_ACTION_RESEND, "crm*", "acme"),
     "`admin crm acme`": (token_pb2.TOKEN_ACTION_ADMIN, "crm*", "acme"),
     "`admin crm`": (token_pb2.TOKEN_ACTION_ADMIN, "crm*"),
     "`admin '*'`": (token_pb2.TOKEN_ACTION_ADMIN, "*"),
@@ -52,7 +53,7 @@ BANK, RIVAL, WHY = "bank-of-others", "rival-tenant", "private-reason"
 HIDDEN = {  # by token: what no answer may show
     "no token": (BANK, RIVAL, WHY, "crm"), "`produce crm acme`": (BANK, RIVAL, WHY), "`lease crm`": (BANK,),
     "`read crm acme`": (BANK, RIVAL, WHY), "`read '*'`": (), "`manage crm acme`": (BANK, RIVAL, WHY),
-    "`admin crm acme`": (BANK, RIVAL, WHY), "`admin crm`": (BANK,), "`admin '*'`": ()}
+    "`resend crm acme`": (BANK, RIVAL, WHY), "`admin crm acme`": (BANK, RIVAL, WHY), "`admin crm`": (BANK,), "`admin '*'`": ()}
 NAMES = {"destination": "crm", "name": "crm", "tenant": "acme", "key": "k", "source": "crm-copies", "token_id": "none", "node_id": "n9",
          "reason": "r", "group": 1}
 

@@ -8,7 +8,7 @@ from spillway.client import InvalidArgument, TokenScope
 from spillway.client.admin.convert import scope_to_pb
 
 
-@pytest.mark.parametrize("option", ["--produce", "--lease", "--admin", "--read", "--manage"])
+@pytest.mark.parametrize("option", ["--produce", "--lease", "--admin", "--read", "--manage", "--resend"])
 def test_an_unset_variable_makes_no_token(command_line: Any, option: str) -> None:
     """The command refuses an empty pattern, which a shell's unset variable becomes, because it would stand for everything."""
     code, out, err = command_line("token", "create", "ci", "--produce", "billing", option, "")

@@ -3,8 +3,8 @@
 A scope allows one action on the destinations and tenants that match its patterns. '*' stands for any characters. Consumers ask for
 patterns, too: a pattern is allowed if everything that it can match is allowed.
 
-Scopes to administer and to manage also allow reading, and one to administer all tenants allows managing them. Scopes to read and to manage
-also cover a tenant's further endpoints.
+Scopes to administer, to manage and to resend also allow reading. One to administer allows resending, and managing if it is for all tenants.
+Scopes to read, to manage and to resend also cover a tenant's further endpoints.
 """
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from spillway.broker.core.bounds import Count, Name, Number, Time
 from spillway.broker.core.policy import Policy, endpoints_of, owner_of
 from spillway.contract.patterns import fits
 
-PRODUCE, LEASE, ADMIN, READ, MANAGE = range(5)  # Scope.action
-ACTIONS = ("produce", "lease", "admin", "read", "manage")
+PRODUCE, LEASE, ADMIN, READ, MANAGE, RESEND = range(6)  # Scope.action
+ACTIONS = ("produce", "lease", "admin", "read", "manage", "resend")
 ANY = "*"  # a pattern that everything matches; to ask for it is to ask for everything
 TOKENS_MAX = 100_000  # each costs about 800 bytes in every process
 TOKENS_V1_MAX = 10_000  # replicas apply the limit, so it is fixed for each version of a token
@@ -31,7 +31,7 @@ DECISIONS_MAX = 65_536  # that one token remembers
 class Scope(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """Allows one action on some destinations and tenants."""
 
-    action: Annotated[int, msgspec.Meta(ge=PRODUCE, le=MANAGE)]
+    action: Annotated[int, msgspec.Meta(ge=PRODUCE, le=RESEND)]
     destinations: Name = ANY  # pattern
     tenants: str = ANY  # pattern; "" is the tenant without a name
 
@@ -53,7 +53,7 @@ class Token(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
 
 
 class TokenV2(Token, frozen=True, tag=2):
-    """A token that was made at feature level 5 or later. Only these have scopes to read and to manage."""
+    """A token that was made at feature level 5 or later. Only these have scopes to read, to manage and to resend."""
 
 
 class Pattern:
@@ -88,7 +88,8 @@ class Grants:
         self.scopes = tuple(scopes)
         patterns = [(s, (Pattern(s.destinations), Pattern(s.tenants))) for s in scopes]
         self._scopes = tuple([pair for s, pair in patterns if _includes(s, action)] for action in range(len(ACTIONS)))
-        self._owners = {action: [pair for s, pair in patterns if s.action in (action, MANAGE)] for action in (READ, MANAGE)}
+        self._owners = {action: [pair for s, pair in patterns if s.action >= READ and _includes(s, action)]
+                        for action in (READ, MANAGE, RESEND)}
         self.policy_of: Callable[[str], Policy | None] | None = None
         """Returns a destination's policy, which says whose endpoint a tenant is."""
         self._decisions: dict[tuple[int, str, str], bool] = {}
@@ -172,7 +173,9 @@ def _includes(scope: Scope, action: int) -> bool:
         return action != LEASE or scope.tenants == ANY  # consumers get the messages of all tenants
     if action == MANAGE:
         return scope.action == ADMIN and scope.tenants == ANY
-    return action == READ and scope.action in (ADMIN, MANAGE)
+    if action == RESEND:
+        return scope.action == ADMIN
+    return action == READ and scope.action in (ADMIN, MANAGE, RESEND)
 
 
 def of_patterns(patterns: Iterable[str]) -> Grants:

@@ -34,6 +34,8 @@ def create(
         "Allow reading this destination's settings and state, without payloads and secrets."))] = None,
     manage: Annotated[list[str] | None, typer.Option("--manage", metavar=PATTERN, help=(
         "Allow a customer to read, and to set its URL, credentials and subscriptions here. Needs --tenant."))] = None,
+    resend: Annotated[list[str] | None, typer.Option("--resend", metavar=PATTERN, help=(
+        "Allow reading, also payloads and dead letters, and to retry, redrive and replay here."))] = None,
     tenant: Annotated[list[str] | None, typer.Option("--tenant", metavar=PATTERN, help=(
         "Limit all scopes but --lease to this tenant; repeatable."))] = None,
     expires: Annotated[float | None, typer.Option("--expires", parser=seconds, metavar="DURATION", help=(
@@ -49,7 +51,7 @@ def create(
     """Creates a token and prints it. It is not shown again. Standard output has only the token."""
     from spillway.client import TokenScope
 
-    by_tenant = {"produce": produce, "admin": admin, "read": read, "manage": manage}
+    by_tenant = {"produce": produce, "admin": admin, "read": read, "manage": manage, "resend": resend}
     for action, patterns in {**by_tenant, "lease": lease}.items():
         if "" in (patterns or ()):  # a shell's unset variable must not create a token for everything
             raise typer.BadParameter(f"--{action} has an empty pattern: is an environment variable not set? '*' stands for all "
@@ -59,7 +61,8 @@ def create(
         for pattern in patterns or ():
             scopes += [TokenScope(action, pattern, one) for one in tenant or ("*",)]
     if not scopes:
-        raise typer.BadParameter("the token needs a scope: give --produce, --lease, --admin, --read or --manage with a destination, or '*'")
+        raise typer.BadParameter("the token needs a scope: give --produce, --lease, --admin, --read, --manage or --resend with a "
+                                 "destination, or '*'")
     if tenant and not any(by_tenant.values()):
         raise typer.BadParameter("--tenant needs another scope than --lease; a token that may lease gets messages of all tenants")
     if manage and not tenant:  # a customer who got this token by mistake could send everybody's events to itself

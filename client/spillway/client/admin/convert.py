@@ -62,7 +62,7 @@ from spillway.v1 import counts_pb2, history_pb2, http_pb2, token_pb2
 from spillway.v1.queue_service_pb2 import Outcome
 
 ACTIONS = {token_pb2.TOKEN_ACTION_PRODUCE: "produce", token_pb2.TOKEN_ACTION_LEASE: "lease", token_pb2.TOKEN_ACTION_ADMIN: "admin",
-           token_pb2.TOKEN_ACTION_READ: "read", token_pb2.TOKEN_ACTION_MANAGE: "manage"}
+           token_pb2.TOKEN_ACTION_READ: "read", token_pb2.TOKEN_ACTION_MANAGE: "manage", token_pb2.TOKEN_ACTION_RESEND: "resend"}
 FIELDS, CLASSES = kinds.FIELDS | HTTP_FIELDS, POLICY_CLASSES | HTTP_CLASSES
 DURATION_SECONDS_MAX = 315_576_000_000  # google.protobuf.Duration allows no more
 

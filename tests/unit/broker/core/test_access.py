@@ -48,7 +48,7 @@ def test_scopes_allow_together_what_each_does() -> None:
         True, False, True, True, False]
     assert grants.allows(LEASE, "a") and grants.allows(LEASE, "ab*") and not grants.allows(LEASE, "*") and not grants.allows(LEASE, "b")
     assert grants.allows(ADMIN, "b", "") and not grants.allows(ADMIN, "b") and not grants.allows(ADMIN, "a", "")
-    assert not any(grants.everything) and Grants([Scope(LEASE)]).everything == (False, True, False, False, False)
+    assert not any(grants.everything) and Grants([Scope(LEASE)]).everything == (False, True, False, False, False, False)
     assert grants.settles(b"ab\0t\0k") and not grants.settles(b"b\0t\0k")
     assert of_patterns(grants.lease_patterns()).settles(b"ab\0t\0k") and not of_patterns(grants.lease_patterns()).settles(b"b\0t\0k")
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import grpc
 from spillway.broker.core import features
-from spillway.broker.core.access import ADMIN
+from spillway.broker.core.access import RESEND
 from spillway.broker.core.rows import DEAD, DeadRow, sequence_of
 from spillway.broker.errors import NotFound, RequestError, TooMuch, Unavailable
 from spillway.broker.runtime.base.context import Context
@@ -58,7 +58,7 @@ class DeadLetters:
             check_name("tenant", tenant, empty=True)
         size = page_size(request.page_size)
         shard, after = shard_position(request.page_token, self._shards.count)
-        seen = seen_in(request.destination, context, self._shards.peer, ADMIN)
+        seen = seen_in(request.destination, context, self._shards.peer, RESEND)
         response = await self._page(request, tenant, seen, size, shard, after)
         while not response.dead_letters and response.next_page_token and not self._shards.peer:
             shard, after = shard_position(response.next_page_token, self._shards.count)

@@ -80,8 +80,8 @@ def parse_token(request: pb.CreateTokenRequest, token_id: str, digest: bytes, no
 
     scopes = []
     for i, scope in enumerate(request.scopes):
-        if not pb.TOKEN_ACTION_PRODUCE <= scope.action <= pb.TOKEN_ACTION_MANAGE:
-            raise RequestError(f"scopes[{i}].action", f"{scope.action} is none of PRODUCE, LEASE, ADMIN, READ, MANAGE")
+        if not pb.TOKEN_ACTION_PRODUCE <= scope.action <= pb.TOKEN_ACTION_RESEND:
+            raise RequestError(f"scopes[{i}].action", f"{scope.action} is none of PRODUCE, LEASE, ADMIN, READ, MANAGE, RESEND")
         check_name(f"scopes[{i}].destinations", scope.destinations, empty=True)
         check_name(f"scopes[{i}].tenants", scope.tenants, empty=True)
         action, tenants = scope.action - pb.TOKEN_ACTION_PRODUCE, scope.tenants if scope.HasField("tenants") else ANY

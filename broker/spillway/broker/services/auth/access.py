@@ -15,7 +15,7 @@ from typing import Any
 
 import grpc
 from google.protobuf.message import Message
-from spillway.broker.core.access import ADMIN, ANY, MANAGE, PRODUCE, READ, Grants
+from spillway.broker.core.access import ADMIN, ANY, MANAGE, PRODUCE, READ, RESEND, Grants
 from spillway.broker.errors import PermissionDenied, RequestError, TooMuch, Unauthenticated
 from spillway.broker.services.auth.audit import Audit, asked, gather, target_of
 from spillway.broker.services.auth.customer_limits import (
@@ -39,7 +39,8 @@ from spillway.broker.services.rpc.status import abort
 from spillway.broker.services.rpc.visible_tenants import for_own_tenants, names_tenant
 
 HEALTH = "/grpc.health.v1.Health/"  # needs no token
-_NEEDED = {ADMIN: "admin", READ: "read or admin", MANAGE: "manage"}  # what errors call the scopes that allow an action
+# What errors call the scopes that allow an action.
+_NEEDED = {ADMIN: "admin", READ: "read or admin", MANAGE: "manage", RESEND: "resend or admin"}
 
 
 def only_reads(method: str) -> bool:

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
-from spillway.broker.core.access import ADMIN, ANY, LEASE, MANAGE, PRODUCE, READ
+from spillway.broker.core.access import ADMIN, ANY, LEASE, MANAGE, PRODUCE, READ, RESEND
 from spillway.broker.services.rpc.visible_tenants import names_tenant
 
 Pair = tuple[str, str]  # destination, tenant; ANY: all of them
@@ -102,15 +102,15 @@ _SERVICES = {
         "ListTopTenants": _TENANT_LIST,
         "Explain": Rule(_tenant, READ, reads=True, scans=True),
         "FindMessage": Rule(_tenant, READ, reads=True, scans=True),
-        "PeekMessages": Rule(_tenant, scans=True),
+        "PeekMessages": Rule(_tenant, RESEND, scans=True),
         "PurgeMessages": Rule(_tenant),
-        "RetryStuckQueues": Rule(_tenant),
+        "RetryStuckQueues": Rule(_tenant, RESEND),
         "DeadLetterStuckQueues": Rule(_tenant),
-        "ReplayMessages": Rule(_tenant, lasts=True),
+        "ReplayMessages": Rule(_tenant, RESEND, lasts=True),
         # Dead letters
-        "ListDeadLetters": Rule(_tenant, scans=True, by_tenant=True),
+        "ListDeadLetters": Rule(_tenant, RESEND, scans=True, by_tenant=True),
         "PurgeDeadLetters": Rule(_tenant),
-        "RedriveDeadLetters": Rule(_tenant),
+        "RedriveDeadLetters": Rule(_tenant, RESEND),
         # Gates
         "ListGates": _TENANT_LIST,
         "PauseDelivery": Rule(_tenant),

@@ -4,7 +4,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from spillway.broker.core.access import ADMIN, LEASE, MANAGE, PRODUCE, READ, Grants, Scope
+from spillway.broker.core.access import ADMIN, LEASE, MANAGE, PRODUCE, READ, RESEND, Grants, Scope
 from spillway.broker.errors import PermissionDenied
 from spillway.broker.services.auth.access import check
 from spillway.broker.services.auth.audit import target_of
@@ -51,8 +51,8 @@ def test_nobody_may_do_what_it_has_no_scope_for(method: str) -> None:
         check(method, request, who())
         return
     needed = ADMIN if needed == MANAGE else needed  # the request names no tenant
-    for action in (PRODUCE, LEASE, ADMIN, READ, MANAGE):
-        if action == needed or (needed, action) in ((READ, ADMIN), (READ, MANAGE)):
+    for action in (PRODUCE, LEASE, ADMIN, READ, MANAGE, RESEND):
+        if action == needed or (needed, action) in ((READ, ADMIN), (READ, MANAGE), (READ, RESEND), (RESEND, ADMIN)):
             check(method, request, who(Scope(action)))
         else:
             with pytest.raises(PermissionDenied, match="has no"):
