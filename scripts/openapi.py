@@ -77,6 +77,10 @@ SCHEMES = {"token": {"type": "http", "scheme": "bearer"},
 # Any type is taken. Generators need one that they know.
 RAW = {"content": {kind: {"schema": {**TEXT, "format": "binary"}} for kind in ("application/octet-stream", "*/*")}}
 ONCE = {"name": "Idempotency-Key", "in": "header", "schema": TEXT, "description": "Gives a dedup_id to each record that has none."}
+TEXTS = {"type": "object", "additionalProperties": TEXT}
+LINES = {"type": "array", "items": TEXT}
+SWITCH = {"type": "boolean"}
+KEYS = 'Texts by the keys of policy files, such as "http.batch.wait" or "http.headers.X-Key".'
 
 
 def comments() -> dict[str, str]:
@@ -101,7 +105,7 @@ class Schemas(dict[str, Any]):
     """Collects the schemas of all messages and enums that are referred to."""
 
     def __init__(self) -> None:
-        super().__init__(Error=ERROR, SegmentError=SEGMENT_ERROR, SegmentResult=SEGMENT_RESULT)
+        super().__init__(Error=ERROR, SegmentError=SEGMENT_ERROR, SegmentResult=SEGMENT_RESULT, **form_schemas())
         self.comments = comments()
         self._in_requests = {name for method in (*SIMPLE, *METHODS.values()) for name in names_in(method.input_type)}
         self._in_responses = {name for method in (*SIMPLE, *METHODS.values()) for name in names_in(method.output_type)}
@@ -198,6 +202,53 @@ def segment_settings() -> dict[str, Any]:
     return made | {"security": []}
 
 
+def said(schema: dict[str, Any], description: str) -> dict[str, Any]:
+    return {**schema, "description": description}
+
+
+def form_schemas() -> dict[str, Any]:
+    """Returns the schemas of the calls that `spillway web` serves itself. A test holds them against its types."""
+    def asked(required: list[str], **properties: Any) -> dict[str, Any]:
+        return {"type": "object", "additionalProperties": False, "required": required, "properties": properties}
+
+    request = written({"method": TEXT, "url": TEXT, "headers": TEXTS, "body": TEXT,
+                       "body_base64": said(TEXT, "In place of a body that is not UTF-8.")}, "body", "body_base64")
+    event = written({"sent": said(SWITCH, "Whether it is in a request."),
+                     "outcome": said(TEXT, "Why it is not sent, or what the response means, such as skipped or retry."), "reason": TEXT,
+                     "after": said({"type": ["number", "null"]}, "Seconds until the next attempt.")}, "outcome", "reason", "after")
+    return {
+        "ApplyDestinationRequest": asked(
+            ["name"], name=said(TEXT, "The destination."),
+            recipe=said(TEXT, "Start from this recipe instead of from what is stored."), set=said(TEXTS, "The recipe's blanks."),
+            fields=said(TEXTS, f"{KEYS} An empty text removes a field. Fields that are not named stay."),
+            etag=said(TEXT, "Fail if the destination has changed since it had this etag."),
+            create=said(SWITCH, "Fail if the destination exists."),
+            validate_only=said(SWITCH, "Change nothing. Without any other field, the call only reads.")),
+        "AppliedDestination": written({
+            "created": SWITCH, "differences": said(LINES, "What changes, for people, without secrets."),
+            "warnings": said(LINES, "What is accepted but will not work."), "etag": said(TEXT, "Of what is stored after the call."),
+            "fields": said(TEXTS, f"{KEYS} Only those that differ from the defaults. Secrets are hidden.")}),
+        "MapEventRequest": asked(
+            ["destination", "message"], destination=TEXT, message=reference("Message"),
+            tenant=said(TEXT, "Whose URL, expressions and values apply, too."), key=said(TEXT, "The message's key."),
+            fields=said(TEXTS, f"{KEYS} The destination is tried with them; nothing is stored."),
+            status=said({"type": "integer"}, "Also say what a response with this status would mean."),
+            response=said(TEXT, "The body of that response."), response_headers=said(TEXTS, "Its headers.")),
+        "MappedEvent": written({
+            "requests": {"type": "array", "items": reference("MappedRequest")},
+            "events": {"type": "array", "items": reference("MappedOutcome")},
+            "not_shown": said(LINES, "What a dispatcher adds, such as a signature.")}),
+        "MappedRequest": request, "MappedOutcome": event}
+
+
+def form_paths() -> dict[str, dict[str, Any]]:
+    """Returns the operations of those calls, by path."""
+    return {path: operation(name, description, content(reference(f"{name}Request")) | {"required": True}, content(reference(result)))
+            for path, name, result, description in (
+                ("/v1/apply-destination", "ApplyDestination", "AppliedDestination", "Creates a destination, or changes some fields."),
+                ("/v1/map", "MapEvent", "MappedEvent", "Shows the request for an event, with placeholders for secrets. Sends nothing."))}
+
+
 def document() -> dict[str, Any]:
     """Returns the content of the file."""
     schemas, receipt = Schemas(), content(reference("Receipt"))
@@ -206,7 +257,7 @@ def document() -> dict[str, Any]:
         "/v1/send/{destination}": one,
         **{"/v1" + re.sub("(?=[A-Z])", "-", method.name).replace("-", "/", 1).lower(): schemas.of_method(method) for method in SIMPLE},
         "/hooks/{name}": operation("TakeWebhook", "Stores a webhook of another service, with its headers.", RAW, receipt, "name"),
-        **segment_paths(),
+        **segment_paths(), **form_paths(),
         **{f"/v1/admin/{name}": schemas.of_method(method) for name, method in METHODS.items()}}
 
     record, message = schemas["ProduceRecord"]["properties"], schemas["Message"]["properties"]

@@ -12,7 +12,7 @@ from pathlib import Path
 from textwrap import wrap
 from typing import Any
 
-from spillway.client.files.field_texts import DESTINATION_KEYS, text_of
+from spillway.client.files.field_keys import DESTINATION_KEYS, text_of
 from spillway.client.files.recipes import recipes
 from spillway.client.policy import NackPolicy
 from spillway.contract import policy as kinds

@@ -17,8 +17,8 @@ from aiohttp import BasicAuth, web
 from aiohttp.test_utils import RawTestServer
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ed25519
-from spillway.cli.commands.destinations_apply import compared
 from spillway.client import Client, DeliveryPolicy, Endpoint
+from spillway.client.files.policy_changes import compared
 from spillway.client.files.policy_file import load_destinations, parse_tenant
 from spillway.client.model import Destination, HttpTarget, Record, Route, RouteTarget, Subscription, Tenant
 from spillway.contract import policy as kinds

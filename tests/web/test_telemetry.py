@@ -70,12 +70,14 @@ async def test_requests_are_counted_and_their_spans_are_the_parents_of_their_mes
             unsampled = {"traceparent": f"00-{TRACE}-{CALLER}-00"}
             assert [traced.request(path, body, headers, token)[0] for path, body, headers, token in (
                 ("/v1/send", listed("spans"), HEADERS, server.token), ("/hooks/mail", b"", {}, server.token),
-                ("/hooks/mail/", b"", unsampled, ""), ("/hooks/made-up", b"", unsampled, ""))] == [200, 200, 401, 404]
+                ("/hooks/mail/", b"", unsampled, ""), ("/hooks/made-up", b"", unsampled, ""),
+                ("/v1/map", b"", unsampled, ""))] == [200, 200, 401, 404, 401]
             with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{listen}/metrics") as page:
                 return page.read().decode(), server.take("spans", 4)
 
     page, taken = await asyncio.to_thread(call)
     for line in ('requests_total{route="/v1/send",status="200"} 1', 'request_seconds_count{route="/hooks/{name}"} 3', "in_flight 0",
+                 'requests_total{route="/v1/map",status="401"} 1',
                  'webhooks_total{hook="mail",result="unauthenticated"} 1', 'webhooks_total{hook="mail",result="failed"} 0'):
         assert f"\nspillway_web_{line}\n" in page
     assert "made-up" not in page and "livez" not in page

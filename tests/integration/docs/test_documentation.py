@@ -36,7 +36,7 @@ def test_the_quickstart(tmp_path: Path) -> None:
     ("start/migrating.md", 7, ["bridge.py"]),
     ("operate/archive.md", 14, []),
     ("operate/production.md", 2, []),
-    ("build/languages.md", 12, []),
+    ("build/languages.md", 14, []),
 ])
 def test_a_page_says_what_happens(tmp_path: Path, page: str, commands: int, programs: list[str]) -> None:
     """The page's commands print what it says, and its programs pass mypy."""

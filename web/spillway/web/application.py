@@ -7,8 +7,10 @@ from aiohttp import web
 from spillway.web import static_files
 from spillway.web.api.admin import Administration
 from spillway.web.api.coalescing import Joining
+from spillway.web.api.forms import Forms
 from spillway.web.api.leaders import Leaders
 from spillway.web.api.messages import Messages
+from spillway.web.api.previewer import Previewer
 from spillway.web.api.receive_sharing import Receiving
 from spillway.web.errors import Refusal, invalid, json_response
 from spillway.web.guards.bodies import Bodies
@@ -35,6 +37,8 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
     joining = Joining(nodes, leaders := Leaders(nodes, tokens))
     receiving, bodies = Receiving(nodes, joining), Bodies(parse_time)
     messages, segment, cors = Messages(receiving, joining), Segment(joining, tokens, bodies, parse_time), Cors(origins)
+    administration, previewer = Administration(nodes), Previewer()
+    forms = Forms(nodes, administration.forget, previewer)
 
     def check(request: web.Request, for_pages: bool = False) -> None:
         if hosts is not None:
@@ -86,11 +90,13 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
     made = web.Application(middlewares=[note_head])
     made[STOP] = receiving.stop
     made.on_cleanup.append(lambda _: leaders.close())
+    made.on_cleanup.append(lambda _: previewer.close())
     made.add_routes([
         post("/v1/send", messages.send, for_pages=True),
         post("/v1/send/{destination:(?s:.+)}", messages.send_one, takes_query=True, for_pages=True),
         post("/v1/receive", messages.receive), post("/v1/settle", messages.settle),
-        post("/v1/settle-and-receive", messages.settle_and_receive), post("/v1/admin/{method}", Administration(nodes).call),
+        post("/v1/settle-and-receive", messages.settle_and_receive), post("/v1/admin/{method}", administration.call),
+        post("/v1/apply-destination", forms.apply_destination), post("/v1/map", forms.map),
         *(web.route("*", path, webhooks.around(post(path, webhooks.take, takes_query=True, checks_origin=True).handler))
           for path in ("/hooks/{name}", "/hooks/{name}/")),
         *(post(prefix + CALL_PATH, segment.take, for_pages=True) for prefix in PREFIXES),

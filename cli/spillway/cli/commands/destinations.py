@@ -2,15 +2,17 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.commands.destinations_apply import apply_file, compared, told, warn
+from spillway.cli.commands.destinations_apply import apply_file, exists, told, warn
 from spillway.cli.commands.dry_run import Trial
 from spillway.cli.frame.running import confirmed, run_admin
+from spillway.cli.input.named_values import field_texts
 from spillway.cli.options.policy_fields import NOTHING, Given, policy_options
-from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRun, Format, Output, Yes, command
+from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRun, FieldFiles, Fields, Format, Output, Yes, command
 from spillway.cli.output.json_values import masked, plain
 from spillway.cli.output.printing import JsonList, emit, print_done, print_json, print_one, remark
 from spillway.cli.output.tables import print_table
@@ -118,6 +120,7 @@ def stats(name: DestinationName, output: Format = Output.TABLE, connection: Conn
     "spillway destination apply crm --url https://crm.example/events --timeout 5s",
     "spillway destination apply crm --nack-policy block_until --attempts-max 10",
     "spillway destination apply crm --status 404=retry --status 5xx=throttle",
+    "spillway destination apply crm --with http.batch.wait=1s --dry-run",
     "spillway destination apply --recipe amplitude --set api_key=KEY --dry-run",
     "spillway destination apply -f policy.toml --dry-run",
     "spillway destination apply -f policy.toml"))
@@ -130,6 +133,9 @@ def apply(
         "Apply one of `spillway destination recipes`. A name and options replace the recipe's."))] = None,
     fill: Annotated[list[str] | None, typer.Option("--set", metavar="NAME=VALUE", help=(
         "Fill in a blank of the recipe or file (repeatable)."))] = None,
+    fields: Fields = None,
+    field_files: FieldFiles = None,
+    create: Annotated[bool, typer.Option("--create", help="Fail if the destination exists.")] = False,
     dry_run: DryRun = False,
     policy: Given = NOTHING,
     http: Given = NOTHING,
@@ -142,17 +148,29 @@ def apply(
     if not all("=" in one for one in fill or ()):
         raise typer.BadParameter("must be NAME=VALUE", param_hint="--set")
     blanks = dict(one.split("=", 1) for one in fill or ())
+    texts = field_texts(fields, field_files)
+
+    def changed(old: Destination) -> Destination:
+        from spillway.client.files.field_texts import with_texts
+
+        return _changed(with_texts(old if name is None else dataclasses.replace(old, name=name), texts), policy, http)
+
     if file is not None:
-        if name is not None or recipe is not None or policy or http:
+        if name is not None or recipe is not None or policy or http or texts:
             raise typer.BadParameter("cannot be combined with a name, a recipe or policy options", param_hint="--file")
+        if create:
+            raise typer.BadParameter("needs a name or --recipe", param_hint="--create")
         apply_file(file, blanks, dry_run, output, connection)
     if recipe is not None:
-        _apply_recipe(_recipe(recipe), name, blanks, policy, http, dry_run, output, connection)
+        found = _recipe(recipe)
+        if "url" in found.blanks and "url" in http:
+            blanks["url"] = http["url"]
+        apply_file(found.path, blanks, dry_run, output, connection, changed, create)
     if blanks:
         raise typer.BadParameter("needs --recipe or --file", param_hint="--set")
     if name is None:
         raise typer.BadParameter("give a name, or --file", param_hint="DESTINATION")
-    _apply_options(name, policy, http, dry_run, output, connection)
+    _apply_options(name, changed, create, dry_run, output, connection)
 
 
 @command(app, "recipes", examples=("spillway destination recipes", "spillway destination recipes slack > slack.toml"))
@@ -185,17 +203,11 @@ def _recipe(name: str) -> Recipe:
         raise typer.BadParameter(error.description, param_hint="RECIPE") from None
 
 
-def _apply_recipe(recipe: Recipe, name: str | None, blanks: dict[str, str], policy: Given, http: Given, dry_run: bool, output: Output,
-                  connection: Connection) -> None:
-    if "url" in recipe.blanks and "url" in http:
-        blanks = blanks | {"url": http["url"]}
-    apply_file(recipe.path, blanks, dry_run, output, connection,
-               lambda one: _changed(dataclasses.replace(one, name=one.name if name is None else name), policy, http))
-
-
-def _apply_options(name: str, policy: Given, http: Given, dry_run: bool, output: Output, connection: Connection) -> None:
+def _apply_options(name: str, changed: Callable[[Destination], Destination], only_new: bool, dry_run: bool, output: Output,
+                   connection: Connection) -> None:
     """Changes the fields that the user gave, and shows the destination."""
     from spillway.client import Destination, DestinationNotFound
+    from spillway.client.files.policy_changes import compared
 
     async def apply_one(admin: Admin) -> int:
         created = False
@@ -203,8 +215,11 @@ def _apply_options(name: str, policy: Given, http: Given, dry_run: bool, output:
             old = await admin.get_destination(name)
         except DestinationNotFound:
             old, created = Destination(name), True
-        new = _changed(old, policy, http)
-        done = await (Trial(admin).check(new) if dry_run else admin.update_destination(new, create=True))
+        if only_new and not created:
+            raise exists(name)
+        new = changed(old)
+        done = await (Trial(admin).check(new) if dry_run else admin.create_destination(new) if only_new else
+                      admin.update_destination(new, create=True))
 
         print_one(masked(done, for_programs=output is Output.JSON), output, empty=False)
         if output is Output.TABLE:

@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from spillway.cli.commands.dry_run import Trial, tried
 from spillway.cli.frame.running import run_admin
 from spillway.cli.options.shared import Connection, Output
-from spillway.cli.output.json_values import flat, masked, plain
 from spillway.cli.output.printing import print_json, remark, say
 from spillway.cli.output.progress import Bar
 from spillway.contract.program import program
@@ -20,15 +19,16 @@ if TYPE_CHECKING:
     import asyncio
 
     from spillway.client import Admin, Destination, SpillwayError
+    from spillway.client.files.policy_changes import Changes
 
 AT_ONCE = 100  # destinations in one batch
 AHEAD = 3  # batches under way while earlier ones are reported
-Changes = dict[str, tuple[str, str]]  # field -> old and new value, as people read them
 
 
 def apply_file(path: Path, blanks: Mapping[str, str], dry_run: bool, output: Output, connection: Connection,
-               adjusted: Callable[[Destination], Destination] = lambda one: one) -> None:
-    """Applies a file, and reports each batch of destinations as soon as it is done. Stops after the first batch that has an error."""
+               adjusted: Callable[[Destination], Destination] = lambda one: one, only_new: bool = False) -> None:
+    """Applies a file, and reports each batch of destinations as soon as it is done. Stops after the first batch that has an error. With
+    `only_new`, a destination that exists is one."""
     from spillway.client.files.policy_file import load_destinations, only_other_tables, other_tables
     from spillway.client.files.recipes import read_filled
 
@@ -42,7 +42,7 @@ def apply_file(path: Path, blanks: Mapping[str, str], dry_run: bool, output: Out
         refusal: SpillwayError | None = None
         try:
             with Bar("destinations", len(wanted)) as bar:
-                async for batch in _in_batches(admin, path, wanted, dry_run, output is Output.JSON):
+                async for batch in _in_batches(admin, path, wanted, dry_run, output is Output.JSON, only_new):
                     for one in batch:
                         if one.refusal is not None:
                             refusal = refusal or one.refusal
@@ -78,7 +78,7 @@ class _Applied(NamedTuple):
 
 
 async def _in_batches(admin: Admin, path: Path, wanted: Mapping[str, Destination], dry_run: bool,
-                      for_programs: bool) -> AsyncIterator[list[_Applied]]:
+                      for_programs: bool, only_new: bool) -> AsyncIterator[list[_Applied]]:
     """Applies destinations in batches, several at a time, and yields the results in order. Starts none after a refusal."""
     import asyncio
 
@@ -88,7 +88,7 @@ async def _in_batches(admin: Admin, path: Path, wanted: Mapping[str, Destination
     try:
         while True:
             while not refused and len(under_way) < AHEAD and (some := list(islice(places, AT_ONCE))):
-                under_way.append(asyncio.create_task(_apply(admin, path, some, trial, for_programs)))
+                under_way.append(asyncio.create_task(_apply(admin, path, some, trial, for_programs, only_new)))
             if not under_way:
                 return
             batch = await under_way.popleft()
@@ -99,15 +99,25 @@ async def _in_batches(admin: Admin, path: Path, wanted: Mapping[str, Destination
             task.cancel()
 
 
-async def _apply(admin: Admin, path: Path, some: list[tuple[str, Destination]], trial: Trial | None, for_programs: bool) -> list[_Applied]:
+async def _apply(admin: Admin, path: Path, some: list[tuple[str, Destination]], trial: Trial | None, for_programs: bool,
+                 only_new: bool) -> list[_Applied]:
     """Applies one batch: reads what exists, and writes what differs, or only tries that."""
     from spillway.client import Destination, InvalidArgument, SpillwayError
+    from spillway.client.files.policy_changes import compared
     from spillway.client.files.policy_file import in_file
 
     known = await _read(admin, path, some)
+    if only_new and known:
+        raise exists(next(iter(known)))
     changed = [dataclasses.replace(one, etag=known[one.name].etag if one.name in known else "") for _, one in some
                if one.name not in known or compared(known[one.name], one, False)[1]]
-    results = await admin.update_destinations(changed, create=True) if trial is None else await _tried(trial, changed)
+    results: Sequence[Destination | SpillwayError]
+    if trial is not None:
+        results = await _tried(trial, changed)
+    elif only_new:
+        results = [await admin.create_destination(one) for one in changed]
+    else:
+        results = await admin.update_destinations(changed, create=True)
     stored = dict(zip([one.name for one in changed], results, strict=True))
 
     found = []
@@ -148,33 +158,19 @@ async def _read(admin: Admin, path: Path, some: list[tuple[str, Destination]]) -
         raise
 
 
-def compared(old: Destination, new: Destination, created: bool, for_programs: bool = False) -> tuple[str, Changes]:
-    """Returns "created", "changed" or "unchanged", and what differs. Hides the values of secrets."""
-    from spillway.client.files.policy_defaults import filled
+def exists(name: str) -> SpillwayError:
+    """Returns the error of --create."""
+    from spillway.client import AlreadyExists
 
-    pair = filled(old), filled(new)
-    if pair[0].policy == pair[1].policy and pair[0].http == pair[1].http:
-        return "created" if created else "unchanged", {}
-
-    differ = {field.name for field in dataclasses.fields(pair[0].policy)
-              if getattr(pair[0].policy, field.name) != getattr(pair[1].policy, field.name)}
-    clear, shown = ([flat(_parts(one, differ, secrets, for_programs)) for one in pair] for secrets in (True, False))
-    changes = {name: (shown[0].get(name, ""), shown[1].get(name, "")) for name in clear[0] | clear[1]
-               if clear[0].get(name, "") != clear[1].get(name, "")}
-    return "created" if created else "changed" if changes else "unchanged", changes
-
-
-def _parts(destination: Destination, fields: set[str], secrets: bool, for_programs: bool) -> dict[str, Any]:
-    """Returns some fields of the policy, and the HTTP target."""
-    without_policy = dataclasses.replace(destination, policy=None)  # type: ignore[arg-type]
-    bare = masked(without_policy, secrets, for_programs) if destination.http is not None else {"http": None}
-    return {**{name: plain(getattr(destination.policy, name)) for name in sorted(fields)}, "http": bare["http"]}
+    return AlreadyExists(f"destination {name!r} exists; choose another name, or leave out --create to change it")
 
 
 def told(name: str, result: str, changes: Changes, dry_run: bool) -> list[str]:
     """Says what became of a destination, one line for each change."""
+    from spillway.client.files.policy_changes import worded
+
     would = "would be " if dry_run and result != "unchanged" else ""
-    return [f"{name}: {would}{result}", *(f"  {field}: {old or 'none'} -> {new or 'none'}" for field, (old, new) in changes.items())]
+    return [f"{name}: {would}{result}", *(f"  {line}" for line in worded(changes))]
 
 
 def warn(stored: Destination) -> None:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 from spillway.cli.frame.running import confirmed, connect, run_admin, run_async
-from spillway.cli.input.named_values import check_one_stdin, named_values
-from spillway.cli.options.shared import HERE, Connection, DryRun, Format, Output, ValueFiles, Yes, command
+from spillway.cli.input.named_values import check_one_stdin, field_texts, named_values
+from spillway.cli.options.shared import HERE, Connection, DryRun, FieldFiles, Fields, Format, Output, ValueFiles, Yes, command
 from spillway.cli.output.formatting import plural
 from spillway.cli.output.printing import JsonList, emit, line_of, print_done, remark, say
 
@@ -32,6 +32,7 @@ class Form(enum.StrEnum):
 
 
 @command(app, examples=("spillway tenant apply hooks acme --url https://acme.example/events",
+                        "spillway tenant apply hooks acme --with limit.messages_per_second=50",
                         "spillway tenant apply hooks acme --disable", "spillway tenant apply hooks -f tenants.jsonl --merge --dry-run"))
 def apply(
     destination: Place,
@@ -46,6 +47,8 @@ def apply(
     value: Annotated[list[str] | None, typer.Option(metavar="NAME=VALUE", help=(
         "Set a value for the mapping or batch wrapper; NAME= removes it. Repeatable. For a key, prefer --value-file."))] = None,
     value_file: ValueFiles = None,
+    fields: Fields = None,
+    field_files: FieldFiles = None,
     wanted: Annotated[str | None, typer.Option("--filter", metavar="CEL", help=(
         "Deliver only messages that match; '' delivers all."))] = None,
     disabled: Annotated[bool | None, typer.Option("--disable/--enable", help="Stop or resume its deliveries.")] = None,
@@ -60,8 +63,9 @@ def apply(
     nothing is changed. On the source of a route, the file has subscriptions. docs/deliver/tenants.md has the keys."""
     from spillway.cli.commands.tenant_files import apply_file
     from spillway.client import Endpoint, Tenant
+    from spillway.client.files.field_texts import update_mask, with_texts
 
-    if file is not None and (value or value_file or (tenant, url, wanted, disabled, etag) != (None,) * 5):
+    if file is not None and (value or value_file or fields or field_files or (tenant, url, wanted, disabled, etag) != (None,) * 5):
         raise typer.BadParameter("cannot be combined with a tenant or with its options", param_hint="--file")
     if file is None and tenant is None:
         raise typer.BadParameter("give a tenant, or --file", param_hint="TENANT")
@@ -69,16 +73,17 @@ def apply(
         raise typer.BadParameter("needs --file", param_hint="--replace")
     if etag == "":
         raise typer.BadParameter("is empty; leave it out to change the tenant whatever it has", param_hint="--etag")
-    check_one_stdin("--value-file", *(value_file or ()))
-    values = named_values("--value", value, value_file)
+    check_one_stdin("--value-file", *(value_file or ()), *(field_files or ()))
+    values, texts = named_values("--value", value, value_file), field_texts(fields, field_files)
     http = Endpoint(url or "", values={name: text for name, text in values.items() if text})
     given = Tenant(tenant or "", None if http == Endpoint() else http, disabled=bool(disabled), filter=wanted or "", etag=etag or "")
     mask = [path for path, said in (("http.url", url), ("filter", wanted), ("disabled", disabled)) if said is not None]
     mask += [f"http.values.{name}" for name in values]
 
     async def work() -> int:
+        one, paths = with_texts(given, texts), mask + update_mask(texts)
         async with connect(connection) as client:
-            await _report(_apply_one(client, destination, given, mask, dry_run) if file is None else
+            await _report(_apply_one(client, destination, one, paths, dry_run) if file is None else
                           apply_file(client.admin, destination, file, delimiter, merge, dry_run), dry_run, output)
         return 0
 
@@ -90,7 +95,7 @@ async def _apply_one(client: Client, destination: str, given: Tenant, mask: list
 
     admin = client.admin
     try:
-        only_by_patch = given.etag or any(path.startswith("http.values.") for path in mask)
+        only_by_patch = given.etag or not {"http.url", "filter", "disabled"}.issuperset(mask)
         if only_by_patch or await client.cluster.feature_level() >= PATCHES_LEVEL:
             yield (await admin.patch_tenants(destination, [given], mask, dry_run=dry_run))[0]
             return

@@ -17,32 +17,47 @@ def named_values(option: str, given: list[str] | None, files: list[str] | None) 
     return _pairs(given or [], option, "VALUE") | {name: value_in(Path(file), f"{option}-file") for name, file in in_files.items()}
 
 
+def field_texts(given: list[str] | None, files: list[str] | None) -> dict[str, str]:
+    """Returns the texts of --with and --with-file, by key. Raises BadParameter."""
+    check_one_stdin("--with-file", *(files or ()))
+    texts = _pairs(given or [], "--with", "VALUE", "KEY")
+    for key, file in _pairs(files or [], "--with-file", "FILE", "KEY").items():
+        texts[key] = _text_in(Path(file), "--with-file")
+        if not texts[key]:  # which would remove the field
+            raise typer.BadParameter(f"{file} is empty, or has more than {VALUE_BYTES_MAX >> 10} KiB", param_hint="--with-file")
+    return texts
+
+
 def check_one_stdin(option: str, *files: str) -> None:
     """Raises BadParameter if standard input is named twice. Each of `files` is FILE or NAME=FILE."""
     if sum(one == "-" or one.partition("=")[2] == "-" for one in files) > 1:
         raise typer.BadParameter("only one value can come from standard input", param_hint=option)
 
 
-def _pairs(given: list[str], option: str, what: str) -> dict[str, str]:
+def _pairs(given: list[str], option: str, what: str, left: str = "NAME") -> dict[str, str]:
     """Parses options NAME=VALUE. Raises BadParameter, without repeating what may be a key."""
     pairs = [one.partition("=") for one in given]
     if not all(name and equals and ":" not in name for name, equals, _ in pairs):
-        raise typer.BadParameter(f"must be NAME={what}", param_hint=option)
+        raise typer.BadParameter(f"must be {left}={what}", param_hint=option)
     return {name: value for name, _, value in pairs}
 
 
 def value_in(path: Path, option: str) -> str:
     """Returns the one line of a file. Raises BadParameter."""
+    if len(lines := _text_in(path, option).splitlines()) != 1:
+        raise typer.BadParameter(f"{path} must have one line, with only the value", param_hint=option)
+    return lines[0]
+
+
+def _text_in(path: Path, option: str) -> str:
+    """Returns the text of a file without the blanks around it; "" if it is too long. Raises BadParameter."""
     from spillway.contract.files.text import text_of
 
     try:
         with at_once(), nullcontext(sys.stdin.buffer) if str(path) == "-" else path.open("rb") as file:
             content = file.read(VALUE_BYTES_MAX + 1)
-        lines = text_of(content).strip().splitlines() if len(content) <= VALUE_BYTES_MAX else []
+        return text_of(content).strip() if len(content) <= VALUE_BYTES_MAX else ""
     except OSError as error:
         raise typer.BadParameter(f"{path}: {error.strerror or 'it cannot be read'}", param_hint=option) from None
     except ValueError as error:
         raise typer.BadParameter(f"{path}: {error}", param_hint=option) from None
-    if len(lines) != 1:
-        raise typer.BadParameter(f"{path} must have one line, with only the value", param_hint=option)
-    return lines[0]

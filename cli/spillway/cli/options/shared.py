@@ -44,6 +44,10 @@ KeyName = Annotated[str | None, typer.Argument(help="Only this key of the tenant
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 ValueFiles = Annotated[list[str] | None, typer.Option("--value-file", metavar="NAME=FILE", help=(
     "Set a value that is in a file; - is standard input. Repeatable."))]
+Fields = Annotated[list[str] | None, typer.Option("--with", metavar="KEY=VALUE", help=(
+    "Set any key of the files, such as http.headers.X-Team=crm; KEY= removes it. Repeatable."))]
+FieldFiles = Annotated[list[str] | None, typer.Option("--with-file", metavar="KEY=FILE", help=(
+    "Set a key to the text in a file; - is standard input. Repeatable."))]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")]
 HERE = Connection()  # marks the parameter that `command` fills with what the user gave
 

@@ -1,1 +1,1 @@
-"""Reads and writes policy files."""
+"""Reads and writes policy files, and single fields by their keys."""

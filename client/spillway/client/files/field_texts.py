@@ -1,45 +1,172 @@
-"""Names the fields of a destination by keys with dots, and writes their values as people type them. Pure.
+"""Sets and shows single fields of destinations and tenants as text, for `--with KEY=VALUE` and the console's forms. Pure.
 
-The keys are those of policy files: "attempts_max", "limit.burst", "http.batch.wait".
+A key is a path in a policy file: "attempts_max", "limit.burst", "http.batch.wait". After a table, the rest of the key is the name of an
+entry: "http.headers.X-Key". A text is what a person types, with commas in a list. "" removes a field, an entry, a table or a part.
+"true" adds a part without fields, such as "http.batch".
 """
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+import dataclasses
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from difflib import get_close_matches
+from typing import Any, TypeVar
 
-from spillway.client.admin.convert import FIELDS
+from spillway.client.admin.convert import CLASSES, FIELDS, python_field
+from spillway.client.errors import InvalidArgument
+from spillway.client.files.field_keys import DESTINATION_KEYS, TENANT_KEYS, text_of
+from spillway.client.files.policy_export import destination_table, tenant_table
+from spillway.client.files.policy_file import Cell, parser_of
+from spillway.client.model import Destination, Tenant
 from spillway.contract import policy as kinds
+from spillway.contract.http.fields import HIDDEN, hidden
+from spillway.contract.http.guard import GUARD
 from spillway.contract.policy import Field
 
-_SECONDS = (("d", 86_400), ("h", 3600), ("m", 60), ("s", 1))
-_BYTES = (("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10))
+T = TypeVar("T", Destination, Tenant)
+
+SHORT_MAX = 100  # characters of a number, a duration or a choice
+_TABLES, _LISTS = (kinds.TABLE, kinds.STATUSES), (kinds.TEXTS, kinds.CHOICES)
+_MEANT_WHEN_EMPTY = ("Batch", "AwsLogin", "HttpTarget")  # other parts go with their last field
+_NOT_SHOWN = ("name", "tenants", "subscriptions", "http.signing_secret_ends", "http.set_by_customer")
+_SWITCH = Field("", kinds.SWITCH)
 
 
-def _below(kind: str, prefix: str = "") -> Iterator[tuple[str, Field]]:
-    for field in FIELDS[kind]:
-        yield prefix + field.name, field
+def with_texts(owner: T, texts: Mapping[str, str]) -> T:
+    """Returns a destination or tenant with some fields changed. A text that `texts_of` shows keeps its value, even if that is hidden.
+    Raises InvalidArgument naming the key. Nodes check the ranges."""
+    if not texts:
+        return owner
+    keys, shown = _keys_of(owner), texts_of(owner)
+    policy = Field("policy", "DeliveryPolicy" if isinstance(owner, Destination) else "TenantPolicy")
+    for key in sorted(texts, key=lambda key: (bool(texts[key]), key)):  # removals first, and a part before its fields
+        known, entry = _split(keys, key)
+        text, names = texts[key], known.split(".")
+        if text and text == shown.get(key) and not any(key.startswith(f"{other}.") for other in texts if not texts[other]):
+            continue
+        path: list[Field] = [keys[".".join(names[:depth + 1])] for depth in range(len(names))]
+        if entry is None:
+            value = _parsed(key, path[-1], text)
+        else:
+            entry = entry.lower() if path[-1].kind == kinds.STATUSES else entry
+            value = _entry_parsed(key, path[-1], text)
+        owner = _put(owner, path if hasattr(owner, names[0]) else [policy, *path], entry, value)
+    return _with_one_url(owner, texts) if isinstance(owner, Destination) else owner
+
+
+def update_mask(keys: Iterable[str]) -> list[str]:
+    """Returns the paths by which `patch_tenants` changes these keys."""
+    return [key if key.partition(".")[0] in ("http", "filter", "disabled") else f"policy.{key}" for key in keys]
+
+
+def key_of(field: str) -> str:
+    """Returns the key for the field of an error: "lease_seconds" for "destination.policy.lease_duration"."""
+    if not field.startswith("destination."):
+        return field
+    key = python_field(field).removeprefix("destination.").removeprefix("policy.")
+    if entry := re.fullmatch(r'(?s)([\w.]+)\[(".*")\]', key):
+        with suppress(ValueError):
+            return f"{entry[1]}.{json.loads(entry[2])}"
+    return re.sub(r"\[\d+\]$", "", key)
+
+
+def _keys_of(owner: Destination | Tenant) -> dict[str, Field]:
+    return DESTINATION_KEYS if isinstance(owner, Destination) else TENANT_KEYS
+
+
+def _split(keys: Mapping[str, Field], key: str) -> tuple[str, str | None]:
+    """Returns the key of a field, and the name of an entry if the key has one. Raises InvalidArgument."""
+    if key in keys:
+        return key, None
+    for known, field in keys.items():
+        if field.kind in _TABLES and key.startswith(f"{known}.") and key != f"{known}.":
+            return known, key[len(known) + 1:]
+    if key.startswith("tenants.") and "tenants" in keys:
+        raise InvalidArgument(key, "cannot be set by its key; use `spillway tenant apply`, or a policy file")
+    alike = "".join(f"did you mean {one}? " for one in get_close_matches(key[:64], keys, 1))
+    raise InvalidArgument(key, f"not known; {alike}docs/{'reference/policies' if 'tenants' in keys else 'deliver/tenants'}.md has the keys")
+
+
+def _parsed(key: str, field: Field, text: str) -> Any:
+    """Returns the value of a field; None to remove it, and True to add a part."""
+    if not text:
+        return None
+    if field.kind in _TABLES or field.kind == kinds.TENANTS:
+        raise InvalidArgument(key, f"is a table; set an entry as {key}.NAME, or remove all with an empty text")
+    if HIDDEN in text and (field.secret or text == HIDDEN):
+        raise InvalidArgument(key, f"has {HIDDEN}, which stands for a hidden part; give the whole value, or leave it as it is")
+    if field.kind == kinds.TEXT:
+        return text
+    if field.kind in _LISTS:
+        return tuple(one.strip() for one in text.split(",") if one.strip())
+    if len(text) > SHORT_MAX:
+        raise InvalidArgument(key, f"has more than {SHORT_MAX} characters")
+    if field.kind not in FIELDS:
+        return parser_of(field)(key, Cell(text.strip()))
+    try:
+        return parser_of(_SWITCH)(key, Cell(text.strip())) or None
+    except InvalidArgument:
+        example = f"{key}.{FIELDS[field.kind][0].name}"
+        raise InvalidArgument(key, f"is a part; set its fields, such as {example}, or add it with true, or remove it") from None
+
+
+def _entry_parsed(key: str, table: Field, text: str) -> str | None:
+    if table.kind == kinds.TABLE or not text:
+        found: str | None = _parsed(key, table._replace(kind=kinds.TEXT), text)
+        return found
+    try:
+        return str(parser_of(table)(key, {"": text.strip()})[""])
+    except InvalidArgument as error:
+        raise InvalidArgument(key, error.description) from None
+
+
+def _put(owner: Any, path: list[Field], entry: str | None, value: Any) -> Any:
+    """Returns a dataclass with a value at a path. What only restates a default creates no part."""
+    field, old = path[0], getattr(owner, path[0].name)
+    declared = next(one for one in dataclasses.fields(owner) if one.name == field.name)
+    unset = declared.default if declared.default_factory is dataclasses.MISSING else declared.default_factory()
+    if path[1:]:
+        empty = CLASSES[field.kind]()
+        new = _put(old or empty, path[1:], entry, value)
+        if new == empty and (old is None or (old != empty and field.kind not in _MEANT_WHEN_EMPTY)):
+            new = unset
+    elif entry is not None:
+        same = str.lower if path[0].name == "headers" else str
+        new = {name: one for name, one in old.items() if same(name) != same(entry)} | ({} if value is None else {entry: value})
+    elif value is None:
+        new = unset
+    else:
+        new = old or CLASSES[field.kind]() if field.kind in FIELDS else value
+    return dataclasses.replace(owner, **{field.name: new})
+
+
+def _with_one_url(destination: Destination, texts: Mapping[str, str]) -> Destination:
+    """A URL replaces `url_per_tenant`, and the other way round, as with the options of `destination apply`."""
+    if (http := destination.http) is None:
+        return destination
+    if http.url and http.url_per_tenant and ("http.url" in texts) != ("http.url_per_tenant" in texts):
+        http = dataclasses.replace(http, url_per_tenant=False) if "http.url" in texts else dataclasses.replace(http, url="")
+    if "http.url" in texts and not (http.url or http.url_per_tenant):
+        raise InvalidArgument("http.url", "is needed, unless http.url_per_tenant is true; to end delivery over HTTP, remove the key http")
+    return dataclasses.replace(destination, http=http)
+
+
+def texts_of(owner: Destination | Tenant) -> dict[str, str]:
+    """Returns the fields that differ from their defaults, with secrets hidden."""
+    table = destination_table(owner) if isinstance(owner, Destination) else tenant_table(owner)
+    return dict(_texts_in(_keys_of(owner), table, ""))
+
+
+def _texts_in(keys: Mapping[str, Field], table: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, str]]:
+    for name, value in table.items():
+        if (key := prefix + name) in _NOT_SHOWN:
+            continue
+        field = keys[key]
         if field.kind in FIELDS:
-            yield from _below(field.kind, f"{prefix}{field.name}.")
-
-
-# Key -> its field. A part comes before its fields.
-DESTINATION_KEYS = dict([*_below("DeliveryPolicy"), ("http", Field("http", "HttpTarget")), *_below("HttpTarget", "http.")])
-
-
-def text_of(field: Field, value: Any) -> str:
-    """Returns a value as one would type it. Not for parts and tables."""
-    if isinstance(value, bool):
-        return str(value).lower()
-    if isinstance(value, list | tuple):
-        return ", ".join(value)
-    if field.kind in (kinds.SECONDS, kinds.BYTES):
-        for unit, size in _SECONDS if field.kind == kinds.SECONDS else _BYTES:
-            if value >= size and value % size == 0:
-                return f"{int(value // size)}{unit}"
-    if field.kind == kinds.SECONDS:
-        return f"{_decimal(value * 1000)}ms" if 0 < value < 1 else f"{_decimal(value)}s"
-    return _decimal(value) if isinstance(value, float) else str(value)
-
-
-def _decimal(number: float) -> str:
-    return f"{number:.9f}".rstrip("0").rstrip(".")
+            yield from _texts_in(keys, value, f"{key}.") if value else [(key, "true")]
+        elif field.kind in _TABLES:
+            yield from ((f"{key}.{entry}", text) for entry, text in hidden(field.secret, value).items() if entry != GUARD)
+        elif value != field.default:
+            yield key, text_of(field, hidden(field.secret, value))

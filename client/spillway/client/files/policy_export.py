@@ -14,11 +14,12 @@ from spillway.contract.http.secrets import SEALED
 
 def as_tables(destinations: Iterable[Destination], routes: Iterable[Route]) -> dict[str, list[dict[str, Any]]]:
     """Returns what a file must say so that `apply` creates the same destinations and routes. Defaults are left out."""
-    found = {"destination": [_destination(one) for one in destinations], "route": [_route(one) for one in routes]}
+    found = {"destination": [destination_table(one) for one in destinations], "route": [_route(one) for one in routes]}
     return {kind: tables for kind, tables in found.items() if tables}
 
 
-def _destination(one: Destination) -> dict[str, Any]:
+def destination_table(one: Destination) -> dict[str, Any]:
+    """Returns the table of one destination."""
     one = filled(one)
     table = {"name": one.name, **_table(one.policy, DEFAULT_POLICY)}
     if one.http is not None:

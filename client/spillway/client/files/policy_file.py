@@ -227,7 +227,8 @@ _PARSERS: dict[str, Parse] = {
     kinds.COUNT_OR_AUTO: _concurrency, kinds.TEXT: _text, kinds.TEXTS: _texts, kinds.CHOICES: _texts, kinds.TABLE: _mapping(_text)}
 
 
-def _parser(field: Field) -> Parse:
+def parser_of(field: Field) -> Parse:
+    """Returns how to parse a field's value."""
     if field.kind == kinds.TENANTS:
         return _mapping(_part("TenantPolicy"))
     if field.kind == kinds.STATUSES:
@@ -241,7 +242,7 @@ def _parser(field: Field) -> Parse:
 
 def _keys(kind: str) -> dict[str, Parse]:
     """Returns how to parse each key of a policy, an HTTP target, or a part of one."""
-    return {field.name: _parser(field) for field in FIELDS[kind]}
+    return {field.name: parser_of(field) for field in FIELDS[kind]}
 
 
 def _part(kind: str) -> Parse:
@@ -298,6 +299,11 @@ def load_routes(path: Path, tables: Any = None) -> dict[str, Route]:
     found = {where: _checked(path, "route", where, table) for where, table in _tables(path, "route", tables).items()}
     _unique(path, {where: one.source for where, one in found.items()}, "source")
     return found
+
+
+def parse_destination(table: Any) -> Destination:
+    """Returns the destination that a table describes. Raises InvalidArgument naming the key."""
+    return _destination("", _table("", table))
 
 
 def parse_tenant(table: Any) -> Tenant:

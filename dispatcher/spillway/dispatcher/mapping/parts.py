@@ -10,11 +10,6 @@ FRAME: Final = "frame"  # the request around a batch
 REQUEST: Final = "request"  # one event, and the request around it
 RESPONSE: Final = "response"
 
-CPU_SECONDS_MAX = 1.0  # of one evaluation
-MEMORY_BYTES_MAX = 256 << 20  # of a worker, beyond what it needs to start
-LENGTH_BYTES = 4  # before each message to or from a worker
-OUT_OF_MEMORY = 3  # a worker's exit code
-
 Variables = dict[str, Any]
 
 

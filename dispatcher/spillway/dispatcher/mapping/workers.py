@@ -7,26 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
-import signal
-import socket
-import subprocess
-import sys
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from weakref import WeakValueDictionary
 
 import msgspec
-from spillway.dispatcher.mapping.parts import (
-    CPU_SECONDS_MAX,
-    LENGTH_BYTES,
-    MEMORY_BYTES_MAX,
-    OUT_OF_MEMORY,
-    Evaluated,
-    Failed,
-    Step,
-    Variables,
-)
+from spillway.contract.mapping.child import CPU_SECONDS_MAX, MEMORY_BYTES_MAX, Child, fault_of_job
+from spillway.dispatcher.mapping.parts import Evaluated, Failed, Step, Variables
 
 log = logging.getLogger("spillway.dispatcher")
 
@@ -43,60 +30,16 @@ Subject = tuple[str, str]
 """A destination and a tenant."""
 
 BUSY = Failed("mapping: the tenant takes more than its share of the time", busy=True)
-_TOO_LONG = Failed(f"mapping: takes more than {CPU_SECONDS_MAX:g} s of CPU time for this event or response")
-_TOO_LARGE = Failed(f"mapping: takes more than {MEMORY_BYTES_MAX >> 20} MiB of memory for this event or response")
 _decode = msgspec.msgpack.Decoder(tuple[float, Evaluated]).decode
 
 
-class Worker:
+class Worker(Child):
     """Is one process."""
 
     def __init__(self, urgent: bool) -> None:
-        """Raises OSError. With a low priority, a start takes seconds on a busy machine; so if it is `urgent`, that is set after it."""
-        self._socket, theirs = socket.socketpair()
+        """See Child."""
+        super().__init__("spillway.dispatcher.mapping.worker", NICENESS, urgent)
         self.timer: asyncio.TimerHandle | None = None  # ends it while it is idle
-        with theirs:
-            try:
-                # It gets none of the secrets in the environment.
-                self.process = subprocess.Popen(
-                    [sys.executable, "-P", "-m", "spillway.dispatcher.mapping.worker"], stdin=theirs.fileno(),
-                    stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, process_group=0,  # Ctrl-C is for the dispatcher
-                    env={name: value for name, value in os.environ.items() if name.startswith(("PYTHON", "LD_"))})
-            except OSError:
-                self._socket.close()
-                raise
-        if not urgent:
-            self._lower_priority()
-        self._socket.setblocking(False)
-        self.started = False  # whether it has said that it is ready
-
-    async def ask(self, job: bytes) -> bytes:
-        """Returns the response to a job. Raises OSError or EOFError if the process has ended."""
-        if not self.started:
-            await self._read(1)
-            self.started = True
-            self._lower_priority()
-        await asyncio.get_running_loop().sock_sendall(self._socket, len(job).to_bytes(LENGTH_BYTES) + job)
-        return await self._read(int.from_bytes(await self._read(LENGTH_BYTES)))
-
-    def _lower_priority(self) -> None:
-        with suppress(OSError):
-            os.setpriority(os.PRIO_PROCESS, self.process.pid, NICENESS)
-
-    async def _read(self, size: int) -> bytes:
-        parts = []
-        while size:
-            if not (part := await asyncio.get_running_loop().sock_recv(self._socket, min(size, 256 << 10))):
-                raise EOFError
-            parts.append(part)
-            size -= len(part)
-        return b"".join(parts)
-
-    def end(self) -> int:
-        """Ends the process, if it has not ended, and returns its exit code."""
-        self.process.kill()
-        self._socket.close()
-        return self.process.wait()
 
 
 class Workers:
@@ -188,12 +131,8 @@ class Workers:
 
 
 def _ended(code: int, started: bool) -> Failed:
-    """Returns what a worker's end says of its job. The engine aborts if it gets no memory."""
-    if started and code == -signal.SIGPROF:
-        return _TOO_LONG
-    if started and code in (OUT_OF_MEMORY, -signal.SIGABRT):
-        return _TOO_LARGE
-    if started and code == -signal.SIGSEGV:
-        return Failed("mapping: the CEL engine has crashed on this event or response, perhaps for lack of memory")
+    """Returns what a worker's end says of its job."""
+    if started and (fault := fault_of_job(code)):
+        return Failed(fault)
     log.warning("a worker for mappings has ended with code %d", code)
     return Failed(f"mapping: a worker has ended with code {code}", busy=True)

@@ -6,24 +6,22 @@ import asyncio
 import json
 import sys
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 
-from spillway.client.admin.convert import tenant_to_pb
-from spillway.client.endpoints import Endpoint, HttpTarget
 from spillway.client.errors import DestinationNotFound, InvalidArgument, SpillwayError
+from spillway.client.files.field_texts import with_texts
 from spillway.client.files.policy_file import load_destinations
+from spillway.client.files.policy_text import read_text
 from spillway.client.model import Destination, Tenant
 from spillway.client.programs.connecting import add_arguments, connect, from_arguments
 from spillway.client.programs.contexts import ContextError
 from spillway.client.programs.exit_codes import EXIT_FAILED, EXIT_USAGE, exit_code_of
 from spillway.contract.files.text import text_of
 from spillway.contract.limits import PAYLOAD_BYTES_CEILING
-from spillway.dispatcher.http.customer_rules import lent_to
-from spillway.dispatcher.ports import Action, Target
-from spillway.dispatcher.preview.placeholders import with_placeholders
+from spillway.dispatcher.ports import Action
+from spillway.dispatcher.preview.previews import preview
 from spillway.dispatcher.preview.printing import as_json, as_text
-from spillway.dispatcher.preview.rehearsal import Event, Lease, Reply, rehearse
+from spillway.dispatcher.preview.rehearsal import Event, Reply
 
 STDIN = Path("-")
 
@@ -49,6 +47,10 @@ def parser() -> argparse.ArgumentParser:
                      help="a header of that response; repeatable")
     out.add_argument("--policy", metavar="FILE", type=Path,
                      help="take the destination from this policy file, to try it before it is applied; without TENANT, no node is asked")
+    out.add_argument("--with", metavar="KEY=VALUE", action="append", dest="fields", default=[], type=_field,
+                     help="try the destination with this key set, as `destination apply --with` would; repeatable")
+    out.add_argument("--with-file", metavar="KEY=FILE", action="append", dest="field_files", default=[], type=_field,
+                     help="the same with the text in a file; repeatable")
     out.add_argument("--secrets", action="store_true", help="use and show the secrets that are stored in clear, instead of placeholders")
     out.add_argument("--json", action="store_true", help="print JSON")
     add_arguments(out)
@@ -83,62 +85,58 @@ def _pair(text: str) -> tuple[str, str]:
     return name, value
 
 
+def _field(text: str) -> tuple[str, str]:
+    key, equals, value = text.partition("=")
+    if not (key and equals):
+        raise argparse.ArgumentTypeError("must be a key, =, and its value")
+    return key, value
+
+
 def _status(text: str) -> int:
     if not (text.isascii() and text.isdigit() and 200 <= int(text[:4]) <= 999):
         raise argparse.ArgumentTypeError("must be from 200 to 999")
     return int(text)
 
 
-async def _settings(options: argparse.Namespace) -> tuple[HttpTarget, Endpoint]:
-    """Returns the destination's target and the tenant's endpoint. Raises SpillwayError or ContextError."""
+async def _settings(options: argparse.Namespace) -> tuple[Destination, Tenant]:
+    """Returns the destination, as it is to be tried, and the tenant. Raises SpillwayError or ContextError."""
     destination = None if options.policy is None else _from_file(options.policy, options.destination)
     tenant = None
     if destination is None or options.tenant:
         async with connect(from_arguments(options)) as client:
             destination = destination or await client.admin.get_destination(options.destination)
             tenant = await client.admin.get_tenant(options.destination, options.tenant) if options.tenant else None
-    own = (tenant and tenant.http) or Endpoint()
-    if destination.http is None:
-        raise InvalidArgument("", f"destination {options.destination!r} is not delivered over HTTP; give it an http.url")
-    if not (destination.http.url or own.url):
-        raise InvalidArgument("", f"destination {options.destination!r} has a URL for each tenant; name a tenant that has one")
-    return destination.http, own
+    texts = dict(options.fields) | {key: _text_in(Path(file)) for key, file in options.field_files}
+    destination = with_texts(destination, texts)
+    if (options.policy or texts) and destination.http is not None and destination.http.mapping is not None:  # no node has checked it
+        from spillway.contract.mapping.checks import fault_of
+
+        if fault := fault_of(destination.http.mapping, destination.http.batch):
+            key = f"http.mapping.{fault[0]}"
+            raise InvalidArgument(f"{options.policy}: {key}" if options.policy and key not in texts else key, fault[1])
+    return destination, tenant or Tenant(options.tenant)
 
 
 def _from_file(path: Path, name: str) -> Destination:
     found = {one.name: one for one in load_destinations(path).values()}
     if name not in found:
         raise DestinationNotFound(f"{path} has no destination {name!r}; it has {', '.join(map(repr, found))}")
-    http = found[name].http
-    if http is not None and http.mapping is not None:
-        from spillway.contract.mapping.checks import fault_of
-
-        if fault := fault_of(http.mapping, http.batch):
-            raise InvalidArgument(f"{path}: http.mapping.{fault[0]}", fault[1])
     return found[name]
 
 
-def _left_out(http: HttpTarget, own: Endpoint) -> list[str]:
-    """Returns what a dispatcher does beyond the request that is shown."""
-    lent = lent_to(own, http)
-    login = own if own.oauth2 or own.aws or any(name.lower() == "authorization" for name in own.headers) else lent
-    return [what for what, has in (("OAuth token", login.oauth2), ("AWS signature", login.aws), ("gzip", http.compression),
-                                   ("webhook signature", own.signing_secrets or lent.signing_secrets)) if has]
+def _text_in(path: Path) -> str:
+    if not (text := read_text(path).strip()):  # which would remove the field
+        raise InvalidArgument(str(path), "is empty")
+    return text
 
 
 async def _run(options: argparse.Namespace) -> int:
-    http, own = await _settings(options)
-    shown = replace(with_placeholders(http, options.secrets), compression="", redirects_max=0)
-    endpoint = tenant_to_pb("tenant", Tenant(options.tenant, with_placeholders(own, options.secrets))).http.SerializeToString()
-    leases = [Lease(options.destination, options.tenant, options.key, endpoint, Event(payload, number, options.id, dict(options.header)))
-              for number, payload in enumerate(map(_content, options.events or [STDIN]), 1)]
+    destination, tenant = await _settings(options)
+    events = (Event(payload, number, options.id, dict(options.header))
+              for number, payload in enumerate(map(_content, options.events or [STDIN]), 1))
     replies = options.status is not None or options.response is not None or bool(options.response_header)
-    try:
-        found = await rehearse(Target(options.destination, shown), leases,
-                               Reply(options.status or 200, dict(options.response_header), _content(options.response or b"")))
-    except ValueError as error:
-        raise InvalidArgument("", str(error)) from None
-    left_out = _left_out(http, own)
+    reply = Reply(options.status or 200, dict(options.response_header), _content(options.response or b""))
+    found, left_out = await preview(destination, tenant, options.key, events, reply, options.secrets)
     print(json.dumps(as_json(found, replies, left_out), indent=2) if options.json else as_text(found, replies, left_out))
     return EXIT_FAILED if any(found.outcomes[at].action is not Action.SKIP for at in found.unsent) else 0
 

@@ -13,6 +13,7 @@ from spillway.dispatcher.http.sender import Lines, Sender
 from spillway.dispatcher.http.tenant_senders import Shared
 from spillway.dispatcher.http1.response import Response
 from spillway.dispatcher.http1.url import Endpoint
+from spillway.dispatcher.mapping.runner import Runner
 from spillway.dispatcher.ports import DELIVERED, SKIPPED, Action, Clocks, Item, Outcome, Run, Target
 
 
@@ -84,10 +85,11 @@ class Lease:
         return len(self.event.payload)
 
 
-async def rehearse(target: Target, leases: Sequence[Lease], reply: Reply) -> Rehearsed:
+async def rehearse(target: Target, leases: Sequence[Lease], reply: Reply, runner: Runner | None = None) -> Rehearsed:
     """Returns what becomes of events: of each alone, or of all in one batch. Raises ValueError if the target cannot be used."""
     found, real = Rehearsed(), open_network(None, None)
     shared = Shared(_Network(real, reply, found.requests), Clocks())
+    shared.runner = runner or shared.runner
     try:
         channel = HttpChannel(target, shared)
         await (_singly if target.batch is None else _batched)(channel, leases, found)

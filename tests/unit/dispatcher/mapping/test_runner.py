@@ -5,8 +5,9 @@ import resource
 from pathlib import Path
 
 import pytest
+from spillway.contract.mapping.child import MEMORY_BYTES_MAX
 from spillway.dispatcher.mapping import workers
-from spillway.dispatcher.mapping.parts import MEMORY_BYTES_MAX, REQUEST, Failed, Mapped, Step
+from spillway.dispatcher.mapping.parts import REQUEST, Failed, Mapped, Step
 from spillway.dispatcher.mapping.runner import BUDGET_SECONDS, LOOP_PART, OWN_SECONDS, Runner
 from spillway.dispatcher.ports import Clocks
 

@@ -62,6 +62,10 @@ class Administration:
             if not reads:
                 self._recent.forget(token)
 
+    def forget(self, token: str) -> None:
+        """Drops the shared answers of a token that has changed something by another path."""
+        self._recent.forget(token)
+
     async def _stream(self, request: web.Request, method: Any, path: str, data: bytes) -> web.StreamResponse:
         """Writes a line for each response. An error after the first is the last line."""
         response = web.StreamResponse(headers={"Content-Type": "application/x-ndjson"})

@@ -71,7 +71,11 @@ _base64, _string = msgspec.json.Decoder(bytes | None).decode, msgspec.json.Decod
 def of_json(body: bytes, headers: Mapping[str, str]) -> SendRequest:
     """Returns the request of a JSON body. Raises Refusal."""
     check_marks(body, b":", FIELDS_MAX)
-    given = decoded(body, _REQUEST)
+    return of_decoded(decoded(body, _REQUEST), headers)
+
+
+def of_decoded(given: JsonRequest, headers: Mapping[str, str]) -> SendRequest:
+    """Is like `of_json` for a body that has been decoded."""
     request, once = SendRequest(list_errors=bool(given.list_errors or given.listErrors)), _idempotency(headers)
     add, header_count = request.records.add, 0
     for i, one in enumerate(given.records):

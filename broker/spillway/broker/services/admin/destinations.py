@@ -17,7 +17,7 @@ from spillway.broker.runtime.base.mapping_checks import MappingChecks
 from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.runtime.jobs.erasure.steps import Steps
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
-from spillway.broker.services.admin.convert.destination import destination_proto, parse_destination
+from spillway.broker.services.admin.convert.destination import check_replacement, destination_proto, parse_destination
 from spillway.broker.services.admin.convert.differences import differences
 from spillway.broker.services.admin.convert.http_target import warnings
 from spillway.broker.services.admin.convert.sealing import Sealer, builds_on_stored
@@ -89,9 +89,7 @@ class Destinations:
         version must still be the present one."""
         while True:
             before = self._meta.get(wanted.name)
-            if before is not None and before.policy.tenant_endpoints_max and not wanted.policy.tenant_endpoints_max:
-                raise RequestError("destination.policy.tenant_endpoints_max", "cannot be unset, as an erasure would then miss a tenant's "
-                                   "further endpoints; lower it to 1, or delete the destination")
+            check_replacement(before, wanted)
             sealed = self._sealer.destination(wanted, before)
             basis = before.revision if before is not None and builds_on_stored(before.http) else 0
             try:

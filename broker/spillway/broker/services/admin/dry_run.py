@@ -8,7 +8,7 @@ from spillway.broker.core import directory as d
 from spillway.broker.errors import BrokerError, RequestError, Unavailable
 from spillway.broker.runtime.base.mapping_checks import MappingChecks
 from spillway.broker.runtime.base.meta_group import stored_destination, stored_route
-from spillway.broker.services.admin.convert.destination import parse_destination
+from spillway.broker.services.admin.convert.destination import check_replacement, parse_destination
 from spillway.broker.services.admin.convert.http_target import http_proto, warnings
 from spillway.broker.services.admin.convert.sealing import Sealer, builds_on_stored
 from spillway.broker.services.admin.routes import check_copies, parse_route
@@ -63,6 +63,7 @@ class DryRun:
         self._leader.meta.check_level(wanted)
         await self._mappings.check_destination(said.http)
         before = copy.destinations.get(wanted.name)
+        check_replacement(before, wanted)
         wanted = self._sealer.destination(wanted, before)
         stored = stored_destination(_applied(copy, d.PutDestination("", 0, wanted, True, True, 0)), wanted, 0)
         http = http_proto(stored.http, secrets=True) if stored.http is not None and builds_on_stored(stored.http) else None

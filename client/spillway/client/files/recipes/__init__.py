@@ -43,6 +43,14 @@ def recipe(name: str) -> Recipe:
     return known[name]
 
 
+def blanks_at(found: Recipe, key: str) -> list[str]:
+    """Returns the blanks in the text of a key, such as "http.url"."""
+    value = tables_in(found.path, found.text)
+    for name in key.split("."):
+        value = value.get(name) if isinstance(value, dict) else None
+    return [name for name in _BLANK.findall(value) if name in found.blanks] if isinstance(value, str) else []
+
+
 def read_filled(path: Path, given: Mapping[str, str]) -> Any:
     """Returns the top table of a file, with its blanks filled in. Raises InvalidArgument if `given` has too few or too many."""
     text = read_text(path)

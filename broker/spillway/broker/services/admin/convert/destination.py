@@ -31,6 +31,13 @@ def parse_destination(message: pb.Destination, payload_bytes_max: int = PAYLOAD_
                          parse_http("destination.http", message.http) if message.HasField("http") else None)
 
 
+def check_replacement(before: d.Destination | None, wanted: d.Destination) -> None:
+    """Raises RequestError if a destination cannot take the place of `before`."""
+    if before is not None and before.policy.tenant_endpoints_max and not wanted.policy.tenant_endpoints_max:
+        raise RequestError("destination.policy.tenant_endpoints_max", "cannot be unset, as an erasure would then miss a tenant's "
+                           "further endpoints; lower it to 1, or delete the destination")
+
+
 def destination_proto(stored: d.Destination, secrets: bool = True) -> pb.Destination:
     """Returns a stored destination as the protocol's message, with or without its signing secrets."""
     message = pb.Destination(name=stored.name, etag=str(stored.revision))

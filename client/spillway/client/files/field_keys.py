@@ -1,0 +1,46 @@
+"""Lists the keys of all fields, and writes a value as people type it. Pure.
+
+`make policies` uses this before it has written a new field into the classes, so nothing here may need those.
+"""
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from spillway.client.admin.convert import FIELDS
+from spillway.contract import policy as kinds
+from spillway.contract.policy import Field
+
+_SECONDS = (("d", 86_400), ("h", 3600), ("m", 60), ("s", 1))
+_BYTES = (("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10))
+
+
+def _below(fields: Iterable[Field], prefix: str = "") -> Iterator[tuple[str, Field]]:
+    for field in fields:
+        yield prefix + field.name, field
+        yield from _below(FIELDS.get(field.kind, ()), f"{prefix}{field.name}.")
+
+
+# Key -> its field. A part comes before its fields.
+DESTINATION_KEYS = dict(_below([*FIELDS["DeliveryPolicy"], Field("http", "HttpTarget")]))
+TENANT_KEYS = dict(_below([*FIELDS["TenantPolicy"], Field("http", "Endpoint"), Field("filter", kinds.TEXT),
+                           Field("disabled", kinds.SWITCH)]))
+
+
+def text_of(field: Field, value: Any) -> str:
+    """Returns a value as one would type it. Not for parts and tables."""
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, list | tuple):
+        return ", ".join(value)
+    if field.kind in (kinds.SECONDS, kinds.BYTES):
+        for unit, size in _SECONDS if field.kind == kinds.SECONDS else _BYTES:
+            if value >= size and value % size == 0:
+                return f"{int(value // size)}{unit}"
+    if field.kind == kinds.SECONDS:
+        return f"{_decimal(value * 1000)}ms" if 0 < value < 1 else f"{_decimal(value)}s"
+    return _decimal(value) if isinstance(value, float) else str(value)
+
+
+def _decimal(number: float) -> str:
+    return f"{number:.9f}".rstrip("0").rstrip(".")

@@ -1,0 +1,64 @@
+"""Turns values of the client into what JSON can hold, without secrets. Pure."""
+from __future__ import annotations
+
+import dataclasses
+import enum
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Any
+
+from spillway.contract.http.fields import SECRETS, hidden
+
+
+def plain(value: Any) -> Any:
+    """Turns a value of the client into dicts, lists, text and numbers."""
+    if value is None or type(value) in (str, int, float, bool):
+        return value
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        return {field.name: plain(getattr(value, field.name)) for field in dataclasses.fields(value)}
+    if isinstance(value, Mapping):
+        return {name: plain(one) for name, one in value.items()}
+    if isinstance(value, tuple) and hasattr(value, "_asdict"):
+        return plain(value._asdict())
+    if isinstance(value, list | tuple):
+        return [plain(one) for one in value]
+    if isinstance(value, datetime):
+        return value.isoformat()
+    if isinstance(value, enum.Enum):
+        return value.name.lower()
+    return value
+
+
+def masked(owner: Any, secrets: bool = False, for_programs: bool = False) -> dict[str, Any]:
+    """Returns a destination or a tenant. Unless `secrets`, hides what only its receiver should know. Programs get the receiver's URL with
+    its query, because they compare it and apply it again."""
+    out: dict[str, Any] = plain(owner)
+    out.pop("warnings", None)  # not part of a destination; printed when it is changed
+    for path, field in SECRETS.items():
+        table = out
+        for name in path.split(".")[:-1]:
+            table = table.get(name) or {}
+        if field.name in table and not secrets:
+            table[field.name] = hidden(field.secret, table[field.name], query=for_programs and path == "http.url")
+    return out
+
+
+def flat(value: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
+    """Flattens nested fields into a table: {"limit": {"burst": 2}} becomes {"limit.burst": "2"}."""
+    rows: dict[str, str] = {}
+    for name, one in value.items():
+        if isinstance(one, Mapping) and one:
+            rows |= flat(one, f"{prefix}{name}.")
+        elif isinstance(one, list):
+            rows[prefix + name] = ", ".join(map(str, one))
+        else:
+            rows[prefix + name] = _text(one)
+    return rows
+
+
+def _text(value: Any) -> str:
+    if value is None or value == {}:
+        return ""
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    return str(int(value) if isinstance(value, float) and value.is_integer() else value)

@@ -1,0 +1,40 @@
+"""Says how two versions of a destination differ. Pure."""
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+from spillway.client.files.plain_values import flat, masked, plain
+from spillway.client.files.policy_defaults import filled
+from spillway.client.model import Destination
+
+Changes = dict[str, tuple[str, str]]  # field -> old and new value, as people read them
+
+
+def compared(old: Destination, new: Destination, created: bool, for_programs: bool = False) -> tuple[str, Changes]:
+    """Returns "created", "changed" or "unchanged", and what differs. Hides the values of secrets."""
+    pair = filled(old), filled(new)
+    if pair[0].policy == pair[1].policy and pair[0].http == pair[1].http:
+        return "created" if created else "unchanged", {}
+
+    differ = {field.name for field in dataclasses.fields(pair[0].policy)
+              if getattr(pair[0].policy, field.name) != getattr(pair[1].policy, field.name)}
+    clear, shown = ([flat(_parts(one, differ, secrets, for_programs)) for one in pair] for secrets in (True, False))
+    changes = {name: (shown[0].get(name, ""), shown[1].get(name, "")) for name in clear[0] | clear[1]
+               if clear[0].get(name, "") != clear[1].get(name, "")}
+    had, has = (one.http is not None and one.http.aws is not None for one in pair)
+    if had != has and not any(name.startswith("http.aws.") for name in changes):  # it signs requests even if it has no field
+        changes["http.aws"] = "yes" * had, "yes" * has
+    return "created" if created else "changed" if changes else "unchanged", changes
+
+
+def _parts(destination: Destination, fields: set[str], secrets: bool, for_programs: bool) -> dict[str, Any]:
+    """Returns some fields of the policy, and the HTTP target."""
+    without_policy = dataclasses.replace(destination, policy=None)  # type: ignore[arg-type]
+    bare = masked(without_policy, secrets, for_programs) if destination.http is not None else {"http": None}
+    return {**{name: plain(getattr(destination.policy, name)) for name in sorted(fields)}, "http": bare["http"]}
+
+
+def worded(changes: Changes) -> list[str]:
+    """Returns a line for each change."""
+    return [f"{field}: {old or 'none'} -> {new or 'none'}" for field, (old, new) in changes.items()]

@@ -1,0 +1,57 @@
+"""Answers the questions of `spillway web` as `spillway map --json` does. Runs in a child process, which has the limits of a worker."""
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+from spillway.client.admin.convert import destination_from_pb, tenant_from_pb
+from spillway.client.errors import InvalidArgument
+from spillway.contract.mapping.preview import Answer, Question
+from spillway.dispatcher.mapping.mappers import Mappers
+from spillway.dispatcher.mapping.parts import Evaluated, Step, Variables
+from spillway.dispatcher.mapping.runner import Runner
+from spillway.dispatcher.mapping.worker import COMPILED_CHARACTERS_MAX
+from spillway.dispatcher.mapping.workers import Subject
+from spillway.dispatcher.ports import Clocks
+from spillway.dispatcher.preview.previews import preview
+from spillway.dispatcher.preview.printing import as_json
+from spillway.dispatcher.preview.rehearsal import Event, Reply
+from spillway.v1.admin_service_pb2 import Destination, HttpTarget, Tenant
+from spillway.v1.http_pb2 import HttpMapping
+from spillway.v1.message_pb2 import Message
+
+
+class _Here(Runner):
+    """Starts no worker, as this process is as good as one."""
+
+    def __init__(self) -> None:
+        super().__init__(Clocks())
+        self._known = Mappers(COMPILED_CHARACTERS_MAX)
+
+    async def evaluate(self, subject: Subject, step: Step, content: bytes, variables: Variables) -> Evaluated:
+        return (self._known.get(step) or self._known.compile(step)).evaluate(content, variables)
+
+
+class Answers:
+    """Keeps the event loop and the compiled expressions from one question to the next."""
+
+    def __init__(self) -> None:
+        """Answers a sample, so that what is loaded on first use counts for no question. Raises ModuleNotFoundError."""
+        self._loop, self._runner = asyncio.new_event_loop(), _Here()
+        sample = Destination(http=HttpTarget(url="https://sample.invalid/", mapping=HttpMapping(body="1")))
+        self._answer(Question(sample.SerializeToString(), b"", "", Message(payload=b"{}").SerializeToString()))
+
+    def respond(self, job: bytes) -> bytes:
+        """Returns the Answer to a Question."""
+        return msgspec.msgpack.encode(self._answer(msgspec.msgpack.decode(job, type=Question)))
+
+    def _answer(self, asked: Question) -> Answer:
+        message = Message.FromString(asked.message)
+        reply = Reply(asked.status or 200, asked.response_headers, asked.response)
+        try:
+            found, left_out = self._loop.run_until_complete(preview(
+                destination_from_pb(Destination.FromString(asked.destination)), tenant_from_pb(Tenant.FromString(asked.tenant)), asked.key,
+                [Event(message.payload, 1, message.id, dict(message.headers))], reply, runner=self._runner))
+        except InvalidArgument as error:
+            return Answer(field=error.field, fault=error.description)
+        return Answer(msgspec.json.encode(as_json(found, bool(asked.status), left_out)))

@@ -1,0 +1,22 @@
+"""Is the program of the child process in which `spillway web` makes previews."""
+from __future__ import annotations
+
+import os
+
+from spillway.contract.mapping.child import LACKS_LIBRARY, serve
+
+
+def main() -> int:
+    """Runs the child, and returns its exit code."""
+    try:
+        from spillway.dispatcher.preview.answers import Answers
+
+        answers = Answers()
+    except ModuleNotFoundError:
+        return LACKS_LIBRARY
+    serve(answers.respond)
+    return 0
+
+
+if __name__ == "__main__":
+    os._exit(main())  # an orderly end closes the socket first, and the parent would kill it before it has its code

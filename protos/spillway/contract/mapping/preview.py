@@ -1,0 +1,26 @@
+"""Defines what `spillway web` asks of the child process that does the work of `spillway map` for it. Both send MessagePack."""
+from __future__ import annotations
+
+import msgspec
+
+MODULE = "spillway.dispatcher.preview.child"
+
+
+class Question(msgspec.Struct):
+    """Has an event, and the settings for it."""
+
+    destination: bytes  # a Destination of the protocol
+    tenant: bytes  # a Tenant
+    key: str
+    message: bytes  # a Message
+    status: int = 0  # of the response; 0: there is none
+    response_headers: dict[str, str] = {}
+    response: bytes = b""
+
+
+class Answer(msgspec.Struct):
+    """Has what `spillway map --json` prints, or else why there is nothing to print."""
+
+    json: bytes = b""
+    field: str = ""
+    fault: str = ""
