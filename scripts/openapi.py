@@ -50,6 +50,7 @@ ALWAYS_SET = {
     "ReceivedMessage": "message enqueue_time lease_end_time", "PeekedMessage": "message enqueue_time",
     "DeadLetter": "message enqueue_time dead_time", "WaitingQueue": "enqueue_time", "StuckQueue": "since_time", "Failure": "fail_time",
     "CreateDestinationResponse": "destination", "GetDestinationStatsResponse": "stats", "DeliveryCount": "start_time",
+    "GetHistoryResponse": "total", "HistoryPoint": "start_time",
     "ListedErasure": "request_time",
     "CreateRouteResponse": "route", "UpdateRouteResponse": "route", "GetRouteResponse": "route",
     "CreateTokenResponse": "token", "Token": "create_time", "GetTopologyResponse": "topology", "NodeReport": "node"}

@@ -16,6 +16,7 @@ from spillway.broker.core import features
 from spillway.broker.data_layout import check_stores, folder_of
 from spillway.broker.datadir import claim, format_of, raise_format
 from spillway.broker.errors import ConfigError, Unavailable
+from spillway.broker.history_file import HistoryFile
 from spillway.broker.metrics.collect import Collector
 from spillway.broker.metrics.exporters import Telemetry
 from spillway.broker.ports import check_free
@@ -134,6 +135,10 @@ class App:
         except (StoreRefused, StorageFailed):
             self.close()
             raise
+
+        self._history_file = HistoryFile(folder, node.shards.history, process.of, lambda: node.meta.feature(features.COUNTS))
+        self._history_file.load()
+        node.history_upkeep.save = self._history_file.save
 
         self.telemetry: Telemetry | None = None
         if config.metrics_listen or config.otlp_endpoint:
@@ -357,6 +362,7 @@ class App:
         await self.transport.close()
         await self.node.links.close()
         await self.node.stop()
+        await self._history_file.save(whole=True)
         self._audit.flush(at_once=True)
         if self.telemetry is not None:
             await self.telemetry.stop()

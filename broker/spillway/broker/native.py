@@ -5,7 +5,7 @@ from spillway.contract.native import Library
 
 _PACKAGES = {
     "broker.core": "gates producers queue rows subjects",
-    "broker.core.diagnosis": "last_deliveries",
+    "broker.core.diagnosis": "history last_deliveries",
     "broker.core.scheduler": "background demands flows index limits names scheduler",
     "broker.core.shard": "chores copiers dedup effects intake leases queues shard usage",
     "broker.runtime.base": "calls lease_buffers lease_frames linger",

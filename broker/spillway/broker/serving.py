@@ -36,6 +36,7 @@ from spillway.broker.services.auth.audit import Audit
 from spillway.broker.services.diagnosis.explain import Explain
 from spillway.broker.services.diagnosis.explain_text import Causes
 from spillway.broker.services.diagnosis.find import Find
+from spillway.broker.services.diagnosis.history import Histories
 from spillway.broker.services.diagnosis.progress import Progress
 from spillway.broker.services.peer.incidents import IncidentService
 from spillway.broker.services.peer.member import MemberService
@@ -106,6 +107,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         TopTenants(leader, shards), DeliveryCounts(leader, shards, now_ms),
         OperatedGates(leader, shards, gates, now_ms), Routes(leader, tenants.exist), Tokens(leader, now_ms), tenants,
         TenantChanges(leader, shards, store, sealer, node.mapping_checks), Attempts(leader, shards, now_ms), LoginStates(leader, shards),
+        Histories(node.context, leader, node.shards, node.history_upkeep, node.members, node.links),
         Replay(node.context, leader, shards, node.disk, node.budgets),
         DryRun(leader, sealer, node.context.config.payload_bytes_max, node.mapping_checks))
 

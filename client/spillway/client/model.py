@@ -159,6 +159,32 @@ class DeliveryCount:
     discarded: int  # dropped by the tenant's filter or the policy, without a dead letter
 
 
+@dataclass(frozen=True, slots=True)
+class HistoryPoint:
+    """Says what happened in one step of a `History`."""
+
+    start_time: datetime
+    accepted: int
+    delivered: int
+    failed: int  # deliveries; a message counts each time
+    dead_lettered: int
+    latency_mean: float  # from when a delivered message was stored, or was due, to its acknowledgement
+    latency_max: float
+    waiting: int | None  # the backlog at the step's end; None for a tenant, and where it is not known
+
+
+@dataclass(frozen=True, slots=True)
+class History:
+    """Says how deliveries went in the last hour or day."""
+
+    step: float
+    points: tuple[HistoryPoint, ...]  # the oldest first; the last one is still running
+    total: HistoryPoint
+    complete_since_time: datetime | None  # counts from before may be missing
+    nodes_missing: tuple[str, ...]  # they did not respond, so their counts are missing
+    truncated: bool  # only the first 1000 of the token's destinations are added up
+
+
 class ErasureState(enum.Enum):
     """Says how far an erasure has come."""
 

@@ -213,6 +213,11 @@ class AdminServiceStub:
                 request_serializer=spillway_dot_v1_dot_counts__pb2.ListDeliveryCountsRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_counts__pb2.ListDeliveryCountsResponse.FromString,
                 _registered_method=True)
+        self.GetHistory = channel.unary_unary(
+                '/spillway.v1.AdminService/GetHistory',
+                request_serializer=spillway_dot_v1_dot_counts__pb2.GetHistoryRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_counts__pb2.GetHistoryResponse.FromString,
+                _registered_method=True)
         self.ReplayMessages = channel.unary_unary(
                 '/spillway.v1.AdminService/ReplayMessages',
                 request_serializer=spillway_dot_v1_dot_history__pb2.ReplayMessagesRequest.SerializeToString,
@@ -572,6 +577,14 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetHistory(self, request, context):
+        """Returns the rates, failures, latencies and backlogs of the last hour or day, for destinations or
+        a tenant of them. It is for plots: a crash can lose a few minutes of it. Since 0.5.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ReplayMessages(self, request, context):
         """Appends copies of delivered messages to the bulk lanes of their queues, in their original order.
         INVALID_ARGUMENT unless the destination's policy has `keep_delivered`. RESOURCE_EXHAUSTED if
@@ -871,6 +884,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ListDeliveryCounts,
                     request_deserializer=spillway_dot_v1_dot_counts__pb2.ListDeliveryCountsRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_counts__pb2.ListDeliveryCountsResponse.SerializeToString,
+            ),
+            'GetHistory': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetHistory,
+                    request_deserializer=spillway_dot_v1_dot_counts__pb2.GetHistoryRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_counts__pb2.GetHistoryResponse.SerializeToString,
             ),
             'ReplayMessages': grpc.unary_unary_rpc_method_handler(
                     servicer.ReplayMessages,
@@ -1874,6 +1892,33 @@ class AdminService:
             '/spillway.v1.AdminService/ListDeliveryCounts',
             spillway_dot_v1_dot_counts__pb2.ListDeliveryCountsRequest.SerializeToString,
             spillway_dot_v1_dot_counts__pb2.ListDeliveryCountsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/GetHistory',
+            spillway_dot_v1_dot_counts__pb2.GetHistoryRequest.SerializeToString,
+            spillway_dot_v1_dot_counts__pb2.GetHistoryResponse.FromString,
             options,
             channel_credentials,
             insecure,

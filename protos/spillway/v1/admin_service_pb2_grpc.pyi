@@ -163,6 +163,10 @@ class AdminServiceStub:
     delivered, failed or given up in the last 40 days. The counts are exact, so it is UNAVAILABLE
     while a shard has no leader. Since 0.5.0.
     """
+    GetHistory: _grpc.UnaryUnaryMultiCallable[_counts_pb2.GetHistoryRequest, _counts_pb2.GetHistoryResponse]
+    """Returns the rates, failures, latencies and backlogs of the last hour or day, for destinations or
+    a tenant of them. It is for plots: a crash can lose a few minutes of it. Since 0.5.0.
+    """
     ReplayMessages: _grpc.UnaryUnaryMultiCallable[_history_pb2.ReplayMessagesRequest, _history_pb2.ReplayMessagesResponse]
     """Appends copies of delivered messages to the bulk lanes of their queues, in their original order.
     INVALID_ARGUMENT unless the destination's policy has `keep_delivered`. RESOURCE_EXHAUSTED if
@@ -349,6 +353,10 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Lists by the hour how many messages of a tenant, or of each tenant of a destination, were
     delivered, failed or given up in the last 40 days. The counts are exact, so it is UNAVAILABLE
     while a shard has no leader. Since 0.5.0.
+    """
+    GetHistory: _aio.UnaryUnaryMultiCallable[_counts_pb2.GetHistoryRequest, _counts_pb2.GetHistoryResponse]  # type: ignore[assignment]
+    """Returns the rates, failures, latencies and backlogs of the last hour or day, for destinations or
+    a tenant of them. It is for plots: a crash can lose a few minutes of it. Since 0.5.0.
     """
     ReplayMessages: _aio.UnaryUnaryMultiCallable[_history_pb2.ReplayMessagesRequest, _history_pb2.ReplayMessagesResponse]  # type: ignore[assignment]
     """Appends copies of delivered messages to the bulk lanes of their queues, in their original order.
@@ -737,6 +745,16 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Lists by the hour how many messages of a tenant, or of each tenant of a destination, were
         delivered, failed or given up in the last 40 days. The counts are exact, so it is UNAVAILABLE
         while a shard has no leader. Since 0.5.0.
+        """
+
+    @_abc_1.abstractmethod
+    def GetHistory(
+        self,
+        request: _counts_pb2.GetHistoryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_counts_pb2.GetHistoryResponse, _abc.Awaitable[_counts_pb2.GetHistoryResponse]]:
+        """Returns the rates, failures, latencies and backlogs of the last hour or day, for destinations or
+        a tenant of them. It is for plots: a crash can lose a few minutes of it. Since 0.5.0.
         """
 
     @_abc_1.abstractmethod

@@ -1,18 +1,20 @@
-"""Tests the hourly counts of tenants with real nodes."""
+"""Tests the hourly counts of tenants, and the history of the last day, with real nodes."""
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Callable
 
 import pytest
-from spillway.client import Record, sync
+from spillway.client import History, Record, sync
 
 from tests.integration.cluster_process import ClusterProcesses
 
 
 def test_counts_add_up_over_nodes_and_outlive_one(cluster: Callable[..., ClusterProcesses], monkeypatch: pytest.MonkeyPatch,
                                                   command_line: Callable[..., tuple[int, str, str]]) -> None:
-    """What any consumer settles is counted for its tenant, whichever nodes lead its shards, and is the same after one of them dies."""
+    """What any consumer settles is counted for its tenant, whichever nodes lead its shards, and is the same after one of them dies. The
+    history outlives a restart."""
     processes, run = cluster(3), command_line
     monkeypatch.setenv("SPILLWAY_ADDRESS", processes.addresses[0])
     assert run("destination", "apply", "crm")[0] == 0
@@ -29,8 +31,32 @@ def test_counts_add_up_over_nodes_and_outlive_one(cluster: Callable[..., Cluster
         assert code == 0, err
         return [(one["tenant"], one["delivered"], one["failed"], one["dead_lettered"]) for one in json.loads(out)]
 
+    def history() -> History:
+        """Returns that of "crm", after checking its numbers and those of a tenant if all nodes respond."""
+        with sync.Client(processes.addresses[0]) as client:
+            whole, bolt = client.admin.history("crm"), client.admin.history(["crm"], "bolt", day=True)
+        if not whole.nodes_missing and not bolt.nodes_missing:
+            assert [(one.accepted, one.delivered, one.failed, one.dead_lettered, one.waiting) for one in (whole.total, bolt.total)] == [
+                (40, 39, 1, 1, 0), (20, 19, 1, 1, None)]
+            assert 0 < whole.total.latency_mean <= whole.total.latency_max
+        return whole
+
+    def whole_history() -> History:
+        deadline = time.monotonic() + 60
+        while (found := history()).nodes_missing:
+            assert time.monotonic() < deadline
+            time.sleep(0.1)
+        return found
+
     assert totals() == [("acme", 20, 0, 0), ("bolt", 19, 1, 1)]
-    list(processes.nodes.values())[-1].kill()
+    since, last = whole_history().complete_since_time, list(processes.nodes.values())[-1]
+    assert last.stop() == 0  # its shards get other leaders, and it applies their entries again
+    assert "n3" in history().nodes_missing
+    last.start()
+    processes.wait_ready()
+    assert whole_history().complete_since_time == since
+
+    last.kill()
     processes.wait_ready()
     assert totals() == [("acme", 20, 0, 0), ("bolt", 19, 1, 1)]
     out = run("counts", "crm", "bolt")[1]

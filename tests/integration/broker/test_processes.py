@@ -39,7 +39,7 @@ async def test_a_directory_opens_with_any_number_of_processes(cluster) -> None:
             await producer.send_many([Record("d", b"%d" % turn, key=str(key)) for key in range(50)])
             assert len(await pids(client)) == count
         assert await asyncio.to_thread(node.kill if turn % 2 else node.stop) == (-signal.SIGKILL if turn % 2 else 0)
-    assert sorted(path.name for path in node.data_dir.iterdir()) == ["log", "log.synced", "node.json", "state"]
+    assert sorted(path.name for path in node.data_dir.iterdir()) == ["history", "log", "log.synced", "node.json", "state"]
 
     await asyncio.to_thread(nodes.start)
     got: dict[str, list[bytes]] = {}

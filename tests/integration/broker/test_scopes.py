@@ -167,6 +167,8 @@ def request_of(name: str) -> Any:
             request.ClearField("key")
         case "ListAttempts" | "ListDeliveryCounts":
             request.tenant = "acme"
+        case "GetHistory":
+            request.destinations.append("crm")
         case "PatchTenants" | "UpdateTenants":
             request.tenants.add(name="acme", disabled=True)
         case "RecordAttempts":

@@ -333,6 +333,7 @@ class SimNode:
             add_group(group, members, self._machines[group])
         self.host.add_group = add  # type: ignore[method-assign]
         node = self.node = Node(config, self.store, self.host, world.placement, clock, self.rnd.random)
+        world.histories.all.append(node.shards.history)
         node.meta.level_min = self.level
         node.levels.keep = self._keep_level
 
@@ -410,6 +411,11 @@ class SimNode:
         self._machines[number].apply = self._watched_apply(number, runtime, runtime.apply)
         self._machines[number].role_changed = self._watched_role(number, runtime.role_changed)
 
+        def reload() -> None:
+            self.world.histories.whole = False
+            runtime.reload()
+        self._machines[number].reload = reload
+
     def _watched_role(self, group: int, told: Any) -> Any:
         def role_changed(role: Role, term: int, leader: str | None) -> None:
             self.world.leaders.role(self, group, role, term)  # type: ignore[arg-type]
@@ -465,6 +471,7 @@ class SimNode:
             self._found_again()
         self.alive = self.started = False
         world = self.world
+        world.histories.whole = False
         world.loop.kill(self.process)
         if hasattr(self, "transport"):
             world.network.leave(self.transport)

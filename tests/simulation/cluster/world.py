@@ -42,6 +42,7 @@ from tests.simulation.cluster.clients import Client, Consumer, Drainer, Operator
 from tests.simulation.cluster.dispatching import DispatchingApplication
 from tests.simulation.cluster.erasures import Eraser
 from tests.simulation.cluster.faults import Faults
+from tests.simulation.cluster.histories import Histories
 from tests.simulation.cluster.loop import SimLoop
 from tests.simulation.cluster.node import SimNode, underneath
 from tests.simulation.cluster.observer import Observer
@@ -258,6 +259,7 @@ class World:
         self.committed, self.unsynced = CommittedStays(), NothingUnsynced()
         self.elected, self.stale = ElectedByMajority(), NothingStale()
         self.configurations = OneChangeAtATime()
+        self.histories = Histories()
         self.nodes = {n: SimNode(self, n) for n in self.names}  # by the id of the process
         self.retired: dict[str, SimNode] = {}  # processes that their node no longer has
         self.faults = Faults(self)
@@ -632,6 +634,7 @@ class World:
                 raise Violation("I2", f"shard {number}: {wrong[0]}")
         self._fates()
         self._orders()
+        self.histories.check(self)
         self.configurations.final()
         self.counts["runs"] += 1
         self.trace("end", "", f"{sorted(self.counts.items())}")

@@ -28,6 +28,7 @@ from spillway.broker.runtime.jobs.erasure.driver import Driver
 from spillway.broker.runtime.jobs.erasure.feed import Feed
 from spillway.broker.runtime.jobs.erasure.scrubber import Scrubber
 from spillway.broker.runtime.jobs.erasure.steps import Steps
+from spillway.broker.runtime.jobs.history import HistoryUpkeep
 from spillway.broker.runtime.jobs.upkeep import Upkeep
 from spillway.broker.runtime.leasing.granting import Granting
 from spillway.broker.runtime.leasing.on_demand import OnDemand
@@ -108,8 +109,8 @@ class Node:
         self.reroute = Reroute(context, shards, leaders, links, members)
         unscheduled: list[ShardRuntime] = []
         self.linger = linger = Linger(context.clock)
-        self._shared = Surroundings(context, scheduler, self.timers, shards.deliveries, gates, self.checkpoints, self.topology,
-                                    self.reroute, linger, meta.ttl_destinations, unscheduled)
+        self._shared = Surroundings(context, scheduler, self.timers, shards.deliveries, shards.history, gates, self.checkpoints,
+                                    self.topology, self.reroute, linger, meta.ttl_destinations, unscheduled)
 
         # Leases, budgets, and what nodes tell each other of them
         self.settings = scheduler.settings = TenantCache(context, shards, scheduler, gates, leaders, links)
@@ -141,6 +142,7 @@ class Node:
         self.erasures = Driver(context, shards, self.erasure_steps)
         self.erasure_feed = Feed(context, host, shards, members, leaders, links)
         self.scrubber = Scrubber(context, store, host, shards, self.checkpoints, self.disk)
+        self.history_upkeep = HistoryUpkeep(context, meta, shards, members)
         self.upkeep = Upkeep(context, store, host, meta, shards, scheduler, self.timers, self.granting, self.on_demand, self.checkpoints,
                              self.disk, self.disk_share, gates)
 
@@ -201,7 +203,7 @@ class Node:
         self.freshness.start()
         for one in (self.upkeep.tick(), self.upkeep.run(), self.backlog_sizes.watch_ages(self.context.idle_timer), self.reports.run(),
                     self.balance.run(), self.settings.run(), self.subscribed.run(), self.freshness.run(), self.erasures.run(),
-                    self.scrubber.run()):
+                    self.scrubber.run(), self.history_upkeep.run()):
             self._go(one)
 
     def _go(self, work: Coroutine[Any, Any, None]) -> None:

@@ -32,6 +32,8 @@ from spillway.client.model import (
     FoundMessage,
     Gate,
     GateCause,
+    History,
+    HistoryPoint,
     MessageFate,
     PeekedMessage,
     Problem,
@@ -308,6 +310,15 @@ def attempt_from_pb(one: history_pb2.Attempt) -> Attempt:
     start = Timestamp(seconds=one.start_unix_ms // 1000, nanos=one.start_unix_ms % 1000 * 1_000_000)
     return Attempt(moment(start), one.duration_ms / 1000, one.status or None, outcome, one.answer, one.key,
                    one.message_id or f"{one.shard}-{one.sequence}", one.shard, one.sequence, one.messages, one.failed)
+
+
+def history_from_pb(response: counts_pb2.GetHistoryResponse) -> History:
+    """Returns the history of the last hour or day."""
+    *points, total = [HistoryPoint(moment(one.start_time), one.accepted, one.delivered, one.failed, one.dead_lettered,
+                                   one.latency_mean_ms / 1000, one.latency_max_ms / 1000, one.waiting if one.HasField("waiting") else None)
+                      for one in (*response.points, response.total)]
+    return History(float(response.step_seconds), tuple(points), total, _moment_of(response, "complete_since_time"),
+                   tuple(response.nodes_missing), response.truncated)
 
 
 def count_from_pb(one: counts_pb2.DeliveryCount) -> DeliveryCount:

@@ -9,10 +9,10 @@ from typing import Any
 
 import grpc
 from spillway.client.admin.calls import ATTEMPT_SECONDS_MAX, TIMEOUT_SECONDS, Calls
-from spillway.client.admin.convert import attempt_from_pb, count_from_pb, replayed_from_pb, tenant_from_pb, tenant_to_pb
+from spillway.client.admin.convert import attempt_from_pb, count_from_pb, history_from_pb, replayed_from_pb, tenant_from_pb, tenant_to_pb
 from spillway.client.endpoints import Endpoint
 from spillway.client.errors import Conflict, InternalError, InvalidArgument, OutcomeUnknown, Unavailable, is_unknown_call, texts, wrong_type
-from spillway.client.model import Attempt, DeliveryCount, Replayed, Subscription, Tenant, TenantChange
+from spillway.client.model import Attempt, DeliveryCount, History, Replayed, Subscription, Tenant, TenantChange
 from spillway.contract.http.sealed import listed_secrets
 from spillway.contract.ids import unique_id
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX, TENANTS_PER_REQUEST_MAX
@@ -147,6 +147,13 @@ class TenantCalls(Calls):
         async for page in self._pages(lambda stub: stub.ListDeliveryCounts, request, timeout, timeout):
             for one in page.counts:
                 yield count_from_pb(one)
+
+    async def history(self, destinations: Iterable[str] = (), tenant: str | None = None, *, day: bool = False,
+                      timeout: float = TIMEOUT_SECONDS) -> History:
+        """Returns the rates, failures and latencies of the last hour or `day`, added up over at most 100 destinations, or over one tenant
+        of them. Without destinations, it takes all that the token covers."""
+        request = counts_pb2.GetHistoryRequest(destinations=texts("destinations", destinations), tenant=tenant, day=day)
+        return history_from_pb(await self._call(lambda stub, seconds: stub.GetHistory(request, timeout=seconds), timeout))
 
     async def record(self, request: history_pb2.RecordAttemptsRequest, timeout: float) -> None:
         """Reports attempts. For the dispatcher."""

@@ -30,6 +30,7 @@ from spillway.client.model import (
     FoundMessage,
     Gate,
     GivenUp,
+    History,
     Peek,
     Purged,
     Receipt,
@@ -369,6 +370,13 @@ class Admin:
         Takes the hour that contains `since`, and those that begin before `until`. Counts are kept for 40 days."""
         yield from self._loop.iterate(self._admin.delivery_counts(destination, tenant, since=since, until=until, total=total,
                                                                   timeout=timeout))
+
+    def history(self, destinations: Iterable[str] = (), tenant: str | None = None, *, day: bool = False,
+                timeout: float = TIMEOUT_SECONDS) -> History:
+        """Returns the rates, failures and latencies of the last hour or `day`, added up over at most 100 destinations, or over one tenant
+        of them. Without destinations, it takes all that the token covers."""
+        return self._loop.run(self._admin.history(destinations if isinstance(destinations, str) else list(destinations), tenant, day=day,
+                                                  timeout=timeout))
 
     def replay(self, destination: str, tenant: str | None = None, key: str | None = None, *, since: datetime | None = None,
                until: datetime | None = None, message_id: str = "", dry_run: bool = False, request_id: str = "",

@@ -3,6 +3,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from spillway.broker.core.diagnosis.history import History
 from spillway.broker.core.queue import Queue
 
 # What is counted for each tenant. The numbers are stored; see `counts`.
@@ -25,10 +26,11 @@ class SettleStatus:
 class Effects:
     """What one entry did. The leader may act on it at once, as an entry is applied only after it is committed."""
 
-    __slots__ = ("acked", "base", "counted", "delayed", "duplicates", "enqueued", "gates", "granted", "heads", "index", "now_ms", "purged",
-                 "ready", "redriven", "released", "settled", "skipped", "trimmed")
+    __slots__ = ("acked", "base", "counted", "delayed", "duplicates", "enqueued", "gates", "granted", "heads", "history", "index", "now_ms",
+                 "purged", "ready", "redriven", "released", "settled", "skipped", "trimmed")
 
-    def __init__(self) -> None:
+    def __init__(self, history: History | None = None) -> None:
+        self.history = history  # counts what the entry does, in the process that proposed it
         self.index = 0  # of the entry in the log
         self.now_ms = 0  # the shard's clock while it was applied
         self.base = 0  # sequence of the entry's first message

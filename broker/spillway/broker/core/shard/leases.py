@@ -5,6 +5,7 @@ from collections import deque
 
 from spillway.broker.core import rows
 from spillway.broker.core.bounds import check_time
+from spillway.broker.core.diagnosis.history import History
 from spillway.broker.core.diagnosis.last_failures import Failures
 from spillway.broker.core.entry import ACK, EXPIRED, EXTEND, KEEP, SKIP, Expire, Grant, Settle
 from spillway.broker.core.errors import CorruptEntry
@@ -124,6 +125,8 @@ class Leases:
             effects.acked[subject] = effects.acked.get(subject, 0) + count
             if counters.meter is not None:
                 self._measure(queue, count, effects.now_ms)
+            if effects.history is not None:
+                self._record(effects.history, queue, count, effects.now_ms)
         else:
             counters.discarded += count
             effects.counted.append((subject, DISCARDED, count))
@@ -143,6 +146,20 @@ class Leases:
             self._queues.head_changed(queue, effects)
         else:
             self._queues.touch(queue)
+
+    def _record(self, history: History, queue: Queue, count: int, now: int) -> None:
+        """Counts the first messages as delivered, with the time since each was stored or due."""
+        if len(queue.front) < count:
+            self._queues.ensure(queue, count)
+        front = queue.front
+        total = longest = 0
+        for i in range(count):
+            message = front[i]
+            latency = now - max(message.enqueue_ms, message.deliver_ms)
+            if latency > 0:
+                total += latency
+                longest = max(longest, latency)
+        history.deliver(queue.counters.name, queue.tenant.subject, count, total, longest)
 
     def _measure(self, queue: Queue, count: int, now: int) -> None:
         """Tells the metrics how long the first messages were there."""

@@ -147,7 +147,7 @@ class Queues:
     def append_all(self, names: list[bytes], bodies: list[bytes], first: int, effects: Effects) -> None:
         """Appends a message to each of these queues, with sequences from `first` on. Every message comes this way, so the loop does what
         `append` and `Usage.add` do without calling them."""
-        now, ready = effects.now_ms, effects.ready
+        now, ready, history = effects.now_ms, effects.ready, effects.history
         changed, usage = self._changed, self._usage
         size_sum = 0
         sequence = first - 1
@@ -189,6 +189,9 @@ class Queues:
             tenant.size += size
             if not tenant.dirty:
                 usage.touch_tenant(tenant)
+            if history is not None:
+                history.accept(counters.name, tenant.subject)
+        usage.messages += len(names)
         self.unsaved_bytes += size_sum
 
     def append(self, name: bytes, message: Message, effects: Effects) -> None:
@@ -207,6 +210,8 @@ class Queues:
             (queue.tail if queue.cold else queue.front).append(message)
             self.touch(queue)
         queue.counters.enqueued += 1
+        if effects.history is not None:
+            effects.history.accept(queue.counters.name, queue.tenant.subject)
         self._usage.add(queue, 1, len(message.body))
         self.unsaved_bytes += len(message.body)
 

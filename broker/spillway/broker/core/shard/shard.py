@@ -23,7 +23,7 @@ from spillway.broker.core.shard.copiers import Copiers
 from spillway.broker.core.shard.counts import Counts
 from spillway.broker.core.shard.dead_letters import DeadLetters
 from spillway.broker.core.shard.dedup import DedupIds
-from spillway.broker.core.shard.effects import Effects
+from spillway.broker.core.shard.effects import DEAD_LETTERED, DISCARDED, FAILED, Effects
 from spillway.broker.core.shard.eraser import Eraser
 from spillway.broker.core.shard.erasures import Erasures
 from spillway.broker.core.shard.gates import Gates
@@ -75,7 +75,7 @@ class Shard:
         # What others call. These are the methods of the parts, as another call in between would only cost time.
         self.queues, self.leases = self._queues.memory, self._leases.live
         self.counters = self._usage.counters
-        self.tenant, self.top_tenants = self._usage.tenant, self._usage.top_tenants
+        self.tenant, self.top_tenants, self.waiting = self._usage.tenant, self._usage.top_tenants, self._usage.waiting
         self.ensure, self.messages = self._queues.ensure, self._queues.messages
         self.settled, self.settled_before = self._leases.settled, self._leases.settled_before
         self.dead_letter, self.dead_letters = self._dead_letters.get, self._dead_letters.page
@@ -147,6 +147,10 @@ class Shard:
             self._usage.of(name).overflowed += copies
         if entry.version >= VERSION_OF_SHARES and (effects.acked or effects.counted):
             self.counts.add(effects)
+        if effects.history is not None:
+            for subject, kind, count in effects.counted:
+                if kind != DISCARDED:
+                    effects.history.fail(subject, count if kind == FAILED else 0, count if kind == DEAD_LETTERED else 0)
         if notes is not None:
             self._note(index, notes)
             for step in notes.erasures:

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from spillway.broker.core import rows
 from spillway.broker.core.bounds import check_subject, decoded
 from spillway.broker.core.errors import CorruptEntry
+from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.queue import Counters, Queue, Tenant
 from spillway.broker.core.subjects import destination_of
 from spillway.broker.core.view import Checkpoint, View
@@ -27,6 +28,7 @@ class Usage:
         self.tenants: dict[bytes, Tenant] = {}  # by subject; of the queues in memory, and those that changed
         self.changed_counters: list[Counters] = []
         self.changed_tenants: list[Tenant] = []
+        self.messages = 0  # of all counters
         self.cold_queues = 0  # queues that are only in the store; if this is 0, all tenants are in memory, too
         for key, value in view.scan(rows.STATS, rows.prefix_end(rows.STATS)):
             row = rows.decode_row(rows.StatsRow, value)
@@ -36,6 +38,7 @@ class Usage:
             c.acked, c.dead_lettered, c.retried, c.expired = row.acked, row.dead_lettered, row.retried, row.expired
             c.ttl_expired, c.purged, c.redriven = row.ttl_expired, row.purged, row.redriven
             c.discarded, c.deduplicated, c.overflowed = row.discarded, row.deduplicated, row.overflowed
+            self.messages += c.messages
             self.count_cold(c, c.queues)
             if row.size is None:
                 self._measure(c)
@@ -123,6 +126,7 @@ class Usage:
         """Counts messages and their bytes that came to a queue or, negative, left it."""
         queue.size += size
         tenant, counters = queue.tenant, queue.counters
+        self.messages += messages
         counters.messages += messages
         counters.size += size
         tenant.messages += messages
@@ -142,6 +146,11 @@ class Usage:
         self.cold_queues += queues
 
     # Reads
+
+    def waiting(self) -> int:
+        """Returns how many messages all destinations have together. Those in the outbox have no destination yet."""
+        outbox = self.counters.get(destination_of(OUTBOX))
+        return self.messages - (0 if outbox is None else outbox.messages)
 
     def may_be_cold(self, queue: bytes) -> bool:
         """Returns whether to look in the store for a queue that is not in memory. So only a destination with a backlog pays for that."""

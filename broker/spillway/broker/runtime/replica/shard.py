@@ -13,6 +13,7 @@ from typing import Final
 
 from spillway.broker.core import entry as e
 from spillway.broker.core import features
+from spillway.broker.core.diagnosis.history import History
 from spillway.broker.core.diagnosis.last_deliveries import Deliveries
 from spillway.broker.core.entry import Enqueue, Entry, HeadsEntry, decode_entry, encode_entry
 from spillway.broker.core.erasure import Remove
@@ -82,6 +83,7 @@ class Surroundings:
     scheduler: Scheduler
     timers: Timers
     deliveries: Deliveries
+    history: History
     gates: Gates
     checkpoints: Checkpoints
     topology: Topology
@@ -129,6 +131,7 @@ class ShardRuntime:
         self.log_bytes = 0  # applied since the last checkpoint
         self.leading = False
         self.term = 0
+        self._led_term = 0  # the last one in which this process led; only it has proposed entries of that term
         self.led_since_ms = 0
         self.led_since = 0.0  # by the monotonic clock, as is the next
         self.proved_at = NEVER  # when its last applied entry was proposed; no other node can have led before that
@@ -329,16 +332,24 @@ class ShardRuntime:
         self.log_bytes += len(command)
         if self.leading and term == self.term and self._in_flight:
             self._apply_own(index, self._in_flight.popleft())
+        elif term == self._led_term:  # it was in flight when the leadership ended
+            self.state.apply(index, decode_entry(command), self._counted())
         else:
             self.state.apply(index, decode_entry(command))
         if (self.state.unsaved_bytes > UNSAVED_BYTES_MAX or self.log_bytes > LOG_BYTES_MAX
                 or self.state.unsaved > UNSAVED_QUEUES_MAX):
             self._shared.checkpoints.add(self)
 
+    def _counted(self) -> Effects:
+        """Returns the effects for an entry that this process has proposed, and therefore counts."""
+        history = self._shared.history
+        history.begin(self._context.now_ms(), self.state.erasures.forgotten)
+        return Effects(history)
+
     def _apply_own(self, index: int, proposed: InFlight) -> None:
         """Applies an entry of this leader, and tells those who wait for it."""
         made, batches, flight = proposed.entry, proposed.batches, proposed.flight
-        effects = Effects()
+        effects = self._counted()
         self.state.apply(index, made, effects)
         self.proved_at = self._proposed_at
         if isinstance(made, HeadsEntry) and made.notes is not None:
@@ -401,6 +412,7 @@ class ShardRuntime:
     def _take_over(self) -> None:
         """Starts to lead: with gates and leases now, with waiting queues in slices (see granting)."""
         context = self._context
+        self._led_term = self.term
         self.leases.take_over()
         for queue in self.state.queues.values():
             queue.granting = False

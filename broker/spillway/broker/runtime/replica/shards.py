@@ -3,6 +3,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from spillway.broker.core.diagnosis.history import EVERYTHING, History
 from spillway.broker.core.diagnosis.last_deliveries import Deliveries
 from spillway.broker.core.diagnosis.last_failures import Failure
 from spillway.broker.runtime.base.timers import Timers
@@ -18,6 +19,7 @@ class Shards(dict[int, ShardRuntime]):
         self._wake = wake
         self.timers = Timers()
         self.deliveries = Deliveries(started_ms)
+        self.history = History(started_ms)
         self.stopping = False
         """Whether the node is stopping, and grants no new leases while it hands over its leaderships."""
         self.outdated = False
@@ -48,6 +50,12 @@ class Shards(dict[int, ShardRuntime]):
     def has_messages(self, subject: bytes) -> bool:
         """Returns whether any message waits or is leased."""
         return any(shard.has_messages(subject) for shard in self.led())
+
+    def waiting(self, destination: bytes) -> int:
+        """Returns how many messages of a destination, or of EVERYTHING, wait or are leased."""
+        if destination == EVERYTHING:
+            return sum([shard.state.waiting() for shard in self.led()])
+        return sum([c.messages for shard in self.led() if (c := shard.state.counters.get(destination)) is not None])
 
     def has_stuck(self, subject: bytes) -> bool:
         """Returns whether the first message of any queue has failed."""

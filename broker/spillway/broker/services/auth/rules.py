@@ -57,6 +57,11 @@ def _tenants(request: Any) -> Iterable[Pair]:
     return ((request.destination, one.name) for one in request.tenants) if request.tenants else [(request.destination, ANY)]
 
 
+def _histories(request: Any) -> Iterable[Pair]:
+    """Without destinations, the handler selects those that the caller may read."""
+    return ((name, request.tenant if request.HasField("tenant") else ANY) for name in request.destinations)
+
+
 def _definitions(request: Any) -> list[str]:
     return [*(one.name for one in request.destinations), *(name for one in request.routes for name in _ends(one))]
 
@@ -126,6 +131,7 @@ _SERVICES = {
         "GetTenant": Rule(_tenant, READ, reads=True, secrets=True),
         "ListAttempts": Rule(_tenant, READ, reads=True, scans=True),
         "ListDeliveryCounts": Rule(_tenant, READ, reads=True, scans=True, wide=True),
+        "GetHistory": Rule(_histories, READ, reads=True, scans=True, wide=True),
         "RecordAttempts": Rule(_whole(lambda request: [one.destination for one in request.tenants]), reads=True),
         "SwapLoginState": Rule(_destination, reads=True),
         # Erasure. A tenant that could erase itself would shed its limits, and could lift an operator's suppression.

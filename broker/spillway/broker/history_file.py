@@ -1,0 +1,131 @@
+"""Keeps the history of a process across restarts, in the file `history` beside its stores. Nothing else depends on that file.
+
+It has MAGIC, frames, and the CRC-32 of the frames. The first frame is the `Head`, and each other one is a bucket of `history_rows`. After a
+clean stop WHOLE follows, which the next start cuts off: so a start can tell whether counts were lost.
+"""
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import struct
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO
+
+import msgspec
+from spillway.broker.core.diagnosis.history import History
+from spillway.broker.core.diagnosis.history_rows import Rows
+
+log = logging.getLogger(__name__)
+
+NAME = "history"
+MAGIC, WHOLE = b"spillway history 1\n", b"whole"
+_FRAME = struct.Struct(">BHI")  # which rows, which bucket, and how many bytes follow
+
+
+class Head(msgspec.Struct, frozen=True):
+    """Holds all but the buckets."""
+
+    processes: int
+    since_ms: int
+    born: dict[bytes, int]
+    lost_ms: list[int]  # of each of the rows
+    buckets: int  # how many frames follow
+
+
+class HistoryFile:
+    """Reads and writes the file. It logs errors, and raises none."""
+
+    def __init__(self, folder: Path, history: History, processes: int, allowed: Callable[[], bool]) -> None:
+        """`allowed`: returns whether no older version can run here any more. That would leave a gap which the file does not tell."""
+        self._path = folder / NAME
+        self._history = history
+        self._rows: list[Rows] = [rows for table in history.tables for rows in (table.hour, table.day)]
+        self._processes = processes
+        self._allowed = allowed
+        self._writing: asyncio.Future[None] | None = None
+
+    def load(self) -> None:
+        """Fills a new history from the file, if there is one."""
+        try:
+            with self._path.open("r+b") as file:
+                head, buckets = self._read(file)
+                end = file.tell()
+                whole = file.read(len(WHOLE) + 1) == WHOLE
+                file.truncate(end)
+                os.fsync(file.fileno())
+        except FileNotFoundError:
+            return
+        except (OSError, ValueError, struct.error, msgspec.DecodeError, RecursionError) as error:
+            log.warning("%s cannot be used, so the history of the last day begins anew: %s", self._path, error)
+            return
+
+        for which, number, data in buckets:
+            self._rows[which].put(number, data)
+        for rows, lost_ms in zip(self._rows, head.lost_ms, strict=True):
+            rows.lost_ms = lost_ms
+        self._history.born = head.born
+        if whole and head.processes <= self._processes:  # the files of further processes went with their folders
+            self._history.since_ms = head.since_ms
+
+    def _read(self, file: BinaryIO) -> tuple[Head, list[tuple[int, int, bytes]]]:
+        if file.read(len(MAGIC)) != MAGIC:
+            raise ValueError("it is damaged, or of a newer version")
+        crc, size_max = 0, os.fstat(file.fileno()).st_size
+
+        def frame() -> tuple[int, int, bytes]:
+            nonlocal crc
+            which, number, size = _FRAME.unpack(start := file.read(_FRAME.size))
+            data = file.read(min(size, size_max))
+            crc = zlib.crc32(data, zlib.crc32(start, crc))
+            return which, number, data
+
+        head = msgspec.msgpack.decode(frame()[2], type=Head)
+        buckets = [frame() for _ in range(head.buckets)]
+        if (file.read(4) != crc.to_bytes(4, "big") or len(head.lost_ms) != len(self._rows)
+                or any(which >= len(self._rows) for which, _, _ in buckets)):
+            raise ValueError("it is damaged")
+        return head, buckets
+
+    async def save(self, whole: bool = False) -> None:
+        """Writes the steps that have ended, in a thread. With `whole`, writes everything: the process must count nothing more."""
+        if self._writing is not None:
+            await asyncio.shield(self._writing)  # a thread goes on when its caller is cancelled
+        if not self._allowed():
+            return
+        history = self._history
+        if whole:
+            history.store_all()
+        buckets = [dict(rows.buckets) for rows in self._rows]
+        head = Head(self._processes, history.since_ms, dict(history.born), [rows.lost_ms for rows in self._rows], sum(map(len, buckets)))
+        self._writing = asyncio.get_running_loop().run_in_executor(None, self._write, head, buckets, whole)
+        await asyncio.shield(self._writing)
+
+    def _write(self, head: Head, buckets: list[dict[int, bytes]], whole: bool) -> None:
+        temporary = self._path.with_suffix(".tmp")
+        try:
+            with temporary.open("wb") as file:
+                file.write(MAGIC)
+                crc = 0
+                for frame in _frames(head, buckets):
+                    file.write(frame)
+                    crc = zlib.crc32(frame, crc)
+                file.write(crc.to_bytes(4, "big") + (WHOLE if whole else b""))
+                file.flush()
+                os.fsync(file.fileno())
+            temporary.replace(self._path)
+        except OSError as error:
+            log.warning("%s cannot be written, so a restart will lose history: %s", self._path, error.strerror)
+            with suppress(OSError):
+                temporary.unlink()
+
+
+def _frames(head: Head, buckets: list[dict[int, bytes]]) -> Iterator[bytes]:
+    data = msgspec.msgpack.encode(head)
+    yield _FRAME.pack(0, 0, len(data)) + data
+    for which, some in enumerate(buckets):
+        for number, data in some.items():
+            yield _FRAME.pack(which, number, len(data)) + data

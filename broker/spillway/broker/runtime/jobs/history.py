@@ -1,0 +1,78 @@
+"""Looks after the history of a process once a minute: notes the backlogs, and stores the steps that have ended."""
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+
+from spillway.broker.core.diagnosis.history import EVERYTHING, HOUR_MS, MINUTE_MS, TENANT_STEP_MS
+from spillway.broker.core.scheduler.flows import INTERNAL
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.base.spare_time import SpareTime
+from spillway.broker.runtime.peers.members import Members
+from spillway.broker.runtime.replica.shards import Shards
+
+LOOK_SECONDS = 1.0
+
+
+class HistoryUpkeep:
+    """Does that work in slices."""
+
+    def __init__(self, context: Context, meta: MetaRuntime, shards: Shards, members: Members) -> None:
+        self._context = context
+        self._meta = meta
+        self._shards = shards
+        self._history = shards.history
+        self._members = members
+        self._nodes = set(members)
+        self._spare_time = SpareTime(context.clock.monotonic)  # its own, as cells pile up while it waits
+        self.minute = context.now_ms() // MINUTE_MS
+        """The first minute since 1970 whose backlogs are not noted yet."""
+        self.save: Callable[[], Awaitable[None]] | None = None
+        """Writes the history to its file."""
+        members.on_change.append(self._follow_members)
+
+    def _follow_members(self) -> None:
+        if any(node not in self._members for node in self._nodes):  # its counts have left with it
+            self._history.since_ms, self._history.changed = self._context.now_ms(), True
+        self._nodes = set(self._members)
+
+    async def run(self) -> None:
+        """Runs until it is cancelled."""
+        while True:
+            await self._context.idle_timer.pause(LOOK_SECONDS)
+            await self.look()
+
+    async def look(self) -> None:
+        """Does the work if a minute has ended."""
+        now, before = self._context.now_ms(), self.minute * MINUTE_MS
+        if now // MINUTE_MS == self.minute:
+            return
+        if now // MINUTE_MS == self.minute + 1:  # else the clock has jumped, or the process stood still
+            await self._spare_time.finish(self._note_backlogs(self.minute))
+        self.minute = now // MINUTE_MS
+        await self._spare_time.finish(self._history.upkeep(self._context.now_ms()))
+
+        if now // HOUR_MS != before // HOUR_MS:
+            born = self._history.born
+            for name in [name for name in born if self._meta.get(name.decode()) is None]:
+                del born[name]
+        if self.save is not None and self._history.changed and now // TENANT_STEP_MS != before // TENANT_STEP_MS:
+            self._history.changed = False
+            await self.save()
+
+    def _note_backlogs(self, minute: int) -> Iterator[None]:
+        led, waiting = self._shards.led(), Counter[bytes]()
+        total = self._shards.waiting(EVERYTHING)
+        for shard in led:
+            for counters in list(shard.state.counters.values()) if shard.state.waiting() else ():
+                if counters.messages and not counters.name.startswith(INTERNAL):
+                    waiting[counters.name] += counters.messages
+                yield
+
+        self.minute = minute + 1
+        for name, messages in waiting.items():
+            self._history.begin(self._context.now_ms(), led[0].state.erasures.forgotten)  # all shards know the same deletions
+            self._history.note_waiting(name, messages, minute)
+            yield
+        self._history.note_waiting(EVERYTHING, total, minute)
