@@ -255,6 +255,8 @@ def check(method: str, request: Any, principal: Principal) -> None:
         if not grants.some(action):
             raise PermissionDenied(f"{principal.name} has no {'produce' if action == PRODUCE else 'lease'} scope")
         return
+    if method.endswith("/GetHistory") and not request.destinations and not grants.whole(READ):
+        raise PermissionDenied(f"{principal.name} has no read or admin scope for a whole destination; name destinations and a tenant")
     if rule.about is None:
         if not grants.some(action):
             raise PermissionDenied(f"{principal.name} has no {_NEEDED[action]} scope")

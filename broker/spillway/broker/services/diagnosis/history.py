@@ -12,7 +12,7 @@ from spillway.broker.core.access import ANY, READ, Grants
 from spillway.broker.core.diagnosis import history_rows as h
 from spillway.broker.core.diagnosis.history import EVERYTHING, MINUTE_MS
 from spillway.broker.core.policy import endpoints_of
-from spillway.broker.errors import PermissionDenied, RequestError, Unavailable
+from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.jobs.history import HistoryUpkeep
 from spillway.broker.runtime.peers.links import Links
@@ -21,7 +21,6 @@ from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.services.auth.access import restricted
 from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.meta_leader import MetaLeader
-from spillway.broker.services.rpc.principal import current
 from spillway.contract.processes import node_of
 from spillway.v1 import counts_pb2 as pb
 
@@ -116,7 +115,7 @@ class Histories:
         return response
 
     async def _names(self, request: pb.GetHistoryRequest, response: pb.GetHistoryResponse) -> list[str] | None:
-        """Returns the destinations that a client means; None for all. Raises RequestError, PermissionDenied, or as `MetaLeader.known`."""
+        """Returns the destinations that a client means; None for all. Raises RequestError, or as `MetaLeader.known`."""
         if request.HasField("tenant"):
             check_name("tenant", request.tenant, empty=True)
             if not request.destinations:
@@ -130,8 +129,6 @@ class Histories:
 
         if (grants := restricted(READ)) is None:
             return None
-        if not grants.whole(READ):
-            raise PermissionDenied(f"{current().name} has no read or admin scope for a whole destination; name destinations and a tenant")
         whole = Grants([scope for scope in grants.scopes if scope.tenants == ANY])
         names = list(islice(whole.among(self._leader.meta.directory.names, "", READ), COVERED_MAX + 1))
         response.truncated = len(names) > COVERED_MAX

@@ -7,6 +7,8 @@ import pytest
 from spillway.broker.core.access import PRODUCE, READ, Grants, Scope
 from spillway.broker.core.diagnosis.history import HOUR_MS, MINUTE_MS
 from spillway.broker.core.policy import Policy
+from spillway.broker.errors import PermissionDenied
+from spillway.broker.services.auth.access import check
 from spillway.broker.services.diagnosis import history as service
 from spillway.broker.services.rpc.principal import Principal, enter
 from spillway.cluster.machine import Role
@@ -115,10 +117,14 @@ async def test_without_names_a_token_gets_what_it_covers_wholly(leader: World, m
     monkeypatch.setattr(service, "COVERED_MAX", 1)
     enter(Principal("token", Grants([Scope(READ, "a*")])))
     assert (await history(leader)).truncated
-    for scope in (Scope(READ, "*", "t"), Scope(PRODUCE)):
-        enter(Principal("token", Grants([scope])))
-        with pytest.raises(Refused, match="PERMISSION_DENIED"):
-            await history(leader)
+
+
+def test_a_customer_reads_only_its_own_tenant() -> None:
+    customer, method = Principal("token", Grants([Scope(READ, "a*", "t")])), "/spillway.v1.AdminService/GetHistory"
+    check(method, GetHistoryRequest(destinations=["a1", "a2"], tenant="t"), customer)
+    for names, tenant in (([], None), ([], "t"), (["a1"], None), (["a1"], "u"), (["a1"], "*"), (["a1", "d"], "t")):
+        with pytest.raises(PermissionDenied):
+            check(method, GetHistoryRequest(destinations=names, tenant=tenant), customer)
 
 
 @pytest.mark.parametrize(("names", "fields", "error"), [
