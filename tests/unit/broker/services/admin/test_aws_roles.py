@@ -82,7 +82,7 @@ async def test_a_dry_run_shows_the_destination_with_its_id(world):
     """So a file without the id is reported as unchanged."""
     made = await lend(world, aws=ROLE)
     tried = await world.admin("ValidateDefinitions", pb.ValidateDefinitionsRequest(
-        destinations=[{"name": "d", "http": {"url": SQS, "aws": ROLE}}]))
+        destinations=[{"name": "d", "http": {"url": SQS, "aws": ROLE}, "policy": {"tenant_endpoints_max": 2}}]))
     assert tried.verdicts[0].http == made.destination.http
 
 
