@@ -43,7 +43,7 @@ NEEDED = {
         "destination": """CreateDestination DeadLetterStuckQueues Explain GetTenant ListAttempts ListDeadLetters ListDeliveryCounts
             ListGates ListQueues ListStuckQueues ListTenants ListTopTenants PauseDelivery PeekMessages PurgeDeadLetters PurgeMessages
             Receive RedriveDeadLetters ReplayMessages ResumeDelivery RetryStuckQueues RotateSigningSecret UnparkDelivery
-            UpdateDestination""",
+            SummarizeDeadLetters UpdateDestination""",
     }.items() for call in calls.split()}}
 # Responses have every field that cannot be unset (see `json_form.plain`). Of those that can, nodes always set these.
 ALWAYS_SET = {
@@ -51,7 +51,7 @@ ALWAYS_SET = {
     "DeadLetter": "message enqueue_time dead_time", "WaitingQueue": "enqueue_time", "StuckQueue": "since_time", "Failure": "fail_time",
     "CreateDestinationResponse": "destination", "GetDestinationStatsResponse": "stats", "DeliveryCount": "start_time",
     "GetHistoryResponse": "total", "HistoryPoint": "start_time",
-    "ListedErasure": "request_time",
+    "ListedErasure": "request_time", "DeadLetterGroup": "first_time last_time",
     "CreateRouteResponse": "route", "UpdateRouteResponse": "route", "GetRouteResponse": "route",
     "CreateTokenResponse": "token", "Token": "create_time", "GetTopologyResponse": "topology", "NodeReport": "node"}
 

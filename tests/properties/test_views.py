@@ -26,7 +26,7 @@ class Stored:
 
     def __init__(self, rows: GroupRows) -> None:
         self.rows = rows
-        self.get = rows.get
+        self.get, self.get_many, self.having = rows.get, rows.get_many, rows.having
 
     def scan(self, start: bytes, end: bytes, limit: int | None = None) -> Iterator[tuple[bytes, bytes]]:
         """See GroupRows."""
@@ -63,6 +63,9 @@ def test_rows_are_the_same_in_memory_and_in_the_database(
     assert list(memory.scan(b"\0", b"\xff")) == list(stored.scan(b"\0", b"\xff"))
     assert list(memory.scan(start, max(start, end), limit)) == list(stored.scan(start, max(start, end), limit))
     assert memory.get(start) == stored.get(start)
+    assert memory.get_many([start, end]) == stored.get_many([start, end])
+    prefixes = [bytes((first, second)) for first in b"abcd" for second in sorted({start[0], end[0]})]
+    assert memory.having(prefixes) == stored.having(prefixes)
 
 
 @pytest.mark.parametrize("seed", range(6))

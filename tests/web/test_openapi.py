@@ -137,7 +137,8 @@ def test_the_entries_of_lists_have_what_is_required(server):
     for call, entries, more in (
             ("ListDeadLetters", "dead_letters", {}), ("ListQueues", "queues", {}), ("ListStuckQueues", "queues", {}),
             ("PeekMessages", "messages", {"tenant": "t", "key": "stuck"}), ("ListDeliveryCounts", "counts", {}),
-            ("ListTopTenants", "tenants", {}), ("Explain", "last_failure", {}), ("RedriveDeadLetters", "done", {})):
+            ("SummarizeDeadLetters", "groups", {}), ("ListTopTenants", "tenants", {}),
+            ("Explain", "last_failure", {}), ("RedriveDeadLetters", "done", {})):
         answer = server.call(call, destination="lists", **more)
         assert answer[entries], call
         check_against_openapi(f"/v1/admin/{call}", answer)

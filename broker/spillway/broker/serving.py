@@ -33,11 +33,13 @@ from spillway.broker.services.admin.tenants import Tenants
 from spillway.broker.services.admin.tokens import Tokens
 from spillway.broker.services.admin.top_tenants import TopTenants
 from spillway.broker.services.auth.audit import Audit
+from spillway.broker.services.diagnosis.dead_letter_summary import DeadLetterSummary
 from spillway.broker.services.diagnosis.explain import Explain
 from spillway.broker.services.diagnosis.explain_text import Causes
 from spillway.broker.services.diagnosis.find import Find
 from spillway.broker.services.diagnosis.history import Histories
 from spillway.broker.services.diagnosis.progress import Progress
+from spillway.broker.services.diagnosis.tenant_overview import TenantOverview
 from spillway.broker.services.peer.incidents import IncidentService
 from spillway.broker.services.peer.member import MemberService
 from spillway.broker.services.rpc.meta_leader import MetaLeader
@@ -109,6 +111,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         TenantChanges(leader, shards, store, sealer, node.mapping_checks), Attempts(leader, shards, now_ms), LoginStates(leader, shards),
         Histories(node.context, leader, node.shards, node.history_upkeep, node.members, node.links),
         Replay(node.context, leader, shards, node.disk, node.budgets),
+        TenantOverview(node.meta, shards, explain, gates, now_ms), DeadLetterSummary(leader, shards),
         DryRun(leader, sealer, node.context.config.payload_bytes_max, node.mapping_checks))
 
 

@@ -138,6 +138,7 @@ class Attempt:
     sequence: int
     messages: int  # in the request
     failed: int  # how many of them were not delivered
+    tenant: str = ""  # nodes before 0.5.0 leave it empty
 
 
 class _NotGiven(int):
@@ -603,6 +604,64 @@ class DeadLetter:
     id: str
     headers: Mapping[str, str]
     payload: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetterGroup:
+    """Counts the dead letters whose reasons differ only in ids, addresses, numbers or times."""
+
+    reason: str  # with "…" for what may vary, unless all have the same
+    dead_letters: int
+    first_time: datetime
+    last_time: datetime
+    rest: bool  # it has those of all reasons that are not listed
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetterSummary:
+    """Says why a destination or a tenant has dead letters."""
+
+    dead_letters: int
+    dead_letters_incomplete: bool  # the tenant has more than were counted
+    examined: int  # `groups` and `newest` cover only so many
+    groups: tuple[DeadLetterGroup, ...]  # the largest first
+    newest: tuple[DeadLetter, ...]  # without headers and payloads
+    shards_missing: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class TenantDestination:
+    """Says how a tenant, or one of its further endpoints, stands in one destination."""
+
+    destination: str
+    tenant: str
+    messages: int  # that wait or are leased
+    dead_letters: int
+    dead_letters_incomplete: bool  # there may be more than were counted
+    explanation: Explanation | None  # None if there are no messages
+    paused: bool  # an operator has paused this tenant
+    destination_paused: bool
+    last_attempt: Attempt | None
+    has_settings: bool
+    disabled: bool
+    disabled_reason: str
+    source: str  # of the route on which it has a subscription to the destination; "": none
+    subscribed: bool  # that subscription is switched on
+    http: bool  # the destination has an HTTP target
+    url_per_tenant: bool
+    has_own_url: bool
+    keeps_delivered: bool
+    value_names: tuple[str, ...]  # that the destination's mapping or wrapper reads, and that each tenant has to give
+
+
+@dataclass(frozen=True, slots=True)
+class TenantOverview:
+    """Shows one tenant across destinations."""
+
+    destinations: tuple[TenantDestination, ...]  # by name; empty if the tenant is not known
+    similar: tuple[str, ...]  # if it is not known: some tenants whose names begin with its name
+    shards_missing: tuple[int, ...]
+    truncated: bool  # some destinations were not searched, or did not fit
 
 
 class NodeState(enum.IntEnum):

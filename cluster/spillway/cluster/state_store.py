@@ -474,6 +474,27 @@ class GroupRows:
             step()
         self._store.check(rows)
 
+    def having(self, prefixes: list[bytes]) -> list[bytes]:
+        """Returns those prefixes with which the key of a row begins. They must be sorted, and none may begin with another. Seeks only where
+        rows lie between two of them. Raises StorageFailed."""
+        found: list[bytes] = []
+        if not prefixes:
+            return found
+        read = ReadOptions()
+        read.set_iterate_upper_bound(self.prefix + prefixes[-1][:-1] + bytes((prefixes[-1][-1] + 1,)))
+        rows: Any = self._store.db.iter(read)
+        key = b""
+        for prefix in prefixes:
+            if key < prefix:
+                rows.seek(self.prefix + prefix)
+                if not rows.valid():
+                    self._store.check(rows)
+                    break
+                key = rows.key()[len(self.prefix):]
+            if key.startswith(prefix):
+                found.append(prefix)
+        return found
+
     def commit(self, index: int, term: int, puts: list[tuple[bytes, bytes]], deletes: list[bytes],
                delete_ranges: list[tuple[bytes, bytes]]) -> None:
         """Writes one atomic batch: deletes ranges, then rows, then puts rows, and sets the applied index and term. It is durable after the

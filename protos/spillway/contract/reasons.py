@@ -1,4 +1,4 @@
-"""Reads the reasons that the dispatcher gives for failures.
+"""Reads the reasons that the dispatcher gives for failures, and finds those that are alike.
 
 The outcome THROTTLED means "park this tenant". The dispatcher says it of every tenant for which nothing succeeds, so only its reason shows
 whether there is a rate limit to look for.
@@ -15,6 +15,11 @@ _OF_MAPPINGS = ("mapping.", "mapping:")
 _THROTTLED = ", throttled"
 _THROTTLING = re.compile(rf"HTTP (?:429|\d{{3}}{_THROTTLED})")
 _KIND = re.compile("|".join((rf"HTTP \d{{3}}(?:{_THROTTLED})?", *_OF_REQUESTS[1:])))
+PATTERN_CHARACTERS_MAX = 120  # reasons are cut at different places if their ids differ in length
+_VARIES = re.compile(r"""(?x) (?<![\w-]) (?:
+    ((?:HTTP(?:/[\d.]{1,3})? | [Ss]tatus(?:[ _]?[Cc]ode)?) ["':= ]{1,4} \d{3} (?![\w-]))  # stays
+    | (?:Mon|Tue|Wed|Thu|Fri|Sat|Sun),\ \d\d?\ [A-Z][a-z]{2} (?![\w-]) | [a-zA-Z_-]*+ \d [\w-]*+ | [\w.+-]{1,64}+ @ [\w.-]++)""")
+_GAPS = re.compile(r"…(?:[-+.,:/@ ]?…)+")
 
 
 def of_status(status: int, throttled: bool) -> str:
@@ -39,3 +44,14 @@ def reach_of(reason: str) -> int:
     if reason.startswith(_OF_MAPPINGS):
         return UNTRIED
     return UNTRIED if reason.startswith("cannot log in") and not reason.startswith("cannot log in: token URL") else UNSURE
+
+
+def pattern_of(reason: str) -> str:
+    """Returns the beginning of a reason with "…" for words that have digits, and for email addresses and dates. HTTP statuses stay. A
+    pattern is its own pattern."""
+    text = _VARIES.sub(lambda found: found[1] or "…", reason)
+    if "…" in text:
+        text = _GAPS.sub("…", text)
+    if len(text) > PATTERN_CHARACTERS_MAX:
+        return pattern_of(text[:PATTERN_CHARACTERS_MAX - 1] + "…")
+    return text

@@ -11,6 +11,7 @@ from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from spillway.v1 import cluster_service_pb2 as _cluster_service_pb2
+from spillway.v1 import history_pb2 as _history_pb2
 from spillway.v1 import http_pb2 as _http_pb2
 from spillway.v1 import message_pb2 as _message_pb2
 from spillway.v1 import queue_service_pb2 as _queue_service_pb2
@@ -1969,6 +1970,153 @@ class DeadLetter(_message.Message):
 Global___DeadLetter: _TypeAlias = DeadLetter  # noqa: Y015
 
 @_typing.final
+class SummarizeDeadLettersRequest(_message.Message):
+    """Request of SummarizeDeadLetters."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    THOROUGH_FIELD_NUMBER: _builtins.int
+    destination: _builtins.str
+    """The destination's name."""
+    tenant: _builtins.str
+    """Selects only this tenant's, if set. A further endpoint is a tenant of its own here."""
+    reason: _builtins.str
+    """The reason of a group. If set, `newest` has only the dead letters of that group."""
+    page_size: _builtins.int
+    """Maximum number of entries in `newest`; up to 1000, default 100."""
+    page_token: _builtins.str
+    """The `next_page_token` of the previous page; empty for the first."""
+    thorough: _builtins.bool
+    """Examines all dead letters, for up to 10 s. Otherwise a few thousand are examined."""
+    def __init__(
+        self,
+        *,
+        destination: _builtins.str = ...,
+        tenant: _builtins.str | None = ...,
+        reason: _builtins.str | None = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        thorough: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_reason", b"_reason", "_tenant", b"_tenant", "reason", b"reason", "tenant", b"tenant"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reason", b"_reason", "_tenant", b"_tenant", "destination", b"destination", "page_size", b"page_size", "page_token", b"page_token", "reason", b"reason", "tenant", b"tenant", "thorough", b"thorough"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__reason: _TypeAlias = _typing.Literal["reason"]  # noqa: Y015
+    _WhichOneofArgType__reason: _TypeAlias = _typing.Literal["_reason", b"_reason"]  # noqa: Y015
+    _WhichOneofReturnType__tenant: _TypeAlias = _typing.Literal["tenant"]  # noqa: Y015
+    _WhichOneofArgType__tenant: _TypeAlias = _typing.Literal["_tenant", b"_tenant"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__reason) -> _WhichOneofReturnType__reason | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__tenant) -> _WhichOneofReturnType__tenant | None: ...
+
+Global___SummarizeDeadLettersRequest: _TypeAlias = SummarizeDeadLettersRequest  # noqa: Y015
+
+@_typing.final
+class SummarizeDeadLettersResponse(_message.Message):
+    """Response of SummarizeDeadLetters."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DEAD_LETTERS_FIELD_NUMBER: _builtins.int
+    EXAMINED_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    NEWEST_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SHARDS_MISSING_FIELD_NUMBER: _builtins.int
+    DEAD_LETTERS_INCOMPLETE_FIELD_NUMBER: _builtins.int
+    dead_letters: _builtins.int
+    """Number of dead letters."""
+    examined: _builtins.int
+    """How many of them were examined. `groups` and `newest` cover only these."""
+    next_page_token: _builtins.str
+    """Empty on the last page."""
+    dead_letters_incomplete: _builtins.bool
+    """The tenant has more dead letters than were counted. A destination's are always counted in full."""
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeadLetterGroup]:
+        """Up to 20 groups, the largest first, and then one for the rest. The request's `reason` does not
+        change them.
+        """
+
+    @_builtins.property
+    def newest(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeadLetter]:
+        """One page of dead letters, by `dead_time`, the newest first. Each `message` has only its id."""
+
+    @_builtins.property
+    def shards_missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Shards that did not respond. Their dead letters are missing."""
+
+    def __init__(
+        self,
+        *,
+        dead_letters: _builtins.int = ...,
+        examined: _builtins.int = ...,
+        groups: _abc.Iterable[Global___DeadLetterGroup] | None = ...,
+        newest: _abc.Iterable[Global___DeadLetter] | None = ...,
+        next_page_token: _builtins.str = ...,
+        shards_missing: _abc.Iterable[_builtins.int] | None = ...,
+        dead_letters_incomplete: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "dead_letters_incomplete", b"dead_letters_incomplete", "examined", b"examined", "groups", b"groups", "newest", b"newest", "next_page_token", b"next_page_token", "shards_missing", b"shards_missing"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SummarizeDeadLettersResponse: _TypeAlias = SummarizeDeadLettersResponse  # noqa: Y015
+
+@_typing.final
+class DeadLetterGroup(_message.Message):
+    """Counts the dead letters whose reasons differ only in ids, addresses, numbers or times. HTTP
+    statuses are told apart.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REASON_FIELD_NUMBER: _builtins.int
+    DEAD_LETTERS_FIELD_NUMBER: _builtins.int
+    FIRST_TIME_FIELD_NUMBER: _builtins.int
+    LAST_TIME_FIELD_NUMBER: _builtins.int
+    REST_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
+    """Their reason if all have the same. Otherwise its beginning, with "…" for all that may vary."""
+    dead_letters: _builtins.int
+    """Number of dead letters."""
+    rest: _builtins.bool
+    """This group has the dead letters of all reasons that are not listed."""
+    @_builtins.property
+    def first_time(self) -> _timestamp_pb2.Timestamp:
+        """When the first of them became a dead letter."""
+
+    @_builtins.property
+    def last_time(self) -> _timestamp_pb2.Timestamp:
+        """When the last one did."""
+
+    def __init__(
+        self,
+        *,
+        reason: _builtins.str = ...,
+        dead_letters: _builtins.int = ...,
+        first_time: _timestamp_pb2.Timestamp | None = ...,
+        last_time: _timestamp_pb2.Timestamp | None = ...,
+        rest: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["first_time", b"first_time", "last_time", b"last_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "first_time", b"first_time", "last_time", b"last_time", "reason", b"reason", "rest", b"rest"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeadLetterGroup: _TypeAlias = DeadLetterGroup  # noqa: Y015
+
+@_typing.final
 class PurgeDeadLettersRequest(_message.Message):
     """Request of PurgeDeadLetters."""
 
@@ -3322,6 +3470,184 @@ class ExplainResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ExplainResponse: _TypeAlias = ExplainResponse  # noqa: Y015
+
+@_typing.final
+class DescribeTenantRequest(_message.Message):
+    """Request of DescribeTenant."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    DESTINATIONS_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    """The tenant's name. Its further endpoints are included."""
+    @_builtins.property
+    def destinations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Shows only these destinations, also if they do not know the tenant; up to 100. That is much
+        cheaper than to search all of them. Those that do not exist are left out.
+        """
+
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        destinations: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destinations", b"destinations", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeTenantRequest: _TypeAlias = DescribeTenantRequest  # noqa: Y015
+
+@_typing.final
+class DescribeTenantResponse(_message.Message):
+    """Response of DescribeTenant."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESTINATIONS_FIELD_NUMBER: _builtins.int
+    SIMILAR_FIELD_NUMBER: _builtins.int
+    SHARDS_MISSING_FIELD_NUMBER: _builtins.int
+    TRUNCATED_FIELD_NUMBER: _builtins.int
+    truncated: _builtins.bool
+    """Some destinations were not searched, or did not fit into the response. Name them in
+    `destinations`.
+    """
+    @_builtins.property
+    def destinations(self) -> _containers.RepeatedCompositeFieldContainer[Global___TenantDestination]:
+        """The destinations in which the tenant has messages, dead letters, settings, attempts, a closed
+        gate or a subscription, or had deliveries lately; by name. Empty if the tenant is not known.
+        """
+
+    @_builtins.property
+    def similar(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """If the tenant is not known: up to 10 tenants whose names begin with its name, as far as a short
+        search finds them.
+        """
+
+    @_builtins.property
+    def shards_missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Shards that did not respond. What they have is missing."""
+
+    def __init__(
+        self,
+        *,
+        destinations: _abc.Iterable[Global___TenantDestination] | None = ...,
+        similar: _abc.Iterable[_builtins.str] | None = ...,
+        shards_missing: _abc.Iterable[_builtins.int] | None = ...,
+        truncated: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destinations", b"destinations", "shards_missing", b"shards_missing", "similar", b"similar", "truncated", b"truncated"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeTenantResponse: _TypeAlias = DescribeTenantResponse  # noqa: Y015
+
+@_typing.final
+class TenantDestination(_message.Message):
+    """Says how a tenant, or one of its further endpoints, stands in one destination."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    DEAD_LETTERS_FIELD_NUMBER: _builtins.int
+    DEAD_LETTERS_INCOMPLETE_FIELD_NUMBER: _builtins.int
+    EXPLANATION_FIELD_NUMBER: _builtins.int
+    PAUSED_FIELD_NUMBER: _builtins.int
+    DESTINATION_PAUSED_FIELD_NUMBER: _builtins.int
+    LAST_ATTEMPT_FIELD_NUMBER: _builtins.int
+    HAS_SETTINGS_FIELD_NUMBER: _builtins.int
+    DISABLED_FIELD_NUMBER: _builtins.int
+    DISABLED_REASON_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    SUBSCRIBED_FIELD_NUMBER: _builtins.int
+    HTTP_FIELD_NUMBER: _builtins.int
+    URL_PER_TENANT_FIELD_NUMBER: _builtins.int
+    HAS_OWN_URL_FIELD_NUMBER: _builtins.int
+    KEEPS_DELIVERED_FIELD_NUMBER: _builtins.int
+    VALUE_NAMES_FIELD_NUMBER: _builtins.int
+    destination: _builtins.str
+    """The destination's name."""
+    tenant: _builtins.str
+    """The tenant's name, or that of a further endpoint, such as "acme#2"."""
+    messages: _builtins.int
+    """Number of messages that wait or are leased."""
+    dead_letters: _builtins.int
+    """Number of dead letters."""
+    dead_letters_incomplete: _builtins.bool
+    """There may be more dead letters than were counted."""
+    paused: _builtins.bool
+    """An operator has paused this tenant."""
+    destination_paused: _builtins.bool
+    """An operator has paused the whole destination."""
+    has_settings: _builtins.bool
+    """The tenant has settings in the destination."""
+    disabled: _builtins.bool
+    """Its settings disable it."""
+    disabled_reason: _builtins.str
+    """Why, if the destination's `disable_after` has disabled it."""
+    source: _builtins.str
+    """The source of the route on which it has a subscription to the destination; empty if none."""
+    subscribed: _builtins.bool
+    """That subscription is switched on."""
+    http: _builtins.bool
+    """The destination has an HTTP target."""
+    url_per_tenant: _builtins.bool
+    """That target needs a URL from each tenant."""
+    has_own_url: _builtins.bool
+    """The tenant's settings have a URL."""
+    keeps_delivered: _builtins.bool
+    """The destination keeps delivered messages, so that they can be replayed."""
+    @_builtins.property
+    def explanation(self) -> Global___ExplainResponse:
+        """What Explain says, without the problems of nodes. Set if there are messages."""
+
+    @_builtins.property
+    def last_attempt(self) -> _history_pb2.Attempt:
+        """The newest attempt, if one is kept."""
+
+    @_builtins.property
+    def value_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The entries of `values` that the destination's mapping or wrapper reads, and that the
+        destination does not set. Each tenant has to give them.
+        """
+
+    def __init__(
+        self,
+        *,
+        destination: _builtins.str = ...,
+        tenant: _builtins.str = ...,
+        messages: _builtins.int = ...,
+        dead_letters: _builtins.int = ...,
+        dead_letters_incomplete: _builtins.bool = ...,
+        explanation: Global___ExplainResponse | None = ...,
+        paused: _builtins.bool = ...,
+        destination_paused: _builtins.bool = ...,
+        last_attempt: _history_pb2.Attempt | None = ...,
+        has_settings: _builtins.bool = ...,
+        disabled: _builtins.bool = ...,
+        disabled_reason: _builtins.str = ...,
+        source: _builtins.str = ...,
+        subscribed: _builtins.bool = ...,
+        http: _builtins.bool = ...,
+        url_per_tenant: _builtins.bool = ...,
+        has_own_url: _builtins.bool = ...,
+        keeps_delivered: _builtins.bool = ...,
+        value_names: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation", "last_attempt", b"last_attempt"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "dead_letters_incomplete", b"dead_letters_incomplete", "destination", b"destination", "destination_paused", b"destination_paused", "disabled", b"disabled", "disabled_reason", b"disabled_reason", "explanation", b"explanation", "has_own_url", b"has_own_url", "has_settings", b"has_settings", "http", b"http", "keeps_delivered", b"keeps_delivered", "last_attempt", b"last_attempt", "messages", b"messages", "paused", b"paused", "source", b"source", "subscribed", b"subscribed", "tenant", b"tenant", "url_per_tenant", b"url_per_tenant", "value_names", b"value_names"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TenantDestination: _TypeAlias = TenantDestination  # noqa: Y015
 
 @_typing.final
 class ListTopTenantsRequest(_message.Message):

@@ -88,6 +88,11 @@ class AdminServiceStub:
                 request_serializer=spillway_dot_v1_dot_admin__service__pb2.ListDeadLettersRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_admin__service__pb2.ListDeadLettersResponse.FromString,
                 _registered_method=True)
+        self.SummarizeDeadLetters = channel.unary_unary(
+                '/spillway.v1.AdminService/SummarizeDeadLetters',
+                request_serializer=spillway_dot_v1_dot_admin__service__pb2.SummarizeDeadLettersRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_admin__service__pb2.SummarizeDeadLettersResponse.FromString,
+                _registered_method=True)
         self.PurgeDeadLetters = channel.unary_unary(
                 '/spillway.v1.AdminService/PurgeDeadLetters',
                 request_serializer=spillway_dot_v1_dot_admin__service__pb2.PurgeDeadLettersRequest.SerializeToString,
@@ -167,6 +172,11 @@ class AdminServiceStub:
                 '/spillway.v1.AdminService/ListTopTenants',
                 request_serializer=spillway_dot_v1_dot_admin__service__pb2.ListTopTenantsRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_admin__service__pb2.ListTopTenantsResponse.FromString,
+                _registered_method=True)
+        self.DescribeTenant = channel.unary_unary(
+                '/spillway.v1.AdminService/DescribeTenant',
+                request_serializer=spillway_dot_v1_dot_admin__service__pb2.DescribeTenantRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_admin__service__pb2.DescribeTenantResponse.FromString,
                 _registered_method=True)
         self.PatchTenants = channel.unary_unary(
                 '/spillway.v1.AdminService/PatchTenants',
@@ -377,6 +387,14 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SummarizeDeadLetters(self, request, context):
+        """Counts the dead letters of a destination or a tenant by reason, and lists the newest without
+        their payloads. NOT_FOUND if the destination does not exist. Since 0.5.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def PurgeDeadLetters(self, request, context):
         """Permanently deletes dead letters. NOT_FOUND if the destination does not exist.
         """
@@ -504,6 +522,14 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def DescribeTenant(self, request, context):
+        """Shows how one tenant stands in all destinations that know it and that the caller may read.
+        Since 0.5.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def PatchTenants(self, request, context):
         """Creates tenants' settings, or changes some of their fields and keeps the others. Otherwise like
         UpdateTenants. ABORTED if a tenant's `etag` is given and differs. Nothing is changed then,
@@ -562,7 +588,8 @@ class AdminServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListAttempts(self, request, context):
-        """Lists the last attempts of a tenant, as long as it had one in the last seven days.
+        """Lists the last attempts of a tenant, as long as it had one in the last seven days, or those of
+        all tenants of a destination.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -760,6 +787,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     request_deserializer=spillway_dot_v1_dot_admin__service__pb2.ListDeadLettersRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_admin__service__pb2.ListDeadLettersResponse.SerializeToString,
             ),
+            'SummarizeDeadLetters': grpc.unary_unary_rpc_method_handler(
+                    servicer.SummarizeDeadLetters,
+                    request_deserializer=spillway_dot_v1_dot_admin__service__pb2.SummarizeDeadLettersRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_admin__service__pb2.SummarizeDeadLettersResponse.SerializeToString,
+            ),
             'PurgeDeadLetters': grpc.unary_unary_rpc_method_handler(
                     servicer.PurgeDeadLetters,
                     request_deserializer=spillway_dot_v1_dot_admin__service__pb2.PurgeDeadLettersRequest.FromString,
@@ -839,6 +871,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ListTopTenants,
                     request_deserializer=spillway_dot_v1_dot_admin__service__pb2.ListTopTenantsRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_admin__service__pb2.ListTopTenantsResponse.SerializeToString,
+            ),
+            'DescribeTenant': grpc.unary_unary_rpc_method_handler(
+                    servicer.DescribeTenant,
+                    request_deserializer=spillway_dot_v1_dot_admin__service__pb2.DescribeTenantRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_admin__service__pb2.DescribeTenantResponse.SerializeToString,
             ),
             'PatchTenants': grpc.unary_unary_rpc_method_handler(
                     servicer.PatchTenants,
@@ -1217,6 +1254,33 @@ class AdminService:
             '/spillway.v1.AdminService/ListDeadLetters',
             spillway_dot_v1_dot_admin__service__pb2.ListDeadLettersRequest.SerializeToString,
             spillway_dot_v1_dot_admin__service__pb2.ListDeadLettersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SummarizeDeadLetters(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/SummarizeDeadLetters',
+            spillway_dot_v1_dot_admin__service__pb2.SummarizeDeadLettersRequest.SerializeToString,
+            spillway_dot_v1_dot_admin__service__pb2.SummarizeDeadLettersResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1649,6 +1713,33 @@ class AdminService:
             '/spillway.v1.AdminService/ListTopTenants',
             spillway_dot_v1_dot_admin__service__pb2.ListTopTenantsRequest.SerializeToString,
             spillway_dot_v1_dot_admin__service__pb2.ListTopTenantsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DescribeTenant(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/DescribeTenant',
+            spillway_dot_v1_dot_admin__service__pb2.DescribeTenantRequest.SerializeToString,
+            spillway_dot_v1_dot_admin__service__pb2.DescribeTenantResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -73,6 +73,10 @@ class AdminServiceStub:
     """
     ListDeadLetters: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.ListDeadLettersRequest, _admin_service_pb2.ListDeadLettersResponse]
     """Lists the dead letters of one destination, the oldest of each shard first, in pages."""
+    SummarizeDeadLetters: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.SummarizeDeadLettersRequest, _admin_service_pb2.SummarizeDeadLettersResponse]
+    """Counts the dead letters of a destination or a tenant by reason, and lists the newest without
+    their payloads. NOT_FOUND if the destination does not exist. Since 0.5.0.
+    """
     PurgeDeadLetters: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.PurgeDeadLettersRequest, _admin_service_pb2.PurgeDeadLettersResponse]
     """Permanently deletes dead letters. NOT_FOUND if the destination does not exist."""
     RedriveDeadLetters: _grpc.UnaryStreamMultiCallable[_admin_service_pb2.RedriveDeadLettersRequest, _admin_service_pb2.RedriveDeadLettersResponse]
@@ -130,6 +134,10 @@ class AdminServiceStub:
     """Says why a queue, tenant or destination is not moving, and when it will be empty."""
     ListTopTenants: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.ListTopTenantsRequest, _admin_service_pb2.ListTopTenantsResponse]
     """Lists the tenants with the most messages waiting in a destination."""
+    DescribeTenant: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.DescribeTenantRequest, _admin_service_pb2.DescribeTenantResponse]
+    """Shows how one tenant stands in all destinations that know it and that the caller may read.
+    Since 0.5.0.
+    """
     PatchTenants: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.PatchTenantsRequest, _admin_service_pb2.PatchTenantsResponse]
     """Creates tenants' settings, or changes some of their fields and keeps the others. Otherwise like
     UpdateTenants. ABORTED if a tenant's `etag` is given and differs. Nothing is changed then,
@@ -157,7 +165,9 @@ class AdminServiceStub:
     Since 0.5.0.
     """
     ListAttempts: _grpc.UnaryUnaryMultiCallable[_history_pb2.ListAttemptsRequest, _history_pb2.ListAttemptsResponse]
-    """Lists the last attempts of a tenant, as long as it had one in the last seven days."""
+    """Lists the last attempts of a tenant, as long as it had one in the last seven days, or those of
+    all tenants of a destination.
+    """
     ListDeliveryCounts: _grpc.UnaryUnaryMultiCallable[_counts_pb2.ListDeliveryCountsRequest, _counts_pb2.ListDeliveryCountsResponse]
     """Lists by the hour how many messages of a tenant, or of each tenant of a destination, were
     delivered, failed or given up in the last 40 days. The counts are exact, so it is UNAVAILABLE
@@ -264,6 +274,10 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """
     ListDeadLetters: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.ListDeadLettersRequest, _admin_service_pb2.ListDeadLettersResponse]  # type: ignore[assignment]
     """Lists the dead letters of one destination, the oldest of each shard first, in pages."""
+    SummarizeDeadLetters: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.SummarizeDeadLettersRequest, _admin_service_pb2.SummarizeDeadLettersResponse]  # type: ignore[assignment]
+    """Counts the dead letters of a destination or a tenant by reason, and lists the newest without
+    their payloads. NOT_FOUND if the destination does not exist. Since 0.5.0.
+    """
     PurgeDeadLetters: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.PurgeDeadLettersRequest, _admin_service_pb2.PurgeDeadLettersResponse]  # type: ignore[assignment]
     """Permanently deletes dead letters. NOT_FOUND if the destination does not exist."""
     RedriveDeadLetters: _aio.UnaryStreamMultiCallable[_admin_service_pb2.RedriveDeadLettersRequest, _admin_service_pb2.RedriveDeadLettersResponse]  # type: ignore[assignment]
@@ -321,6 +335,10 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Says why a queue, tenant or destination is not moving, and when it will be empty."""
     ListTopTenants: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.ListTopTenantsRequest, _admin_service_pb2.ListTopTenantsResponse]  # type: ignore[assignment]
     """Lists the tenants with the most messages waiting in a destination."""
+    DescribeTenant: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.DescribeTenantRequest, _admin_service_pb2.DescribeTenantResponse]  # type: ignore[assignment]
+    """Shows how one tenant stands in all destinations that know it and that the caller may read.
+    Since 0.5.0.
+    """
     PatchTenants: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.PatchTenantsRequest, _admin_service_pb2.PatchTenantsResponse]  # type: ignore[assignment]
     """Creates tenants' settings, or changes some of their fields and keeps the others. Otherwise like
     UpdateTenants. ABORTED if a tenant's `etag` is given and differs. Nothing is changed then,
@@ -348,7 +366,9 @@ class AdminServiceAsyncStub(AdminServiceStub):
     Since 0.5.0.
     """
     ListAttempts: _aio.UnaryUnaryMultiCallable[_history_pb2.ListAttemptsRequest, _history_pb2.ListAttemptsResponse]  # type: ignore[assignment]
-    """Lists the last attempts of a tenant, as long as it had one in the last seven days."""
+    """Lists the last attempts of a tenant, as long as it had one in the last seven days, or those of
+    all tenants of a destination.
+    """
     ListDeliveryCounts: _aio.UnaryUnaryMultiCallable[_counts_pb2.ListDeliveryCountsRequest, _counts_pb2.ListDeliveryCountsResponse]  # type: ignore[assignment]
     """Lists by the hour how many messages of a tenant, or of each tenant of a destination, were
     delivered, failed or given up in the last 40 days. The counts are exact, so it is UNAVAILABLE
@@ -508,6 +528,16 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Lists the dead letters of one destination, the oldest of each shard first, in pages."""
 
     @_abc_1.abstractmethod
+    def SummarizeDeadLetters(
+        self,
+        request: _admin_service_pb2.SummarizeDeadLettersRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_service_pb2.SummarizeDeadLettersResponse, _abc.Awaitable[_admin_service_pb2.SummarizeDeadLettersResponse]]:
+        """Counts the dead letters of a destination or a tenant by reason, and lists the newest without
+        their payloads. NOT_FOUND if the destination does not exist. Since 0.5.0.
+        """
+
+    @_abc_1.abstractmethod
     def PurgeDeadLetters(
         self,
         request: _admin_service_pb2.PurgeDeadLettersRequest,
@@ -661,6 +691,16 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Lists the tenants with the most messages waiting in a destination."""
 
     @_abc_1.abstractmethod
+    def DescribeTenant(
+        self,
+        request: _admin_service_pb2.DescribeTenantRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_service_pb2.DescribeTenantResponse, _abc.Awaitable[_admin_service_pb2.DescribeTenantResponse]]:
+        """Shows how one tenant stands in all destinations that know it and that the caller may read.
+        Since 0.5.0.
+        """
+
+    @_abc_1.abstractmethod
     def PatchTenants(
         self,
         request: _admin_service_pb2.PatchTenantsRequest,
@@ -734,7 +774,9 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _history_pb2.ListAttemptsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_history_pb2.ListAttemptsResponse, _abc.Awaitable[_history_pb2.ListAttemptsResponse]]:
-        """Lists the last attempts of a tenant, as long as it had one in the last seven days."""
+        """Lists the last attempts of a tenant, as long as it had one in the last seven days, or those of
+        all tenants of a destination.
+        """
 
     @_abc_1.abstractmethod
     def ListDeliveryCounts(

@@ -41,6 +41,7 @@ class Attempt(_message.Message):
     SEQUENCE_FIELD_NUMBER: _builtins.int
     MESSAGES_FIELD_NUMBER: _builtins.int
     FAILED_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
     start_unix_ms: _builtins.int
     """When it began, in milliseconds since 1970."""
     duration_ms: _builtins.int
@@ -63,6 +64,8 @@ class Attempt(_message.Message):
     """Number of messages in the request."""
     failed: _builtins.int
     """How many of them were not delivered."""
+    tenant: _builtins.str
+    """Output only: the message's tenant. Since 0.5.0."""
     def __init__(
         self,
         *,
@@ -77,10 +80,11 @@ class Attempt(_message.Message):
         sequence: _builtins.int = ...,
         messages: _builtins.int = ...,
         failed: _builtins.int = ...,
+        tenant: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "duration_ms", b"duration_ms", "failed", b"failed", "key", b"key", "message_id", b"message_id", "messages", b"messages", "outcome", b"outcome", "sequence", b"sequence", "shard", b"shard", "start_unix_ms", b"start_unix_ms", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "duration_ms", b"duration_ms", "failed", b"failed", "key", b"key", "message_id", b"message_id", "messages", b"messages", "outcome", b"outcome", "sequence", b"sequence", "shard", b"shard", "start_unix_ms", b"start_unix_ms", "status", b"status", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -167,19 +171,26 @@ class ListAttemptsRequest(_message.Message):
 
     DESTINATION_FIELD_NUMBER: _builtins.int
     TENANT_FIELD_NUMBER: _builtins.int
+    ALL_TENANTS_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
     """The tenant's name."""
+    all_tenants: _builtins.bool
+    """Lists the attempts of all tenants instead, which needs a scope for all of them. UNAVAILABLE
+    while another node is older than 0.5.0. An older node itself ignores this field; see the
+    response.
+    """
     def __init__(
         self,
         *,
         destination: _builtins.str = ...,
         tenant: _builtins.str = ...,
+        all_tenants: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_tenants", b"all_tenants", "destination", b"destination", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -192,18 +203,28 @@ class ListAttemptsResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ATTEMPTS_FIELD_NUMBER: _builtins.int
+    ALL_TENANTS_FIELD_NUMBER: _builtins.int
+    SHARDS_MISSING_FIELD_NUMBER: _builtins.int
+    all_tenants: _builtins.bool
+    """The node has followed the request's `all_tenants`."""
     @_builtins.property
     def attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Attempt]:
         """The last 20 that succeeded and the last 20 that failed, the newest first."""
+
+    @_builtins.property
+    def shards_missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """With `all_tenants`: shards that did not respond. The attempts of some tenants are missing."""
 
     def __init__(
         self,
         *,
         attempts: _abc.Iterable[Global___Attempt] | None = ...,
+        all_tenants: _builtins.bool = ...,
+        shards_missing: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_tenants", b"all_tenants", "attempts", b"attempts", "shards_missing", b"shards_missing"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,6 +26,12 @@ def test_counts_add_up_over_nodes_and_outlive_one(cluster: Callable[..., Cluster
             for _, message in zip(range(40), consumer, strict=False):
                 message.reject("no") if (message.tenant, message.key) == ("bolt", "k0") else message.ack()
 
+    code, out, err = run("tenant", "overview", "bolt", "-o", "json")  # these, too, add up what all leaders have
+    assert code == 0 and [(one["destination"], one["dead_letters"]) for one in json.loads(out)["destinations"]] == [("crm", 1)], err
+    assert "crm" in run("tenant", "overview", "acme")[1] and "no destination knows" in run("tenant", "overview", "nobody")[1]
+    code, out, err = run("dead-letter", "reasons", "crm", "-o", "json")
+    assert code == 0 and [(one["reason"], one["dead_letters"]) for one in json.loads(out)["groups"]] == [("no", 1)], err
+
     def totals() -> list[tuple[object, ...]]:
         code, out, err = run("counts", "crm", "--total", "--since", "2h", "-o", "json")
         assert code == 0, err

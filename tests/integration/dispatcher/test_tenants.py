@@ -165,6 +165,7 @@ async def test_a_customer_breaks_its_endpoint_mends_it_and_asks_for_a_replay(nod
     await admin.update_tenants(name, [tenant("broken", receiver.url)])
     await eventually(all_kept)
     assert "thanks" in await asyncio.to_thread(spillway, *["attempts", name, "good"])
+    assert "good" in await asyncio.to_thread(spillway, *["attempts", name])
     said = await asyncio.to_thread(spillway, *["replay", name, "--id evt-1 --since 1h --dry-run"])
     assert "1 message would be queued again; kept messages reach back to 20" in said
     killed = nodes.leader(passed.shard)

@@ -61,6 +61,16 @@ class PeersContext(Context):
         return self.metadata
 
 
+class Myself:
+    """Lets a node play another one, too: calls go to its own service for peers."""
+
+    def __init__(self, peers_service: AdminService) -> None:
+        self._service = peers_service
+
+    def __getattr__(self, method: str) -> Any:
+        return lambda request, timeout, metadata=(): getattr(self._service, method)(request, PeersContext(*metadata))
+
+
 def service(world: World, leaders: dict[int, str | None], peers: dict[str, Peer], meta_leader: str = "n1") -> AdminService:
     """Returns the service of a node in a cluster of several."""
     async def find_meta() -> str:

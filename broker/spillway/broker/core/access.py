@@ -14,7 +14,7 @@ from typing import Annotated
 
 import msgspec
 from spillway.broker.core.bounds import Count, Name, Number, Time
-from spillway.broker.core.policy import Policy, endpoints_of, owner_of
+from spillway.broker.core.policy import ENDPOINT_SUFFIXES, Policy, endpoints_of, owner_of
 from spillway.contract.patterns import fits
 
 PRODUCE, LEASE, ADMIN, READ, MANAGE, RESEND = range(6)  # Scope.action
@@ -127,6 +127,11 @@ class Grants:
         """Returns whether a scope to manage has the very name of a tenant or of its owner, or is for all tenants."""
         names = (ANY, tenant, self._owner(destination, tenant))
         return any(d.covers(destination) and t.text in names for d, t in self._scopes[MANAGE])
+
+    def somewhere(self, action: int, tenant: str) -> bool:
+        """Returns whether the action may be allowed on a tenant in any destination, whatever its policy says."""
+        owner = tenant.rpartition("#")[0] if tenant.endswith(ENDPOINT_SUFFIXES) else tenant
+        return any(t.covers(tenant) for _, t in self._scopes[action]) or any(t.covers(owner) for _, t in self._owners.get(action, ()))
 
     def whole(self, action: int) -> bool:
         """Returns whether the action is allowed for all tenants of at least one destination."""

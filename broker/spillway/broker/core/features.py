@@ -54,6 +54,7 @@ ROUTES = 5  # with dedup windows or subscriptions: the meta group's command 14, 
 PATCHES = 5  # PatchTenants, and rows of tenant settings of version 2
 SEALED = 5  # older nodes would refuse sealed secrets, or drop the ends of signing secrets
 ERASURE = 5  # the operations and rows of `erasure`
+OVERVIEWS = 5  # DescribeTenant, SummarizeDeadLetters, and ListAttempts of all tenants: older leaders cannot answer them
 SKIPS = 5  # settlements with the outcome SKIP
 LOGIN_STATES = 5  # SwapLoginState, its operation and its rows
 PARCELS = 5  # ForwardService

@@ -15,6 +15,12 @@ class View(Protocol):
     def scan(self, start: bytes, end: bytes, limit: int | None = None) -> Iterator[tuple[bytes, bytes]]:
         """Returns the rows of [start, end) in key order, at most `limit`."""
 
+    def get_many(self, keys: list[bytes]) -> list[bytes | None]:
+        """Does what `get` does for each key, but faster."""
+
+    def having(self, prefixes: list[bytes]) -> list[bytes]:
+        """Returns those prefixes with which the key of a row begins. They must be sorted, and none may begin with another."""
+
 
 class Checkpoint:
     """Changes that bring the store to the applied index, in one atomic commit. First ranges are deleted, then keys, then rows are put. The
@@ -43,6 +49,15 @@ class MemoryView:
         """Returns the rows of [start, end) in key order, at most `limit`. Later commits do not change them."""
         keys = self._keys[bisect_left(self._keys, start):bisect_left(self._keys, end)]
         return iter([(k, self.rows[k]) for k in keys[:limit]])
+
+    def get_many(self, keys: list[bytes]) -> list[bytes | None]:
+        """See View."""
+        return [self.get(key) for key in keys]
+
+    def having(self, prefixes: list[bytes]) -> list[bytes]:
+        """See View."""
+        keys = self._keys
+        return [prefix for prefix in prefixes if (at := bisect_left(keys, prefix)) < len(keys) and keys[at].startswith(prefix)]
 
     def commit(self, checkpoint: Checkpoint) -> None:
         """Applies a checkpoint."""

@@ -1,4 +1,4 @@
-"""Handles messages that could not be delivered: dead-letter list, add, purge, redrive."""
+"""Handles messages that could not be delivered: dead-letter list, reasons, add, purge, redrive."""
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated, Any
@@ -18,9 +18,9 @@ from spillway.cli.options.shared import (
     command,
     seconds,
 )
-from spillway.cli.output.formatting import plural, preview, subject, when
+from spillway.cli.output.formatting import plural, preview, silent_shards, subject, when
 from spillway.cli.output.json_values import plain, with_payload
-from spillway.cli.output.long_lists import listed
+from spillway.cli.output.long_lists import LeftOut, listed
 from spillway.cli.output.printing import print_done, print_json, remark, say
 from spillway.cli.output.progress import Bar
 from spillway.cli.output.tables import print_table
@@ -56,6 +56,35 @@ def list_some(
                 (str(one.shard), str(one.sequence), one.tenant, one.key, str(one.attempts), when(one.dead_time), one.reason,
                  preview(one.payload)) for one in found])
         return left_out.told()
+
+    run_admin(connection, show)
+
+
+@command(app, "reasons", examples=("spillway dead-letter reasons billing", "spillway dead-letter reasons billing acme --thorough -o json"))
+def reasons(
+    destination: DestinationName,
+    tenant: TenantName = None,
+    thorough: Annotated[bool, typer.Option("--thorough", help="Examine all for up to 10 s, not only a few thousand.")] = False,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Counts dead letters by reason. Reasons that differ only in ids, numbers or times count as one.
+
+    Exit code 4 if some shards did not respond."""
+
+    async def show(admin: Admin) -> int:
+        found = await admin.summarize_dead_letters(destination, tenant, newest=1, thorough=thorough)
+        if output is Output.JSON:
+            print_json({name: value for name, value in plain(found).items() if name != "newest"})
+        elif not found.dead_letters:
+            say(f"{subject(destination, tenant)} has no dead letters")
+        else:
+            print_table(("dead letters", "first", "last", "reason"), [
+                (str(one.dead_letters), when(one.first_time), when(one.last_time), one.reason) for one in found.groups])
+        if found.examined < found.dead_letters:
+            remark(f"these are {found.examined} of {'at least ' * found.dead_letters_incomplete}{found.dead_letters}"
+                   f"{'' if thorough else '; --thorough examines more'}")
+        return LeftOut(0, silent_shards(found.shards_missing)).told()
 
     run_admin(connection, show)
 

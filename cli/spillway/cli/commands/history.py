@@ -1,6 +1,7 @@
 """Shows past deliveries, and repeats them: attempts, counts, replay."""
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
@@ -30,28 +31,41 @@ if TYPE_CHECKING:
     from spillway.client import Admin, Attempt
 
 app = typer.Typer()
+OTHERS_SECONDS = 2.0  # for the attempts of all tenants, if nobody has asked for them
 
 
-@command(app, examples=("spillway attempts billing acme", "spillway attempts billing acme --failed -o json"))
+@command(app, examples=("spillway attempts billing acme", "spillway attempts billing acme --failed -o json",
+                        "spillway attempts billing --all-tenants"))
 def attempts(
     destination: DestinationName,
-    tenant: Annotated[str, typer.Argument(help="The tenant; by default the one without a name.", metavar="TENANT")] = "",
+    tenant: Annotated[str | None, typer.Argument(metavar="TENANT", help=(
+        "The tenant; by default the one without a name. If that has no attempts, a table shows those of all tenants."))] = None,
+    all_tenants: Annotated[bool, typer.Option("--all-tenants", help="Show the last requests of the whole destination.")] = False,
     failed: Annotated[bool, typer.Option("--failed", help="Show only those that failed.")] = False,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
 ) -> None:
     """Shows a tenant's last HTTP requests and their responses. These are up to 20 that succeeded and 20 that failed, the newest first."""
+    if all_tenants and tenant is not None:
+        raise typer.BadParameter("it works only without a tenant", param_hint="--all-tenants")
 
     async def show(admin: Admin) -> int:
-        found = [one for one in await admin.attempts(destination, tenant) if one.failed or not failed]
+        from spillway.client import PermissionDenied, Unavailable
+
+        whole = all_tenants
+        found = await (admin.attempts_of_all(destination) if whole else admin.attempts(destination, tenant or ""))
+        if not found and not whole and tenant is None and output is not Output.JSON:  # programs get what they always got
+            with suppress(PermissionDenied, Unavailable):
+                found, whole = await admin.attempts_of_all(destination, timeout=OTHERS_SECONDS), True
+        found = [one for one in found if one.failed or not failed]
         if output is Output.JSON:
             print_json(plain(found))
         elif not found:
-            say(f"{subject(destination, tenant)} has no such attempts")
+            say(f"{subject(destination, None if whole else tenant or '')} has no such attempts")
         else:
-            print_table(("time", "status", "ms", "outcome", "message", "response"), [
-                (when(one.start_time), str(one.status or ""), f"{one.seconds * 1000:.0f}", _outcome(one), one.message_id, one.answer)
-                for one in found])
+            print_table(("time", *["tenant"] * whole, "status", "ms", "outcome", "message", "response"), [
+                (when(one.start_time), *[one.tenant or "''"] * whole, str(one.status or ""), f"{one.seconds * 1000:.0f}", _outcome(one),
+                 one.message_id, one.answer) for one in found])
         return 0
 
     run_admin(connection, show)

@@ -1,4 +1,4 @@
-"""Shows, limits and stops the tenants of a destination: tenant list, show, limits, pause, resume, park, unpark."""
+"""Shows, limits and stops the tenants of a destination: tenant list, show, overview, limits, pause, resume, park, unpark."""
 from __future__ import annotations
 
 import dataclasses
@@ -21,7 +21,7 @@ from spillway.cli.output.printing import print_json, print_one, remark, say
 from spillway.cli.output.tables import print_table
 
 if TYPE_CHECKING:
-    from spillway.client import Admin, Destination, Explanation, Gate, TenantPolicy, TenantStats
+    from spillway.client import Admin, Destination, Explanation, Gate, TenantDestination, TenantPolicy, TenantStats
     from spillway.client import Tenant as Settings
 
 app = typer.Typer(no_args_is_help=True, help="Configures, shows and pauses the tenants of a destination.")
@@ -182,6 +182,46 @@ def show_one(destination: Place, tenant: Tenant, output: Format = Output.TABLE, 
         return 0
 
     run_admin(connection, show)
+
+
+@command(app, "overview", examples=("spillway tenant overview acme", "spillway tenant overview acme billing crm -o json"))
+def overview(
+    tenant: Tenant,
+    destinations: Annotated[list[str] | None, typer.Argument(metavar="DESTINATION", help=(
+        "Only these; by default all that know the tenant."))] = None,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Shows one tenant in all destinations. For each, it has the backlog, dead letters and last attempt, and why messages wait.
+
+    Exit code 4 if some shards did not respond."""
+
+    async def show(admin: Admin) -> int:
+        found = await admin.describe_tenant(tenant, destinations or ())
+        if output is Output.JSON:
+            print_json(plain(found))
+        elif not found.destinations:
+            hint = f"; did you mean {', '.join(map(repr, found.similar))}?" if found.similar else ""
+            say("none of these destinations exists" if destinations else f"no destination knows tenant {tenant!r}{hint}")
+        else:
+            print_table(("destination", "tenant", "messages", "dead letters", "last attempt", "status", "state"), [
+                (one.destination, one.tenant or "''", str(one.messages), f"{one.dead_letters}{'+' * one.dead_letters_incomplete}",
+                 *((when(last.start_time), str(last.status or last.answer)) if (last := one.last_attempt) else ("", "")), _standing(one))
+                for one in found.destinations])
+        if found.truncated:
+            remark("some destinations are left out; name those that you want to see")
+        return LeftOut(0, silent_shards(found.shards_missing)).told()
+
+    run_admin(connection, show)
+
+
+def _standing(one: TenantDestination) -> str:
+    if one.explanation is not None:
+        return one.explanation.sentence.removeprefix(f"tenant {one.tenant} of {one.destination}: ")
+    states = {"paused": one.paused, "destination paused": one.destination_paused, "disabled": one.disabled,
+              "no URL": one.url_per_tenant and not one.has_own_url, "subscribed": one.subscribed,
+              "subscription off": one.source and not one.subscribed}
+    return ", ".join(filter(states.get, states))
 
 
 @command(app, "limits", examples=("spillway tenant limits billing acme", "spillway tenant limits billing acme --clear"))

@@ -309,7 +309,7 @@ def attempt_from_pb(one: history_pb2.Attempt) -> Attempt:
     outcome = Outcome.Name(one.outcome).removeprefix("OUTCOME_").lower() if one.outcome in Outcome.values() else str(one.outcome)
     start = Timestamp(seconds=one.start_unix_ms // 1000, nanos=one.start_unix_ms % 1000 * 1_000_000)
     return Attempt(moment(start), one.duration_ms / 1000, one.status or None, outcome, one.answer, one.key,
-                   one.message_id or f"{one.shard}-{one.sequence}", one.shard, one.sequence, one.messages, one.failed)
+                   one.message_id or f"{one.shard}-{one.sequence}", one.shard, one.sequence, one.messages, one.failed, one.tenant)
 
 
 def history_from_pb(response: counts_pb2.GetHistoryResponse) -> History:

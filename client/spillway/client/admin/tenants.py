@@ -135,6 +135,17 @@ class TenantCalls(Calls):
         response = await self._call(lambda stub, seconds: stub.ListAttempts(request, timeout=seconds), timeout)
         return [attempt_from_pb(one) for one in response.attempts]
 
+    async def attempts_of_all(self, destination: str, *, timeout: float = TIMEOUT_SECONDS) -> list[Attempt]:
+        """Works as `attempts`, for all tenants of a destination together. Raises Unavailable until all nodes run 0.5.0, and while a shard
+        has no leader."""
+        request = history_pb2.ListAttemptsRequest(destination=destination, all_tenants=True)
+        response = await self._call(lambda stub, seconds: stub.ListAttempts(request, timeout=seconds), timeout)
+        if not response.all_tenants:
+            raise Unavailable("the node is older than 0.5.0, and lists attempts only for one tenant; name one, or upgrade all nodes")
+        if response.shards_missing:
+            raise Unavailable(f"shards {', '.join(map(str, response.shards_missing))} did not respond; name a tenant, or try again")
+        return [attempt_from_pb(one) for one in response.attempts]
+
     async def delivery_counts(self, destination: str, tenant: str | None = None, *, since: datetime | None = None,
                               until: datetime | None = None, total: bool = False,
                               timeout: float = COUNTS_TIMEOUT_SECONDS) -> AsyncIterator[DeliveryCount]:

@@ -10,6 +10,7 @@ from spillway.client import client as aio
 from spillway.client.admin.admin import FIND_TIMEOUT_SECONDS, PURGE_TIMEOUT_SECONDS, REDRIVE_TIMEOUT_SECONDS
 from spillway.client.admin.calls import TIMEOUT_SECONDS
 from spillway.client.admin.erasure import ERASE_TIMEOUT_SECONDS, ERASURE_CALL_SECONDS
+from spillway.client.admin.overview import SUMMARY_TIMEOUT_SECONDS
 from spillway.client.admin.tenants import COUNTS_TIMEOUT_SECONDS, REPLAY_TIMEOUT_SECONDS
 from spillway.client.endpoints import Endpoint
 from spillway.client.errors import SpillwayError
@@ -18,6 +19,7 @@ from spillway.client.model import (
     BackupProgress,
     ClusterStatus,
     DeadLetter,
+    DeadLetterSummary,
     DeliveryCount,
     Destination,
     DestinationOrder,
@@ -42,6 +44,7 @@ from spillway.client.model import (
     StuckQueue,
     Tenant,
     TenantChange,
+    TenantOverview,
     Token,
     TokenScope,
     TopTenants,
@@ -299,6 +302,19 @@ class Admin:
         do. Succeeds if nothing was suppressed."""
         return self._loop.run(self._admin.lift_suppressions(tenant, keys, timeout=timeout))
 
+    def describe_tenant(self, tenant: str, destinations: Iterable[str] = (), *, timeout: float = TIMEOUT_SECONDS) -> TenantOverview:
+        """Returns how a tenant and its further endpoints stand in all destinations that know them, or in up to 100 named ones."""
+        return self._loop.run(self._admin.describe_tenant(tenant, destinations if isinstance(destinations, str) else list(destinations),
+                                                          timeout=timeout))
+
+    def summarize_dead_letters(self, destination: str, tenant: str | None = None, *, reason: str | None = None, newest: int = 20,
+                               thorough: bool = False, timeout: float = SUMMARY_TIMEOUT_SECONDS) -> DeadLetterSummary:
+        """Counts dead letters by reason, and returns the `newest` ones; with the `reason` of a group, the newest of that group.
+
+        Examines a few thousand, or with `thorough` all that nodes can read in 10 s. Raises DestinationNotFound."""
+        return self._loop.run(self._admin.summarize_dead_letters(destination, tenant, reason=reason, newest=newest, thorough=thorough,
+                                                                 timeout=timeout))
+
     def rotate_signing_secret(self, destination: str, tenant: str | None = None, *, overlap: float | None = None, signing_secret: str = "",
                               timeout: float = TIMEOUT_SECONDS) -> Rotation:
         """Gives a tenant, or else the destination itself, a new signing secret, and returns it. It is random unless you give one. If nodes
@@ -362,6 +378,11 @@ class Admin:
     def attempts(self, destination: str, tenant: str, *, timeout: float = TIMEOUT_SECONDS) -> list[Attempt]:
         """Returns a tenant's last 20 HTTP requests that succeeded and the last 20 that failed, the newest first."""
         return self._loop.run(self._admin.attempts(destination, tenant, timeout=timeout))
+
+    def attempts_of_all(self, destination: str, *, timeout: float = TIMEOUT_SECONDS) -> list[Attempt]:
+        """Works as `attempts`, for all tenants of a destination together. Raises Unavailable until all nodes run 0.5.0, and while a shard
+        has no leader."""
+        return self._loop.run(self._admin.attempts_of_all(destination, timeout=timeout))
 
     def delivery_counts(self, destination: str, tenant: str | None = None, *, since: datetime | None = None, until: datetime | None = None,
                         total: bool = False, timeout: float = COUNTS_TIMEOUT_SECONDS) -> Iterator[DeliveryCount]:

@@ -1,6 +1,7 @@
 """Says when each field of a mapping is evaluated, and with which variables. It does not need the CEL engine."""
 from __future__ import annotations
 
+import re
 from typing import Any
 
 OF_TENANT = ("tenant", "destination", "values")
@@ -8,6 +9,9 @@ OF_EVENT = ("event", "payload", "message", *OF_TENANT)
 OF_RESPONSE = ("status", "headers", "body", "text")
 FOR_EACH_EVENT = ("filter", "body", "action")
 FOR_EACH_REQUEST = ("path", "query", "headers", "method")
+# Reads of `values`. Strings and comments are matched, too, so that nothing in them counts.
+_VALUE = re.compile(r"""(?<![\w.?])values\s*(?:\.\??\s*(\w+)\b(?!\s*\()|\[\??\s*["']([\w-]+)["']\s*\])|"""
+                    r"""'(?:\\.|[^'\\\n])*'|"(?:\\.|[^"\\\n])*"|//.*""")
 
 
 def variables_of(field: str, batched: bool) -> tuple[str, ...]:
@@ -15,6 +19,12 @@ def variables_of(field: str, batched: bool) -> tuple[str, ...]:
     if field == "outcome":
         return OF_RESPONSE
     return OF_TENANT if batched and field in FOR_EACH_REQUEST else OF_EVENT
+
+
+def values_read_by(mapping: Any) -> list[str]:
+    """Returns the names of the entries of `values` that the expressions of a mapping spell out."""
+    return [found[1] or found[2] for field in (*FOR_EACH_EVENT, *FOR_EACH_REQUEST) for found in _VALUE.finditer(getattr(mapping, field))
+            if found.lastindex]
 
 
 def misfit_of(mapping: Any, batch: Any) -> tuple[str, str] | None:

@@ -24,9 +24,10 @@ METHODS: dict[str, Any] = {
 # Calls whose answers are shared with `Cache-Control: max-stale`, and for how many seconds at most. They show neither payloads nor secrets.
 # The cluster's status is slow only while a node hangs, which is when it is needed.
 SHARED = {"GetClusterStatus": 5.0, **dict.fromkeys(("Explain", "GetDestinationStats", "ListDestinationStats", "ListGates", "ListQueues",
-                                                    "GetHistory", "ListStuckQueues", "ListTopTenants"), FRESH_SECONDS_MAX)}
+                                                    "GetHistory", "ListStuckQueues", "ListTopTenants", "DescribeTenant",
+                                                    "SummarizeDeadLetters", "ListAttempts"), FRESH_SECONDS_MAX)}
 CHANGE_SECONDS = 1800.0  # to purge or replay millions of messages takes minutes
-_READS = ("Get", "List", "Explain", "Peek", "Find")
+_READS = ("Get", "List", "Explain", "Peek", "Find", "Describe", "Summarize")
 
 
 class Administration:

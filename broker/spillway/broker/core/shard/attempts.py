@@ -62,6 +62,10 @@ class Attempts:
             return row.succeeded, row.failed
         return [], []
 
+    def first_tenants(self, destination: bytes, count: int) -> list[bytes]:
+        """Returns the subjects of the first rows of a destination."""
+        return [key[1:] for key, _ in islice(self._rows.scan(rows.ATTEMPTS + destination + b"\0"), count)]
+
     def sweep(self, now: int) -> None:
         """Looks at two rows for each new one, and deletes those that are too old. Replicas may do that at different times, because such
         rows no longer count."""

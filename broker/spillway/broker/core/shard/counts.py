@@ -51,6 +51,7 @@ class Counts:
     def load(self, view: View) -> None:
         """Starts with what is in the store."""
         self._rows.load(view)
+        self._view = view
         self._new: Slots = {}
         self._turn = rows.sequence_of(view.get(_TURN) or b"") % PARTS
         self._swept = b""  # key at which the next sweep goes on
@@ -153,6 +154,17 @@ class Counts:
         for slot, counts in self._unmoved(rows.COUNTS_JOURNAL + bytes((crc32(subject) % PARTS,)), subject, slots):
             if subject in counts:
                 _add_one(found, subject, slot, counts[subject])
+        return found
+
+    def among(self, subjects: list[bytes], tenant: bytes) -> set[bytes]:
+        """Returns those of some sorted subjects that have counts. The name of each one's tenant must begin with `tenant`."""
+        found = {prefix[1:-1] for prefix in self._view.having([b"%b%b\0" % (rows.COUNTS, subject) for subject in subjects])}
+        parts = {crc32(subject) % PARTS for subject in subjects}
+        journals = [rows.COUNTS_JOURNAL + bytes((part,)) for part in parts] if len(parts) < PARTS // 4 else [rows.COUNTS_JOURNAL]
+        wanted = set(subjects)
+        for journal in journals:
+            for _, counts in self._unmoved(journal, b"\0" + tenant, range(1 << 62)):
+                found |= counts.keys() & wanted
         return found
 
     def between(self, prefix: bytes, after: bytes, hours: range, most: int) -> tuple[Counted, bytes]:

@@ -1,6 +1,8 @@
 """The dead letters of a shard: how messages become dead letters, and go back to their queues."""
 from __future__ import annotations
 
+from collections.abc import Iterator
+from heapq import merge
 from itertools import islice
 
 from spillway.broker.core import rows
@@ -43,12 +45,21 @@ class DeadLetters:
 
     def page(self, destination: bytes, tenant: bytes | None, after: bytes, limit: int) -> list[tuple[bytes, rows.DeadRow]]:
         """Returns up to `limit` dead letters with keys above `after` (empty: from the start), by tenant and sequence."""
-        prefix = rows.dead_prefix(destination, tenant)
-        start = max(prefix, after + b"\0") if after else prefix
-        end = rows.prefix_end(prefix)
-        found = dict(islice(((k, v) for k, v in self._view.scan(start, end) if k not in self._gone), limit))
-        found.update((k, v) for k, v in self._new.items() if start <= k < end)
-        return [(k, rows.decode_dead(found[k])) for k in sorted(found)[:limit]]
+        return [(key, rows.decode_dead(value)) for key, value in islice(self.scan(rows.dead_prefix(destination, tenant), after), limit)]
+
+    def scan(self, prefix: bytes, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+        """Yields the rows with a prefix whose keys come after `after`, in order. Finish before anything changes."""
+        start, end, new, gone = max(prefix, after + b"\0"), rows.prefix_end(prefix), self._new, self._gone
+        stored = self._view.scan(start, end)
+        if not new and not gone:
+            return stored
+        return merge(sorted(row for row in new.items() if start <= row[0] < end),
+                     (row for row in stored if row[0] not in gone and row[0] not in new))
+
+    def among(self, subjects: list[bytes]) -> list[bytes]:
+        """Returns those of some sorted tenants that have dead letters, and perhaps some whose last one has just gone."""
+        found = {prefix[1:-1] for prefix in self._view.having([b"%b%b\0" % (rows.DEAD, subject) for subject in subjects])}
+        return sorted(found | {key[1:-9] for key in self._new}.intersection(subjects))
 
     def drop(self, queue: Queue, count: int, fate: int, attempts: int, reason: str, effects: Effects) -> None:
         """Makes dead letters of the first messages of a queue (DEAD), or discards them (GONE). The next message will say that they are

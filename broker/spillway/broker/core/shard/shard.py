@@ -76,9 +76,11 @@ class Shard:
         self.queues, self.leases = self._queues.memory, self._leases.live
         self.counters = self._usage.counters
         self.tenant, self.top_tenants, self.waiting = self._usage.tenant, self._usage.top_tenants, self._usage.waiting
+        self.messages_of = self._usage.messages_of
         self.ensure, self.messages = self._queues.ensure, self._queues.messages
         self.settled, self.settled_before = self._leases.settled, self._leases.settled_before
         self.dead_letter, self.dead_letters = self._dead_letters.get, self._dead_letters.page
+        self.dead_rows, self.with_dead_letters = self._dead_letters.scan, self._dead_letters.among
         self.ready_queues, self.queue_names = self._heads.ready_queues, self._heads.queue_names
         self.oldest, self.holds_since, self.head_sequence = self._heads.oldest, self._heads.holds_since, self._heads.head_sequence
         self.head_ms, self.waiting_head_ms = self._heads.head_ms, self._heads.waiting_head_ms

@@ -169,6 +169,17 @@ class Usage:
         row = rows.decode_row(rows.TenantRow, value)
         return row.messages, row.size
 
+    def messages_of(self, subjects: list[bytes]) -> dict[bytes, int]:
+        """Returns how many messages wait or are leased, for those of many tenants that have some."""
+        known = self.tenants
+        found = {subject: known[subject].messages for subject in subjects if subject in known and known[subject].messages}
+        if self.cold_queues:
+            cold = [subject for subject in subjects if subject not in known]
+            for subject, value in zip(cold, self._view.get_many([rows.TENANT + subject for subject in cold]), strict=True):
+                if value is not None:
+                    found[subject] = rows.decode_row(rows.TenantRow, value).messages
+        return found
+
     def top_tenants(self, destination: bytes, limit: int) -> list[tuple[int, int, bytes]]:
         """Returns (messages, bytes, subject) of the destination's tenants with the most messages. Looks at every tenant."""
         prefix = destination + b"\0"

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from spillway.broker.core.diagnosis.history import EVERYTHING, History
 from spillway.broker.core.diagnosis.last_deliveries import Deliveries
 from spillway.broker.core.diagnosis.last_failures import Failure
+from spillway.broker.core.diagnosis.last_reporters import Reporters
 from spillway.broker.runtime.base.timers import Timers
 from spillway.broker.runtime.replica.shard import ShardRuntime
 
@@ -19,6 +20,7 @@ class Shards(dict[int, ShardRuntime]):
         self._wake = wake
         self.timers = Timers()
         self.deliveries = Deliveries(started_ms)
+        self.reporters = Reporters()
         self.history = History(started_ms)
         self.stopping = False
         """Whether the node is stopping, and grants no new leases while it hands over its leaderships."""

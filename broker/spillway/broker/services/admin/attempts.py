@@ -3,25 +3,30 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from heapq import nlargest
 from typing import Any
 
 import grpc
 from spillway.broker.core import features
-from spillway.broker.core.bounds import TIME_MS_MAX
 from spillway.broker.core.entry import ACK, Attempted
 from spillway.broker.errors import RequestError, Unavailable
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.services.rpc.failures import newest_first, shown
 from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
 from spillway.contract.hashing import shard_of_tenant
 from spillway.contract.limits import ATTEMPTS_KEPT, TENANTS_PER_REQUEST_MAX
-from spillway.contract.text import printable
 from spillway.v1 import history_pb2 as pb
 
 ATTEMPT_BYTES_MAX = 2048
 PASS_ON_SECONDS = 1.0  # attempts for a slower leader are dropped
+TENANTS_SAMPLED = 8  # of each shard
+LOOK_SECONDS = 3.0
+
+_Listed = tuple[int, bytes, list[bytes]]  # when the last one began, `destination NUL tenant`, attempts
 
 
 class Attempts:
@@ -44,6 +49,8 @@ class Attempts:
             number = shard_of_tenant(attempted.subject, shards.count)
             if (shard := shards.shards.leading(number)) is not None:
                 shard.side_rows.add_attempts(attempted)
+                for attempt in {attempt.outcome == ACK: attempt for attempt in one.attempts}.values():
+                    shards.shards.reporters.note(attempted.subject, attempt.outcome == ACK, attempt.start_unix_ms)
                 shard.wake()
             elif not shards.peer and (leader := shards.of(number)) is not None:
                 elsewhere[leader].tenants.append(one)
@@ -57,6 +64,8 @@ class Attempts:
     async def ListAttempts(self, request: pb.ListAttemptsRequest, context: Any) -> pb.ListAttemptsResponse:
         """See admin_service.proto."""
         await self._leader.check_subject(request.destination, request.tenant)
+        if request.all_tenants:
+            return await self._of_all_tenants(request, context)
         subject = f"{request.destination}\0{request.tenant}".encode()
         number = shard_of_tenant(subject, self._shards.count)
         if (leader := await self._shards.find(number)) != self._shards.own:
@@ -64,11 +73,45 @@ class Attempts:
             return answer
 
         succeeded, failed = self._shards.led_here(number).state.attempts.of(subject, self._now_ms())
-        attempts = sorted(map(pb.Attempt.FromString, failed + succeeded), key=lambda one: one.start_unix_ms)
-        for one in attempts:
-            one.answer, one.key, one.message_id = map(printable, (one.answer, one.key, one.message_id))
-            one.start_unix_ms = min(one.start_unix_ms, TIME_MS_MAX)
-        return pb.ListAttemptsResponse(attempts=reversed(attempts))
+        return pb.ListAttemptsResponse(attempts=newest_first(shown(pb.Attempt.FromString(one), subject) for one in failed + succeeded))
+
+    async def _of_all_tenants(self, request: pb.ListAttemptsRequest, context: Any) -> pb.ListAttemptsResponse:
+        if request.tenant:
+            raise RequestError("tenant", "must be empty with all_tenants")
+        if not self._shards.peer:
+            self._leader.meta.require(features.OVERVIEWS)
+
+        async def here(led: list[ShardRuntime]) -> pb.ListAttemptsResponse:
+            part = pb.ListAttemptsResponse()
+            if not await self._shards.look(self._read_last(request.destination.encode(), led, part), LOOK_SECONDS):
+                part.shards_missing.extend(runtime.number for runtime in led)
+            return part
+
+        parts, missing = await self._shards.ask_all("ListAttempts", request, context, here)
+        found = newest_first(one for part in parts for one in part.attempts)
+        last = [[one for one in found if (one.outcome == ACK) == succeeded][:ATTEMPTS_KEPT] for succeeded in (False, True)]
+        return pb.ListAttemptsResponse(attempts=newest_first((last[0] + last[1])[::-1]), all_tenants=True, shards_missing=missing)
+
+    def _read_last(self, destination: bytes, led: list[ShardRuntime], part: pb.ListAttemptsResponse) -> Iterator[None]:
+        """Reads the rows of the tenants that reported last. A new leader does not know these, so it also reads the first few of each
+        shard."""
+        now, reporters = self._now_ms(), self._shards.shards.reporters.of(destination)
+        lists: tuple[list[_Listed], list[_Listed]] = [], []  # of successes, and of failures
+        for runtime in led:
+            if not runtime.leading:
+                part.shards_missing.append(runtime.number)
+                continue
+            stored = runtime.state.attempts
+            own = [subject for subject in reporters if shard_of_tenant(subject, self._shards.count) == runtime.number]
+            for subject in {*own, *stored.first_tenants(destination, TENANTS_SAMPLED)}:
+                for kind, attempts in zip(lists, stored.of(subject, now), strict=True):
+                    if attempts:
+                        kind.append((pb.Attempt.FromString(attempts[-1]).start_unix_ms, subject, attempts))
+            yield
+        for kind in lists:
+            parsed = [(pb.Attempt.FromString(one), subject) for _, subject, attempts in nlargest(ATTEMPTS_KEPT, kind) for one in attempts]
+            part.attempts.extend(shown(*one) for one in sorted(parsed, key=lambda one: one[0].start_unix_ms)[-ATTEMPTS_KEPT:])
+            yield
 
 
 def _attempted(i: int, one: pb.TenantAttempts) -> Attempted:

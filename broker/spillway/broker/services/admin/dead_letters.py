@@ -8,7 +8,7 @@ from typing import Any
 import grpc
 from spillway.broker.core import features
 from spillway.broker.core.access import RESEND
-from spillway.broker.core.rows import DEAD, DeadRow, sequence_of
+from spillway.broker.core.rows import DEAD, DeadRow, numbered_key, sequence_of
 from spillway.broker.errors import NotFound, RequestError, TooMuch, Unavailable
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.spare_time import SCAN_PAGE
@@ -16,6 +16,7 @@ from spillway.broker.runtime.limits.budgets import Budgets
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.admin.redrive import Redrive
 from spillway.broker.services.auth.audit import note
+from spillway.broker.services.rpc.failures import dead_letter_proto
 from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import PAGE_BYTES_MAX, page_size, shard_position, shard_token
@@ -33,7 +34,6 @@ from spillway.broker.services.rpc.subjects import subject_of_request
 from spillway.broker.services.rpc.visible_tenants import Seen, seen_in
 from spillway.contract.hashing import PART, queue_key
 from spillway.v1 import admin_service_pb2 as pb
-from spillway.v1.message_pb2 import Message
 
 PAGE = 256
 AT_ONCE = 16  # dead letters that are read from the store together; each may be as large as a message
@@ -85,7 +85,7 @@ class DeadLetters:
             for key, row in found:
                 if not seen.has(row.queue):
                     continue
-                letter = _dead_letter(shard, key, row)
+                letter = dead_letter_proto(shard, key, row)
                 bytes_left -= letter.ByteSize()
                 if len(response.dead_letters) == size or (response.dead_letters and bytes_left < 0):  # two of the largest exceed 4 MiB
                     response.next_page_token = shard_token(shard, after)
@@ -252,11 +252,15 @@ class DeadLetters:
         only = request.only if request.HasField("only") else None
         after, size = b"", SCAN_PAGE if request.validate_only else PAGE
         while only is None or only.shard == runtime.number:
-            page = await self._read(runtime, destination, tenant, after, size)
+            if only is not None and tenant is not None:  # these make up the key of its row
+                name = numbered_key(DEAD, f"{destination}\0{tenant}".encode(), only.sequence)
+                page = [] if (letter := runtime.state.dead_letter(name)) is None else [(name, letter)]
+            else:
+                page = await self._read(runtime, destination, tenant, after, size)
             if found := [(k, row) for k, row in page if (wanted is None or row.queue.partition(PART)[0] == wanted)
                          and (only is None or sequence_of(k) == only.sequence)]:
                 yield found
-            if len(page) < size:
+            if len(page) < size or (found and only is not None):
                 return
             after = page[-1][0]
 
@@ -286,13 +290,3 @@ def _following(key: bytes, row: DeadRow, seen: Seen) -> bytes | None:
         return key
     name = seen.next_from(row.queue)
     return None if name is None else DEAD + name
-
-
-def _dead_letter(shard: int, key: bytes, row: DeadRow) -> pb.DeadLetter:
-    # In an unordered destination each message is a queue of its own. Its name begins with the one that the producer gave.
-    destination, tenant, name = row.queue.partition(PART)[0].decode().split("\0")
-    letter = pb.DeadLetter(shard=shard, sequence=sequence_of(key), destination=destination, tenant=tenant, key=name,
-                           attempts=row.attempts, reason=row.reason, message=Message.FromString(row.body))
-    letter.enqueue_time.FromMilliseconds(row.enqueue_ms)
-    letter.dead_time.FromMilliseconds(row.dead_ms)
-    return letter

@@ -40,6 +40,10 @@ def _tenant(request: Any) -> list[Pair]:
     return [(request.destination, str(request.tenant) if names_tenant(request) else ANY)]
 
 
+def _tenant_or_all(request: Any) -> list[Pair]:
+    return [(request.destination, ANY)] if request.all_tenants else _tenant(request)
+
+
 def _tenant_everywhere(request: Any) -> list[Pair]:
     return [(ANY, request.tenant)]
 
@@ -114,6 +118,7 @@ _SERVICES = {
         "ReplayMessages": Rule(_tenant, RESEND, lasts=True),
         # Dead letters
         "ListDeadLetters": Rule(_tenant, RESEND, scans=True, by_tenant=True),
+        "SummarizeDeadLetters": Rule(_tenant, READ, reads=True, scans=True, wide=True),
         "PurgeDeadLetters": Rule(_tenant),
         "RedriveDeadLetters": Rule(_tenant, RESEND),
         # Gates
@@ -129,7 +134,8 @@ _SERVICES = {
         "RotateSigningSecret": Rule(_tenant, MANAGE),
         "ListTenants": Rule(_destination, READ, reads=True, secrets=True),
         "GetTenant": Rule(_tenant, READ, reads=True, secrets=True),
-        "ListAttempts": Rule(_tenant, READ, reads=True, scans=True),
+        "DescribeTenant": Rule(None, READ, reads=True, scans=True, wide=True),
+        "ListAttempts": Rule(_tenant_or_all, READ, reads=True, scans=True),
         "ListDeliveryCounts": Rule(_tenant, READ, reads=True, scans=True, wide=True),
         "GetHistory": Rule(_histories, READ, reads=True, scans=True, wide=True),
         "RecordAttempts": Rule(_whole(lambda request: [one.destination for one in request.tenants]), reads=True),

@@ -121,13 +121,13 @@ class Explain:
     # A tenant or a destination
 
     async def _subject(self, request: pb.ExplainRequest) -> pb.ExplainResponse:
-        own = self._own_part(request)
+        own = self.own_part(request)
         if self._shards.peer:
             return own
         answers = await asyncio.gather(*(
             self._shards.at(n, "Explain", request, timeout=CALL_SECONDS) for n in self._shards.others()), return_exceptions=True)
         parts = [own, *(a for a in answers if isinstance(a, pb.ExplainResponse))]
-        total = _merged(request, parts, self._now_ms())
+        total = merged(request, parts, self._now_ms())
         if total.queues_stuck and total.cause != pb.STALL_CAUSE_BACKOFF:
             total.problems.add(what=f"{counted(total.queues_stuck, 'queue')} blocked: the first message keeps failing",
                                remedy=f"list them: spillway stuck {command_words(request.destination.encode())}")
@@ -139,15 +139,15 @@ class Explain:
                 total.remedy = "see which nodes to start: spillway cluster status"
         return total
 
-    def _own_part(self, request: pb.ExplainRequest) -> pb.ExplainResponse:
-        """Returns the answer for the shards that this node leads."""
+    def own_part(self, request: pb.ExplainRequest, messages: int = 0) -> pb.ExplainResponse:
+        """Returns the answer for the shards that this node leads. `messages` are those of a tenant, if the caller has counted them."""
         now = self._now_ms()
         tenant = request.tenant if request.HasField("tenant") else None
         subject = request.destination.encode() + (b"" if tenant is None else b"\0" + tenant.encode())
         leading = self._shards.shards.led()
         if tenant is None:
             messages = sum(c.messages for r in leading if (c := r.state.counters.get(subject)) is not None)
-        else:
+        elif not messages:
             messages = sum(r.state.tenant(subject)[0] for r in leading)
 
         cause = self._causes.closed_gate(subject)
@@ -188,7 +188,7 @@ def _response(request: pb.ExplainRequest, cause: Cause, messages: int = 0, now: 
     return response
 
 
-def _merged(request: pb.ExplainRequest, parts: list[pb.ExplainResponse], now: int) -> pb.ExplainResponse:
+def merged(request: pb.ExplainRequest, parts: list[pb.ExplainResponse], now: int) -> pb.ExplainResponse:
     """Merges the answers of several leaders into one."""
     best = max(parts, key=lambda part: (part.messages, part.cause != pb.STALL_CAUSE_EMPTY))
     total = pb.ExplainResponse()

@@ -5,8 +5,9 @@ A call on the clients' port asks every leader. On the peers' port, a node answer
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import suppress
+from typing import Any, TypeVar
 
 import grpc
 from spillway.broker.errors import RequestError, TooMuch, Unavailable
@@ -22,6 +23,7 @@ LONG_CALL_SECONDS = 3600.0  # a purge of a million queues takes its time
 SHARDS_METADATA = "spillway-shards"  # metadata of a call between nodes: the numbers of the shards that it is for, with commas
 RETRY_SECONDS, RETRY_SECONDS_MAX = 0.2, 20.0  # while leaders change
 
+Part = TypeVar("Part")
 Plan = dict[str, list[int]]
 """Node id -> the shards that it leads."""
 
@@ -40,6 +42,7 @@ class ShardLeaders:
         self.peer = peer
         self._leaders = leaders
         self._links = links
+        self._begin = context.searches.begin
 
     # Who leads what
 
@@ -126,6 +129,38 @@ class ShardLeaders:
         for node_id, shards in plan.items():
             if node_id != self.own:
                 yield await self.at(node_id, method, request, timeout=LONG_CALL_SECONDS, metadata=metadata_of(shards))
+
+    async def ask_all(self, method: str, request: Any, context: Any, here: Callable[[list[ShardRuntime]], Awaitable[Part]],
+                      timeout: float = CALL_SECONDS, metadata: tuple[tuple[str, Any], ...] = ()) -> tuple[list[Part], list[int]]:
+        """Returns the responses of all leaders at once, and the shards that did not respond. `here` responds for shards of this node. If
+        another node calls, there is only that response, for the shards that it asks for."""
+        plan: dict[str | None, list[int]] = {self.own: []}
+        if self.peer:
+            plan[self.own] = parse_shards(dict(context.invocation_metadata()).get(SHARDS_METADATA, ""))
+        else:
+            for shard in range(1, self.count + 1):
+                plan.setdefault(self.in_touch(shard), []).append(shard)
+        led = [runtime for shard in plan[self.own] if (runtime := self.shards.leading(shard)) is not None]
+        missing = set(plan.pop(self.own)) - {runtime.number for runtime in led}
+
+        async def there(leader: str | None, shards: list[int]) -> Any:
+            with suppress(Unavailable, grpc.aio.AioRpcError):
+                if leader is not None:
+                    return await self.at(leader, method, request, timeout=timeout, metadata=metadata_of(shards) + metadata)
+            missing.update(shards)
+            return None
+
+        parts: list[Any] = [part for part in await asyncio.gather(*(there(*one) for one in plan.items()), here(led)) if part is not None]
+        return parts, sorted(missing.union(*(part.shards_missing for part in parts)))
+
+    async def look(self, steps: Iterator[None], seconds: float, patient: bool = False) -> bool:
+        """Runs the steps of a scan in glances, until about `seconds` have passed. Returns whether all are done."""
+        deadline = asyncio.get_running_loop().time() + seconds
+        while True:
+            async with self.glance(patient):
+                done = self._begin(steps)
+            if done or asyncio.get_running_loop().time() > deadline:
+                return done
 
     async def insist(self, once: Callable[[], Awaitable[None]]) -> None:
         """Calls `once`, and for a time calls it again while it fails because leaders change. Raises its last error, at once if that is not

@@ -1,0 +1,236 @@
+"""Serves AdminService.SummarizeDeadLetters: counts dead letters by reason, and finds the newest.
+
+Rows are sorted by tenant and sequence, so both need a scan. Each leader reads its shards in turns, and the node that was asked adds up.
+"""
+from __future__ import annotations
+
+import heapq
+import struct
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from spillway.broker.core import features, rows
+from spillway.broker.errors import RequestError
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.services.diagnosis.tenant_search import ROW_BYTES, STEP_BYTES, count_rows
+from spillway.broker.services.rpc.failures import dead_letter_proto
+from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.pages import no_token, page_size, token, token_bytes
+from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
+from spillway.contract.limits import REASON_BYTES_MAX
+from spillway.contract.reasons import pattern_of
+from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1.message_pb2 import Message
+from xxhash import xxh3_64_digest
+
+GROUPS_SHOWN = 20
+GROUPS_MAX = 500  # that a leader tells apart
+PATTERNS_MAX = 4096  # reasons whose pattern a scan remembers
+REST = "(other reasons)"
+# Work is measured in bytes, as in `count_rows`. A limit on it, unlike one on time, gives the same sample for each page.
+PATTERN_BYTES = 2 * ROW_BYTES  # for a reason that is new
+TURN_BYTES = 192 << 10  # of one shard
+EXAMINED_BYTES_MAX, COUNTED_BYTES_MAX = 10 << 20, 16 << 20  # of one leader, unless it is thorough
+QUICK_SECONDS, THOROUGH_SECONDS, FETCH_SECONDS = 0.25, 10.0, 2.0
+SHOWN = "spillway-groups-bin"  # metadata of a call between nodes that lists the rest: digests of the patterns that are not in it
+_POSITION = struct.Struct(">QIQ")
+
+Position = tuple[int, int, int]
+"""When it became a dead letter, its shard and its sequence."""
+
+
+class _Group:
+    __slots__ = ("count", "first_ms", "last_ms", "reason")
+
+    def __init__(self, reason: str, ms: int) -> None:
+        self.reason, self.count, self.first_ms, self.last_ms = reason, 0, ms, ms
+
+
+class _Groups(dict[str, _Group]):
+    """Counts dead letters by the pattern of their reason."""
+
+    def add(self, pattern: str, reason: str, count: int, first_ms: int, last_ms: int) -> None:
+        """Counts some with the same pattern."""
+        if (group := self.get(pattern)) is None:
+            if len(self) >= GROUPS_MAX:
+                pattern = reason = REST
+            group = self.setdefault(pattern, _Group(reason, first_ms))
+        if group.reason != reason:
+            group.reason = pattern
+        group.count += count
+        if first_ms < group.first_ms:
+            group.first_ms = first_ms
+        if last_ms > group.last_ms:
+            group.last_ms = last_ms
+
+    def largest(self, most: int) -> Iterator[pb.DeadLetterGroup]:
+        """Yields the largest groups, and then one for the rest."""
+        ranked = sorted(self, key=lambda pattern: (pattern == REST, -self[pattern].count, pattern))
+        shown = _Groups({pattern: self[pattern] for pattern in ranked[:most]})
+        for group in map(self.__getitem__, ranked[most:]):
+            shown.add(REST, REST, group.count, group.first_ms, group.last_ms)
+        for pattern, group in shown.items():
+            out = pb.DeadLetterGroup(reason=group.reason, dead_letters=group.count, rest=pattern == REST)
+            out.first_time.FromMilliseconds(group.first_ms)
+            out.last_time.FromMilliseconds(group.last_ms)
+            yield out
+
+
+class _Scan:
+    """Reads the dead letters of the shards that this node leads."""
+
+    def __init__(self, request: pb.SummarizeDeadLettersRequest, led: list[ShardRuntime], wanted: Callable[[str], bool]) -> None:
+        """`wanted` says of a pattern whether its dead letters are listed."""
+        self._destination = request.destination.encode()
+        self._tenant = request.tenant.encode() if request.HasField("tenant") else None
+        self._prefix = rows.dead_prefix(self._destination, self._tenant)
+        self._thorough, self._size, self._before = request.thorough, page_size(request.page_size), _position(request.page_token)
+        self._led = {runtime.number: runtime for runtime in led}
+        self._wanted = wanted
+        self._unread = deque((runtime, b"") for runtime in led if self._dead_in(runtime))  # each with its last key
+        self._patterns: dict[str, tuple[str, bool]] = {}  # reason -> its pattern, and whether that is wanted
+        self._groups = _Groups()
+        self._newest: list[tuple[Position, bytes]] = []  # a heap with keys; one more than a page
+        self._examined = self._only_counted = 0
+        self._response = pb.SummarizeDeadLettersResponse()
+
+    def _dead_in(self, runtime: ShardRuntime) -> int:
+        return 0 if (counters := runtime.state.counters.get(self._destination)) is None else counters.dead
+
+    def steps(self) -> Iterator[None]:
+        """Examines dead letters. If those of a tenant are left, it then counts them, as there is no counter for that."""
+        yield from self._in_turns(self._examine, EXAMINED_BYTES_MAX)
+        if self._tenant is not None:
+            yield from self._in_turns(self._count, COUNTED_BYTES_MAX)
+
+    def _in_turns(self, read: Callable[[int, Iterator[tuple[bytes, bytes]]], tuple[int, bytes | None]], bytes_left: int) -> Iterator[None]:
+        while self._unread and (bytes_left > 0 or self._thorough):
+            runtime, after = self._unread.popleft()
+            if runtime.leading:
+                size, last = read(runtime.number, runtime.state.dead_rows(self._prefix, after))
+                bytes_left -= size
+                if last is not None:
+                    self._unread.append((runtime, last))
+            yield
+
+    def _count(self, shard: int, found: Iterator[tuple[bytes, bytes]]) -> tuple[int, bytes | None]:
+        count, size, last = count_rows(found, STEP_BYTES)
+        self._only_counted += count
+        return size, last
+
+    def _examine(self, shard: int, found: Iterator[tuple[bytes, bytes]]) -> tuple[int, bytes | None]:
+        """Returns how much work it has done, and the last key if there are more."""
+        size, last, newest = 0, b"", self._newest
+        for key, value in found:
+            if size >= TURN_BYTES:
+                return size, last
+            row = rows.decode_row(rows.DeadRow, value)
+            if (known := self._patterns.get(row.reason)) is None:
+                if len(self._patterns) == PATTERNS_MAX:
+                    self._patterns.clear()
+                known = self._patterns[row.reason] = (pattern := pattern_of(row.reason)), self._wanted(pattern)
+                size += PATTERN_BYTES
+            self._groups.add(known[0], row.reason, 1, row.dead_ms, row.dead_ms)
+            if known[1] and (len(newest) <= self._size or row.dead_ms >= newest[0][0][0]):
+                position = row.dead_ms, shard, rows.sequence_of(key)
+                if self._before is None or position < self._before:
+                    (heapq.heappush if len(newest) <= self._size else heapq.heappushpop)(newest, (position, key))
+            self._examined += 1
+            size, last = size + ROW_BYTES + len(value), key
+        return size, None
+
+    def fetch_steps(self) -> Iterator[None]:
+        """Reads the newest again, so that a scan holds no rows, and parses no messages but these."""
+        for (_, shard, _), key in sorted(self._newest, reverse=True):
+            if self._led[shard].leading and (row := self._led[shard].state.dead_letter(key)) is not None:
+                letter = dead_letter_proto(shard, key, row)
+                letter.message.CopyFrom(Message(id=letter.message.id))
+                self._response.newest.append(letter)
+            yield
+
+    def response(self) -> pb.SummarizeDeadLettersResponse:
+        """Returns what the steps have found."""
+        response = self._response
+        response.examined = self._examined
+        if self._tenant is None:
+            response.dead_letters = max(self._examined, sum(map(self._dead_in, self._led.values())))
+        else:
+            response.dead_letters, response.dead_letters_incomplete = self._examined + self._only_counted, bool(self._unread)
+        response.groups.extend(self._groups.largest(GROUPS_MAX))
+        response.shards_missing.extend(number for number, runtime in self._led.items() if not runtime.leading)
+        return response
+
+
+class DeadLetterSummary:
+    """Handles the call."""
+
+    def __init__(self, leader: MetaLeader, shards: ShardLeaders) -> None:
+        self._leader = leader
+        self._shards = shards
+
+    async def SummarizeDeadLetters(self, request: pb.SummarizeDeadLettersRequest, context: Any) -> pb.SummarizeDeadLettersResponse:
+        """See admin_service.proto. Other nodes get all groups of this node's shards, and one dead letter more than a page has."""
+        size = page_size(request.page_size)
+        _position(request.page_token)
+        if len(request.reason.encode()) > 2 * REASON_BYTES_MAX:  # the policy puts its own words before a consumer's
+            raise RequestError("reason", "is too long; give the reason of a group")
+        await self._leader.check_subject(request.destination, request.tenant if request.HasField("tenant") else None)
+        if self._shards.peer:
+            (part,), missing = await self._ask(request, context, dict(context.invocation_metadata()).get(SHOWN, b""))
+            part.shards_missing[:] = missing
+            return part
+
+        self._leader.meta.require(features.OVERVIEWS)
+        response = _added_up(*await self._ask(request, context, b""), size)
+        if request.reason == REST:  # only now is it known what that means
+            shown = b"".join(_digest(pattern_of(group.reason)) for group in response.groups if not group.rest)
+            response = _added_up(*await self._ask(request, context, shown), size)
+        return response
+
+    async def _ask(self, request: pb.SummarizeDeadLettersRequest, context: Any,
+                   shown: bytes) -> tuple[list[pb.SummarizeDeadLettersResponse], list[int]]:
+        seconds = THOROUGH_SECONDS if request.thorough else QUICK_SECONDS
+        only = pattern_of(request.reason) if request.HasField("reason") else None
+
+        def wanted(pattern: str) -> bool:
+            return _digest(pattern) not in shown if only == REST else only is None or pattern == only
+
+        async def here(led: list[ShardRuntime]) -> pb.SummarizeDeadLettersResponse:
+            scan = _Scan(request, led, wanted)
+            await self._shards.look(scan.steps(), seconds, patient=request.thorough)
+            await self._shards.look(scan.fetch_steps(), FETCH_SECONDS)
+            return scan.response()
+
+        return await self._shards.ask_all("SummarizeDeadLetters", request, context, here, seconds + CALL_SECONDS, ((SHOWN, shown),))
+
+
+def _added_up(parts: list[pb.SummarizeDeadLettersResponse], missing: list[int], size: int) -> pb.SummarizeDeadLettersResponse:
+    response, groups, letters = pb.SummarizeDeadLettersResponse(shards_missing=missing), _Groups(), {}
+    for part in parts:
+        response.dead_letters += part.dead_letters
+        response.examined += part.examined
+        response.dead_letters_incomplete |= part.dead_letters_incomplete
+        letters.update({(one.dead_time.ToMilliseconds(), one.shard, one.sequence): one for one in part.newest})
+    for one in sorted((one for part in parts for one in part.groups), key=lambda one: -one.dead_letters):  # small ones make up the rest
+        groups.add(pattern_of(one.reason), one.reason, one.dead_letters, one.first_time.ToMilliseconds(), one.last_time.ToMilliseconds())
+    response.groups.extend(groups.largest(GROUPS_SHOWN))
+
+    page = heapq.nlargest(size, letters)
+    response.newest.extend(letters[position] for position in page)
+    if len(letters) > size:
+        response.next_page_token = token(_POSITION.pack(*page[-1]))
+    return response
+
+
+def _position(page_token: str) -> Position | None:
+    """Returns where the previous page ended. Raises RequestError."""
+    if not (raw := token_bytes(page_token)):
+        return None
+    if len(raw) != _POSITION.size:
+        raise no_token()
+    return _POSITION.unpack(raw)
+
+
+def _digest(pattern: str) -> bytes:
+    return xxh3_64_digest(pattern.encode())

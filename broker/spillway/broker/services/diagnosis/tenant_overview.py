@@ -1,0 +1,163 @@
+"""Serves AdminService.DescribeTenant: shows one tenant across destinations.
+
+The node that was asked knows the token, so it chooses the destinations and routes. It names them to every leader, and adds up what these
+find; see `tenant_search`.
+"""
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Any
+
+from spillway.broker.core import features
+from spillway.broker.core.access import READ
+from spillway.broker.core.directory import Destination
+from spillway.broker.core.policy import endpoints_of, owner_subject
+from spillway.broker.errors import PermissionDenied, RequestError
+from spillway.broker.runtime.base.meta_group import MetaRuntime
+from spillway.broker.runtime.replica.gates import Gates, holds_now
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.services.auth.access import restricted
+from spillway.broker.services.diagnosis.explain import Explain, merged
+from spillway.broker.services.diagnosis.tenant_search import SIMILAR_MAX, TenantSearch
+from spillway.broker.services.rpc.fields import check_destination, check_name
+from spillway.broker.services.rpc.pages import PAGE_BYTES_MAX, PAGE_MAX, take_page
+from spillway.broker.services.rpc.principal import current
+from spillway.broker.services.rpc.redaction import tell_all
+from spillway.broker.services.rpc.shard_leaders import ShardLeaders
+from spillway.contract.http.secrets import wrapper_names
+from spillway.contract.mapping.fields import values_read_by
+from spillway.v1 import admin_service_pb2 as pb
+
+NAMED_MAX = 100
+SEARCHED_MAX = 2000  # destinations, and as many routes. Beyond them, only those are found to which the tenant has a subscription
+SEARCH_SECONDS, SIMILAR_SECONDS = 3.0, 0.1
+SEARCH = "spillway-search"  # metadata of a call between nodes; one of the following
+NAMED, ALL, SIMILAR = "named", "all", "similar"
+
+
+class TenantOverview:
+    """Handles the call."""
+
+    def __init__(self, meta: MetaRuntime, shards: ShardLeaders, explain: Explain, gates: Gates, now_ms: Callable[[], int]) -> None:
+        self._meta = meta
+        self._shards = shards
+        self._explain = explain
+        self._gates = gates
+        self._now_ms = now_ms
+
+    async def DescribeTenant(self, request: pb.DescribeTenantRequest, context: Any) -> pb.DescribeTenantResponse:
+        """See admin_service.proto. Other nodes name destinations and routes, and get what this one finds there."""
+        tenant, response = request.tenant, pb.DescribeTenantResponse()
+        check_name("tenant", tenant, empty=True)
+        if self._shards.peer:
+            search = dict(context.invocation_metadata()).get(SEARCH, NAMED)
+            response.destinations.extend(await self._ask(tenant, list(request.destinations), search, context, response))
+            return response
+
+        self._check(request)
+        named = set(request.destinations)
+        names, sources = self._places(request, response)
+        parts: defaultdict[tuple[str, str], list[pb.TenantDestination]] = defaultdict(list)
+        for one in await self._ask(tenant, names + sources, NAMED if named else ALL, context, response):
+            if self._may_read(one.destination, one.tenant) and self._meta.get(one.destination) and (one.destination in named or not named):
+                parts[one.destination, one.tenant].append(one)
+        if beyond := sorted({name for name, _ in parts}.difference(names)):
+            for one in await self._ask(tenant, beyond, NAMED, context, response):
+                if self._may_read(one.destination, one.tenant):
+                    parts[one.destination, one.tenant].append(one)
+        for key in (*self._held(tenant, names), *((name, tenant) for name in names if named)):
+            parts.setdefault(key, [])
+
+        response.truncated |= not await self._shards.look(self._add_entries(parts, response), SEARCH_SECONDS)
+        if tenant and not parts and not named:
+            found = await self._ask(tenant, names + sources, SIMILAR, context, pb.DescribeTenantResponse())
+            similar = {one.tenant for one in found if self._may_read(one.destination, one.tenant)} - {tenant}
+            response.similar.extend(sorted(similar)[:SIMILAR_MAX])
+        return response
+
+    def _check(self, request: pb.DescribeTenantRequest) -> None:
+        if (grants := restricted(READ)) is not None and not grants.somewhere(READ, request.tenant):
+            raise PermissionDenied(f"{current().name} has no read or admin scope for tenant {request.tenant!r}")
+        if len(request.destinations) > NAMED_MAX:
+            raise RequestError("destinations", f"has {len(request.destinations)} names; at most {NAMED_MAX}")
+        for i, name in enumerate(request.destinations):
+            check_destination(f"destinations[{i}]", name)
+        self._meta.require(features.OVERVIEWS)
+
+    @staticmethod
+    def _may_read(name: str, tenant: str) -> bool:
+        return (grants := restricted(READ)) is None or grants.allows(READ, name, tenant)
+
+    def _places(self, request: pb.DescribeTenantRequest, response: pb.DescribeTenantResponse) -> tuple[list[str], list[str]]:
+        """Returns the destinations to search, and the sources of routes with subscriptions."""
+        directory, grants = self._meta.directory, restricted(READ)
+        if request.destinations:
+            names = [name for name in set(request.destinations) if name in directory.destinations]
+        else:
+            names = list(islice(directory.names if grants is None else grants.among(directory.names, "", READ), SEARCHED_MAX + 1))
+        sources = [source for source, route in directory.routes.items()
+                   if any(one.by_subscription for one in route.targets) and self._may_read(source, request.tenant)]
+        response.truncated = max(len(names), len(sources)) > SEARCHED_MAX
+        return [name for name in names[:SEARCHED_MAX] if self._may_read(name, request.tenant)], sources[:SEARCHED_MAX]
+
+    async def _ask(self, tenant: str, names: list[str], search: str, context: Any,
+                   response: pb.DescribeTenantResponse) -> list[pb.TenantDestination]:
+        """Returns what all leaders find. Notes in the response what is missing."""
+        async def here(led: list[ShardRuntime]) -> pb.DescribeTenantResponse:
+            run = TenantSearch(self._meta, self._shards, self._explain, self._gates, self._now_ms, led, tenant)
+            done = await (self._shards.look(run.similar_steps(names), SIMILAR_SECONDS) if search == SIMILAR else
+                          self._shards.look(run.steps(names, search == ALL), SEARCH_SECONDS))
+            page, more = take_page(sorted(run.found), PAGE_MAX, run.found.__getitem__)
+            return pb.DescribeTenantResponse(destinations=page, truncated=more or not done,
+                                             shards_missing=[runtime.number for runtime in led if not runtime.leading])
+
+        parts, missing = await self._shards.ask_all("DescribeTenant", pb.DescribeTenantRequest(tenant=tenant, destinations=names), context,
+                                                    here, metadata=((SEARCH, search),))
+        response.shards_missing[:] = sorted({*response.shards_missing, *missing})
+        response.truncated |= any(part.truncated for part in parts)
+        return [one for part in parts for one in part.destinations]
+
+    def _held(self, tenant: str, names: list[str]) -> Iterator[tuple[str, str]]:
+        """Yields (destination, tenant) where an operator has paused or parked the tenant, or a further endpoint."""
+        holds, now = self._meta.directory.holds, self._now_ms()
+        for name in names if holds else ():
+            for one in (tenant, *endpoints_of(self._meta.policy(name.encode()), tenant)):
+                if (hold := holds.get(f"{name}\0{one}".encode())) is not None and holds_now(hold, now) and self._may_read(name, one):
+                    yield name, one
+
+    def _add_entries(self, parts: dict[tuple[str, str], list[pb.TenantDestination]], response: pb.DescribeTenantResponse) -> Iterator[None]:
+        room = PAGE_BYTES_MAX
+        for name, tenant in sorted(parts):
+            if room <= 0 or len(response.destinations) == PAGE_MAX:
+                response.truncated = True
+                return
+            if (known := self._meta.get(name)) is not None:
+                response.destinations.append(self._entry(known, tenant, parts[name, tenant]))
+                room -= response.destinations[-1].ByteSize()
+            yield
+
+    def _entry(self, known: Destination, tenant: str, parts: list[pb.TenantDestination]) -> pb.TenantDestination:
+        """Adds up what the leaders have found, and what the destination says."""
+        entry = pb.TenantDestination(destination=known.name, tenant=tenant)
+        for part in sorted(parts, key=lambda part: part.subscribed):  # of several routes, one counts on which it is switched on
+            entry.MergeFrom(part)
+        entry.messages, entry.dead_letters = sum(part.messages for part in parts), sum(part.dead_letters for part in parts)
+        if explained := [part.explanation for part in parts if part.HasField("explanation")]:
+            entry.explanation.CopyFrom(merged(pb.ExplainRequest(destination=known.name, tenant=tenant), explained, self._now_ms()))
+            tell_all(entry.explanation)
+
+        subject = f"{known.name}\0{tenant}".encode()
+        entry.paused = self._is_paused(subject) or self._is_paused(owner_subject(known.policy, subject))
+        entry.destination_paused = self._is_paused(known.name.encode())
+        entry.keeps_delivered = known.policy.keep_delivered_ms > 0
+        if known.http is not None:
+            entry.http, entry.url_per_tenant = True, known.http.url_per_tenant
+            target = pb.HttpTarget.FromString(known.http.delivery)
+            read = {*values_read_by(target.mapping), *wrapper_names(target.batch.wrapper)}
+            entry.value_names.extend(sorted(read - {*target.values, *target.secrets}))
+        return entry
+
+    def _is_paused(self, subject: bytes) -> bool:
+        return (hold := self._meta.directory.holds.get(subject)) is not None and hold.paused is not None

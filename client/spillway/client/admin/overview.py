@@ -1,0 +1,47 @@
+"""Makes the admin calls that sum up for support: a tenant across destinations, and the reasons of dead letters. `Admin` has these
+methods."""
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls
+from spillway.client.admin.convert import attempt_from_pb, dead_letter_from_pb, explanation_from_pb, moment
+from spillway.client.errors import InvalidArgument, texts
+from spillway.client.model import DeadLetterGroup, DeadLetterSummary, TenantDestination, TenantOverview
+from spillway.v1 import admin_service_pb2 as pb
+
+SUMMARY_TIMEOUT_SECONDS = 40.0  # a thorough one takes up to 10 s, and twice as long for the group of the rest
+NEWEST_MAX = 1000
+
+
+class OverviewCalls(Calls):
+    """Holds the methods. Each raises Unavailable until all nodes run 0.5.0."""
+
+    async def describe_tenant(self, tenant: str, destinations: Iterable[str] = (), *, timeout: float = TIMEOUT_SECONDS) -> TenantOverview:
+        """Returns how a tenant and its further endpoints stand in all destinations that know them, or in up to 100 named ones."""
+        request = pb.DescribeTenantRequest(tenant=tenant, destinations=texts("destinations", destinations))
+        response = await self._call(lambda stub, seconds: stub.DescribeTenant(request, timeout=seconds), timeout)
+        return TenantOverview(tuple(map(_standing, response.destinations)), tuple(response.similar), tuple(response.shards_missing),
+                              response.truncated)
+
+    async def summarize_dead_letters(self, destination: str, tenant: str | None = None, *, reason: str | None = None, newest: int = 20,
+                                     thorough: bool = False, timeout: float = SUMMARY_TIMEOUT_SECONDS) -> DeadLetterSummary:
+        """Counts dead letters by reason, and returns the `newest` ones; with the `reason` of a group, the newest of that group.
+
+        Examines a few thousand, or with `thorough` all that nodes can read in 10 s. Raises DestinationNotFound."""
+        if not 1 <= newest <= NEWEST_MAX:
+            raise InvalidArgument("newest", f"is {newest}; it must be 1 to {NEWEST_MAX}")
+        request = pb.SummarizeDeadLettersRequest(destination=destination, tenant=tenant, reason=reason, page_size=newest, thorough=thorough)
+        response = await self._call(lambda stub, seconds: stub.SummarizeDeadLetters(request, timeout=seconds), timeout, timeout)
+        groups = tuple(DeadLetterGroup(one.reason, one.dead_letters, moment(one.first_time), moment(one.last_time), one.rest)
+                       for one in response.groups)
+        return DeadLetterSummary(response.dead_letters, response.dead_letters_incomplete, response.examined, groups,
+                                 tuple(map(dead_letter_from_pb, response.newest)), tuple(response.shards_missing))
+
+
+def _standing(one: pb.TenantDestination) -> TenantDestination:
+    return TenantDestination(
+        one.destination, one.tenant, one.messages, one.dead_letters, one.dead_letters_incomplete,
+        explanation_from_pb(one.explanation) if one.HasField("explanation") else None, one.paused, one.destination_paused,
+        attempt_from_pb(one.last_attempt) if one.HasField("last_attempt") else None, one.has_settings, one.disabled, one.disabled_reason,
+        one.source, one.subscribed, one.http, one.url_per_tenant, one.has_own_url, one.keeps_delivered, tuple(one.value_names))
