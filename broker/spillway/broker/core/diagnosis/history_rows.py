@@ -25,6 +25,7 @@ PLACES: Final = 8
 BUCKETS = 4096  # part of the file's format, as are the places and `key_of`
 BUCKET_BYTES = 112  # that one takes in addition to its data
 TIDY_MS = 3_600_000
+HUGE = 1 << 62
 
 Numbers = list[int]
 
@@ -54,10 +55,11 @@ class Rows:
         self.steps = steps
         self.buckets: dict[int, bytes] = {}
         self.size = 0
-        self.size_max = 1 << 62
+        self.size_max = HUGE
         self.lost_ms = 0
         """Numbers from before this time may have been dropped for lack of room."""
         self._tidied_ms = 0
+        self._oldest = 0  # no series has an earlier step
 
     def span(self, now_ms: int) -> range:
         """Returns the steps that are shown at a time. The last one is running."""
@@ -88,6 +90,7 @@ class Rows:
         steps += [[] for _ in range(step + 1 - first - len(steps))]
         add_to(steps[step - first], numbers)
         bucket[key] = _encode((first, steps))
+        self._oldest = min(self._oldest, first)
         self.put(key % BUCKETS, _encode(bucket))
 
     def put(self, number: int, data: bytes) -> None:
@@ -101,29 +104,27 @@ class Rows:
     def tidy(self, now_ms: int) -> Iterator[None]:
         """Drops steps that are no longer shown, about once an hour. If the rows are too large, also drops the oldest of the others."""
         span = self.span(now_ms)
-        first = span.start
-        if abs(now_ms - self._tidied_ms) >= TIDY_MS or self.size > self.size_max:
+        if self._oldest < span.start and (abs(now_ms - self._tidied_ms) >= TIDY_MS or self.size > self.size_max):
             self._tidied_ms = now_ms
-            yield from self._drop_before(first)
-        while self.size > self.size_max and first < span[-1]:
-            first += (span.stop - first + 3) // 4
-            yield from self._drop_before(first, losing=True)
+            yield from self._drop_before(span.start)
+        while self.size > self.size_max and self._oldest < span[-1]:
+            start = self._oldest + (span.stop - self._oldest + 3) // 4
+            self.lost_ms = max(self.lost_ms, start * self.step_ms)
+            yield from self._drop_before(start)
 
-    def _drop_before(self, start: int, losing: bool = False) -> Iterator[None]:
+    def _drop_before(self, start: int) -> Iterator[None]:
+        self._oldest = HUGE
         for number in list(self.buckets):
-            bucket, changed = self._open(number), False
+            bucket = self._open(number)
             for key, data in list(bucket.items()):
                 first, steps = _series(data)
+                if first + len(steps) <= start:
+                    del bucket[key]
+                    continue
                 if first < start:
-                    changed = True
-                    if left := steps[start - first:]:
-                        bucket[key] = _encode((start, left))
-                    else:
-                        del bucket[key]
-            if changed:
-                self.put(number, _encode(bucket) if bucket else b"")
-                if losing:
-                    self.lost_ms = max(self.lost_ms, start * self.step_ms)
+                    bucket[key] = _encode((start, steps[start - first:]))
+                self._oldest = min(self._oldest, max(first, start))
+            self.put(number, _encode(bucket) if bucket else b"")
             yield
 
     def _open(self, number: int) -> dict[int, bytes]:
