@@ -43,7 +43,7 @@ NEEDED = {
         "destination": """CreateDestination DeadLetterStuckQueues Explain GetTenant ListAttempts ListDeadLetters ListDeliveryCounts
             ListGates ListQueues ListStuckQueues ListTenants ListTopTenants PauseDelivery PeekMessages PurgeDeadLetters PurgeMessages
             Receive RedriveDeadLetters ReplayMessages ResumeDelivery RetryStuckQueues RotateSigningSecret UnparkDelivery
-            SummarizeDeadLetters UpdateDestination""",
+            SendTestEvent SummarizeDeadLetters UpdateDestination""",
     }.items() for call in calls.split()}}
 # Responses have every field that cannot be unset (see `json_form.plain`). Of those that can, nodes always set these.
 ALWAYS_SET = {

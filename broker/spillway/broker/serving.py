@@ -51,6 +51,7 @@ from spillway.broker.services.traffic.send import Sending
 from spillway.broker.services.traffic.simple import SimpleService
 from spillway.broker.services.traffic.streams import QueueService, StreamCount
 from spillway.broker.services.traffic.subscriptions import Subscriptions
+from spillway.broker.services.traffic.trial import Trial
 
 
 def intake_of(node: Node, peer: bool = False) -> Intake:
@@ -112,6 +113,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         Histories(node.context, leader, node.shards, node.history_upkeep, node.members, node.links),
         Replay(node.context, leader, shards, node.disk, node.budgets),
         TenantOverview(node.meta, shards, explain, gates, now_ms), DeadLetterSummary(leader, shards),
+        Trial(leader, Sending(intake_of(node), node.context.config.shards), tenants.GetTenant, now_ms),
         DryRun(leader, sealer, node.context.config.payload_bytes_max, node.mapping_checks))
 
 

@@ -107,6 +107,14 @@ class Rotation:
 
 
 @dataclass(frozen=True, slots=True)
+class SentTestEvent:
+    """Is the result of `send_test_event`."""
+
+    message_id: str  # as `attempts` shows it
+    key: str  # no other message has it
+
+
+@dataclass(frozen=True, slots=True)
 class Verdict:
     """Says what `validate` found of a destination or route that would be stored."""
 

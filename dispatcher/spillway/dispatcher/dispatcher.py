@@ -114,6 +114,7 @@ class Dispatcher:
     async def run(self) -> None:
         """Delivers until `stop`; then finishes what is under way, and gives back the rest. If it is cancelled, there is no grace."""
         reporting = asyncio.create_task(self._report_attempts())
+        reporting_tests = asyncio.create_task(self.destinations.attempts.report_tests())
         try:
             while not self.stopping:
                 async with self._broker.lease(self._patterns, self._flow, LEASE_SECONDS) as leases:
@@ -134,6 +135,7 @@ class Dispatcher:
                     await self.destinations.attempts.report()
         finally:
             reporting.cancel()
+            reporting_tests.cancel()
             self._shared.tokens.refreshes.close()
             self._flow.leases = None
             await self._fallback.stop()

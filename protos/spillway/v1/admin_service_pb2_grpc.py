@@ -8,6 +8,7 @@ from spillway.v1 import counts_pb2 as spillway_dot_v1_dot_counts__pb2
 from spillway.v1 import erasure_pb2 as spillway_dot_v1_dot_erasure__pb2
 from spillway.v1 import history_pb2 as spillway_dot_v1_dot_history__pb2
 from spillway.v1 import logins_pb2 as spillway_dot_v1_dot_logins__pb2
+from spillway.v1 import portal_pb2 as spillway_dot_v1_dot_portal__pb2
 from spillway.v1 import signing_pb2 as spillway_dot_v1_dot_signing__pb2
 from spillway.v1 import token_pb2 as spillway_dot_v1_dot_token__pb2
 
@@ -232,6 +233,11 @@ class AdminServiceStub:
                 '/spillway.v1.AdminService/ReplayMessages',
                 request_serializer=spillway_dot_v1_dot_history__pb2.ReplayMessagesRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_history__pb2.ReplayMessagesResponse.FromString,
+                _registered_method=True)
+        self.SendTestEvent = channel.unary_unary(
+                '/spillway.v1.AdminService/SendTestEvent',
+                request_serializer=spillway_dot_v1_dot_portal__pb2.SendTestEventRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_portal__pb2.SendTestEventResponse.FromString,
                 _registered_method=True)
         self.Erase = channel.unary_unary(
                 '/spillway.v1.AdminService/Erase',
@@ -622,6 +628,15 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SendTestEvent(self, request, context):
+        """Stores one message with the header `spillway-test` in a destination, past all routes. It expires
+        after a minute. ListAttempts shows what the receiver answered. A repeated call sends another
+        one. Since 0.5.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Erase(self, request, context):
         """Removes a tenant, or some of its users, from all destinations: waiting and leased messages,
         dead letters, kept messages and attempts. Returns when that is recorded; the cluster completes
@@ -931,6 +946,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ReplayMessages,
                     request_deserializer=spillway_dot_v1_dot_history__pb2.ReplayMessagesRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_history__pb2.ReplayMessagesResponse.SerializeToString,
+            ),
+            'SendTestEvent': grpc.unary_unary_rpc_method_handler(
+                    servicer.SendTestEvent,
+                    request_deserializer=spillway_dot_v1_dot_portal__pb2.SendTestEventRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_portal__pb2.SendTestEventResponse.SerializeToString,
             ),
             'Erase': grpc.unary_unary_rpc_method_handler(
                     servicer.Erase,
@@ -2037,6 +2057,33 @@ class AdminService:
             '/spillway.v1.AdminService/ReplayMessages',
             spillway_dot_v1_dot_history__pb2.ReplayMessagesRequest.SerializeToString,
             spillway_dot_v1_dot_history__pb2.ReplayMessagesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SendTestEvent(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/SendTestEvent',
+            spillway_dot_v1_dot_portal__pb2.SendTestEventRequest.SerializeToString,
+            spillway_dot_v1_dot_portal__pb2.SendTestEventResponse.FromString,
             options,
             channel_credentials,
             insecure,

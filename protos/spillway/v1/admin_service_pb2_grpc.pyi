@@ -10,6 +10,7 @@ from spillway.v1 import counts_pb2 as _counts_pb2
 from spillway.v1 import erasure_pb2 as _erasure_pb2
 from spillway.v1 import history_pb2 as _history_pb2
 from spillway.v1 import logins_pb2 as _logins_pb2
+from spillway.v1 import portal_pb2 as _portal_pb2
 from spillway.v1 import signing_pb2 as _signing_pb2
 from spillway.v1 import token_pb2 as _token_pb2
 import abc as _abc_1
@@ -182,6 +183,11 @@ class AdminServiceStub:
     INVALID_ARGUMENT unless the destination's policy has `keep_delivered`. RESOURCE_EXHAUSTED if
     some did not fit into their tenant's budget or half of the destination's. The others stay
     queued, and a call with the same `request_id` queues the rest.
+    """
+    SendTestEvent: _grpc.UnaryUnaryMultiCallable[_portal_pb2.SendTestEventRequest, _portal_pb2.SendTestEventResponse]
+    """Stores one message with the header `spillway-test` in a destination, past all routes. It expires
+    after a minute. ListAttempts shows what the receiver answered. A repeated call sends another
+    one. Since 0.5.0.
     """
     Erase: _grpc.UnaryUnaryMultiCallable[_erasure_pb2.EraseRequest, _erasure_pb2.EraseResponse]
     """Removes a tenant, or some of its users, from all destinations: waiting and leased messages,
@@ -383,6 +389,11 @@ class AdminServiceAsyncStub(AdminServiceStub):
     INVALID_ARGUMENT unless the destination's policy has `keep_delivered`. RESOURCE_EXHAUSTED if
     some did not fit into their tenant's budget or half of the destination's. The others stay
     queued, and a call with the same `request_id` queues the rest.
+    """
+    SendTestEvent: _aio.UnaryUnaryMultiCallable[_portal_pb2.SendTestEventRequest, _portal_pb2.SendTestEventResponse]  # type: ignore[assignment]
+    """Stores one message with the header `spillway-test` in a destination, past all routes. It expires
+    after a minute. ListAttempts shows what the receiver answered. A repeated call sends another
+    one. Since 0.5.0.
     """
     Erase: _aio.UnaryUnaryMultiCallable[_erasure_pb2.EraseRequest, _erasure_pb2.EraseResponse]  # type: ignore[assignment]
     """Removes a tenant, or some of its users, from all destinations: waiting and leased messages,
@@ -809,6 +820,17 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         INVALID_ARGUMENT unless the destination's policy has `keep_delivered`. RESOURCE_EXHAUSTED if
         some did not fit into their tenant's budget or half of the destination's. The others stay
         queued, and a call with the same `request_id` queues the rest.
+        """
+
+    @_abc_1.abstractmethod
+    def SendTestEvent(
+        self,
+        request: _portal_pb2.SendTestEventRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_portal_pb2.SendTestEventResponse, _abc.Awaitable[_portal_pb2.SendTestEventResponse]]:
+        """Stores one message with the header `spillway-test` in a destination, past all routes. It expires
+        after a minute. ListAttempts shows what the receiver answered. A repeated call sends another
+        one. Since 0.5.0.
         """
 
     @_abc_1.abstractmethod

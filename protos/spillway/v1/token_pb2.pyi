@@ -44,8 +44,9 @@ class _TokenActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TokenActi
     PatchTenants. This is the scope for customers. Since 0.5.0.
     """
     TOKEN_ACTION_RESEND: _TokenAction.ValueType  # 6
-    """Read, see payloads and dead letters, and have messages sent again: retry, redrive and replay.
-    Not purge, pause, resume or skip, and no secrets. ADMIN includes it. Since 0.5.0.
+    """Read, see payloads and dead letters, and have messages sent again: retry, redrive and replay,
+    and send a test event. Not purge, pause, resume or skip, and no secrets. ADMIN includes it.
+    Since 0.5.0.
     """
 
 class TokenAction(_TokenAction, metaclass=_TokenActionEnumTypeWrapper):
@@ -68,8 +69,9 @@ TOKEN_ACTION_MANAGE: TokenAction.ValueType  # 5
 PatchTenants. This is the scope for customers. Since 0.5.0.
 """
 TOKEN_ACTION_RESEND: TokenAction.ValueType  # 6
-"""Read, see payloads and dead letters, and have messages sent again: retry, redrive and replay.
-Not purge, pause, resume or skip, and no secrets. ADMIN includes it. Since 0.5.0.
+"""Read, see payloads and dead letters, and have messages sent again: retry, redrive and replay,
+and send a test event. Not purge, pause, resume or skip, and no secrets. ADMIN includes it.
+Since 0.5.0.
 """
 Global___TokenAction: _TypeAlias = TokenAction  # noqa: Y015
 

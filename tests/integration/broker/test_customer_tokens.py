@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 import grpc
 import pytest
+from aiohttp import web
 from spillway.cli import main
 from spillway.client import Client
 from spillway.dispatcher.broker import ClientBroker
@@ -304,3 +305,43 @@ def test_a_flood_of_changes_is_bounded_and_so_is_its_audit(cluster):
     cluster.call(ADMIN_TOKEN, "RevokeToken", token_id=token.split("_")[1])
     lines = [line for line in cluster.processes.nodes["n1"].text().splitlines() if f'"who": "token {token.split("_")[1]}"' in line]
     assert 2 <= len(lines) < 15, lines
+
+
+async def test_a_test_event_shows_the_answer_of_the_receiver(cluster, capsys):
+    async def spillway(*words, token=ADMIN_TOKEN):
+        code = await asyncio.to_thread(main.main, [*words, "--address", cluster.processes.addresses[1], "--token", token])
+        return code, "".join(capsys.readouterr())
+
+    async def answer(body, headers):
+        return web.Response(status=422, text="no such user") if body == "bad" else web.Response(text="thanks")
+
+    receiver = Receiver()
+    receiver.answer = answer
+    await receiver.server.start_server()
+    cluster.call(ADMIN_TOKEN, "CreateDestination", destination={"name": "tried", "policy": {"tenant_endpoints_max": 2}, "http": {
+        "url": str(receiver.server.make_url("/")), "allow_private_addresses": True}})
+    customer = cluster.token("resend tried acme")
+    code, said = await spillway("destination", "test", "tried", "idle", "--wait", "1ms")
+    assert code == 1 and "still waits" in said and "spillway dispatch" in said
+    with refused("may not produce for this tenant"):
+        cluster.call(customer, "SendTestEvent", destination="tried", tenant="acme", text="forged")
+    with refused("further endpoint that does not exist", grpc.StatusCode.INVALID_ARGUMENT):
+        cluster.call(customer, "SendTestEvent", destination="tried", tenant="acme#2")
+    with refused("name one of its targets", grpc.StatusCode.NOT_FOUND):
+        cluster.call(ADMIN_TOKEN, "SendTestEvent", destination="events", tenant="acme")
+
+    async with Client(cluster.processes.addresses, token=cluster.token("admin tried", "lease tried")) as client:
+        dispatcher = Dispatcher(ClientBroker(client), ["tried"])
+        running = asyncio.create_task(dispatcher.run())
+        try:
+            code, said = await spillway("destination", "test", "tried", "acme", "--wait", "60s", token=customer)
+            assert code == 0 and said.startswith("delivered: HTTP 200") and "thanks" in said
+            code, said = await spillway("destination", "test", "tried", "acme", "--wait", "60s", "--event", "bad",
+                                        token=cluster.token("resend tried acme", "produce tried acme"))
+            assert code == 1 and said.startswith("failed: HTTP 422") and "no such user" in said
+        finally:
+            dispatcher.stop()
+            await running
+            await receiver.server.close()
+    body, headers = next(one for one in receiver.requests if one[1]["Spillway-Tenant"] == "acme")
+    assert json.loads(body)["messageId"] == headers["Spillway-Message-Id"] and headers["Spillway-Test"] == "true"

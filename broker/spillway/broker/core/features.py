@@ -36,6 +36,7 @@ LEVEL_MIN, LEVEL_MAX = 1, 5  # at which this version can work
 MEMBERS = 2  # nodes that join, drain and leave
 TOKENS = 3
 SCOPES = 5  # to read and to manage: the meta group's command 16, and rows of tokens of version 2
+TEST_EVENTS = 5  # older replicas would let other attempts displace theirs
 HEADS = 4  # what operators do to the first messages of queues
 DELETION = 4  # of destinations
 PRODUCERS = 4  # the origin of a producer's id

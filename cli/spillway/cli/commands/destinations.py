@@ -1,4 +1,4 @@
-"""Lists, shows, changes and deletes destinations: destination list, show, delete, stats, apply, recipes."""
+"""Lists, shows, changes and deletes destinations: destination list, show, delete, stats, test, apply, recipes."""
 from __future__ import annotations
 
 import dataclasses
@@ -12,19 +12,21 @@ from spillway.cli.commands.dry_run import Trial
 from spillway.cli.frame.running import confirmed, run_admin
 from spillway.cli.input.named_values import field_texts
 from spillway.cli.options.policy_fields import NOTHING, Given, policy_options
-from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRun, FieldFiles, Fields, Format, Output, Yes, command
+from spillway.cli.options.shared import HERE, Connection, DestinationName, DryRun, FieldFiles, Fields, Format, Output, Yes, command, seconds
 from spillway.cli.output.json_values import masked, plain
-from spillway.cli.output.printing import JsonList, emit, print_done, print_json, print_one, remark
+from spillway.cli.output.printing import JsonList, emit, print_done, print_json, print_one, remark, say
 from spillway.cli.output.tables import print_table
-from spillway.client.programs.exit_codes import EXIT_UNAVAILABLE
+from spillway.client.programs.exit_codes import EXIT_FAILED, EXIT_UNAVAILABLE
 from spillway.contract.http.fields import FIELDS, URL, hidden
 
 if TYPE_CHECKING:
-    from spillway.client import Admin, Destination, HttpTarget
+    from spillway.client import Admin, Attempt, Destination, Explanation, HttpTarget
     from spillway.client.files.recipes import Recipe
 
 app = typer.Typer(no_args_is_help=True, help="Shows, changes and deletes destinations.")
 TABLE_ROWS = 100  # more is hard to read
+POLL_SECONDS = 0.2
+REPORT_SECONDS = 3.0  # by which a dispatcher has reported the attempt of a message that is gone
 
 
 @command(app, "list", aliases=("ls",), examples=("spillway destination list",
@@ -113,6 +115,62 @@ def stats(name: DestinationName, output: Format = Output.TABLE, connection: Conn
         return EXIT_UNAVAILABLE if found.shards_missing else 0
 
     run_admin(connection, show)
+
+
+@command(app, "test", examples=("spillway destination test billing acme --wait 0",
+                                "spillway destination test billing --event '{\"n\": 1}' --wait 0"))
+def send_test(
+    name: DestinationName,
+    tenant: Annotated[str, typer.Argument(help="The tenant; by default the one without a name.", metavar="TENANT")] = "",
+    event: Annotated[str | None, typer.Option("--event", metavar="TEXT", help="The payload; by default a sample track event.")] = None,
+    wait: Annotated[float | None, typer.Option("--wait", parser=seconds, metavar="DURATION", show_default="15s", help=(
+        "How long to wait for the response; 0 only sends."))] = None,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Sends a test event, and shows the receiver's response. The event expires after a minute.
+
+    Exit code 1 if it failed, or still waits."""
+    if event == "":
+        raise typer.BadParameter("it is empty; give a payload, or leave the option out to send a sample", param_hint="--event")
+
+    async def work(admin: Admin) -> int:
+        sent = await admin.send_test_event(name, tenant, text=event or "")
+        attempt, waits = (None, None) if wait == 0 else await _outcome(admin, name, tenant, sent.key, wait or 15.0)
+        if output is Output.JSON:
+            print_json({**plain(sent), "attempt": plain(attempt), "explanation": plain(waits)})
+        elif attempt is not None:
+            status = f"HTTP {attempt.status}" if attempt.status else "no response"
+            say(f"{'failed' if attempt.failed else 'delivered'}: {status} after {attempt.seconds * 1000:.0f} ms")
+            if attempt.answer:
+                say(attempt.answer)
+        elif waits is not None:
+            say(f"{sent.message_id} still waits: {waits.sentence}")
+            if waits.remedy:
+                say(waits.remedy)
+        else:
+            say(f"{sent.message_id} is queued" if wait == 0 else
+                f"{sent.message_id} is gone, and no request is known: a consumer took it, or it was skipped, dropped or suppressed")
+        return EXIT_FAILED if waits is not None or (attempt is not None and attempt.failed) else 0
+
+    run_admin(connection, work)
+
+
+async def _outcome(admin: Admin, name: str, tenant: str, key: str, wait: float) -> tuple[Attempt | None, Explanation | None]:
+    """Returns the attempt of a test event, or else why it waits. Returns neither if it is gone without one."""
+    import asyncio
+
+    now = asyncio.get_running_loop().time
+    seen_at = begun = now()
+    while True:
+        if (attempt := next((one for one in await admin.attempts(name, tenant) if one.key == key), None)) is not None:
+            return attempt, None
+        if (waits := await admin.explain(name, tenant, key)).messages:
+            if (seen_at := now()) > begun + wait:
+                return None, waits
+        elif now() > seen_at + REPORT_SECONDS:
+            return None, None
+        await asyncio.sleep(POLL_SECONDS)
 
 
 @command(app, "apply", examples=(

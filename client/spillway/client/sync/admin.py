@@ -41,6 +41,7 @@ from spillway.client.model import (
     Retried,
     Rotation,
     Route,
+    SentTestEvent,
     StuckQueue,
     Tenant,
     TenantChange,
@@ -314,6 +315,11 @@ class Admin:
         Examines a few thousand, or with `thorough` all that nodes can read in 10 s. Raises DestinationNotFound."""
         return self._loop.run(self._admin.summarize_dead_letters(destination, tenant, reason=reason, newest=newest, thorough=thorough,
                                                                  timeout=timeout))
+
+    def send_test_event(self, destination: str, tenant: str = "", *, text: str = "", timeout: float = TIMEOUT_SECONDS) -> SentTestEvent:
+        """Stores one message in a destination, past all routes: `text`, or else a sample. It expires after a minute. `attempts` shows what
+        the receiver answers. Raises DestinationNotFound, and PermissionDenied for a `text` unless the token may produce it."""
+        return self._loop.run(self._admin.send_test_event(destination, tenant, text=text, timeout=timeout))
 
     def rotate_signing_secret(self, destination: str, tenant: str | None = None, *, overlap: float | None = None, signing_secret: str = "",
                               timeout: float = TIMEOUT_SECONDS) -> Rotation:

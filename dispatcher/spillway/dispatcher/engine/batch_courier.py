@@ -8,6 +8,7 @@ from dataclasses import replace
 from spillway.client.endpoints import Batch
 from spillway.client.errors import SpillwayError
 from spillway.contract.limits import BATCH_BYTES, BATCH_MESSAGES, BUNDLE_BATCHES_MAX
+from spillway.contract.trial import TEST_KEY_PREFIX
 from spillway.dispatcher.engine.batch import Batches, Item, Progress
 from spillway.dispatcher.engine.blame import Event
 from spillway.dispatcher.engine.courier import LATENCY_GAIN, Courier, Sent
@@ -136,6 +137,10 @@ class BatchCourier:
             first, outcome = items[position], failures[position]
             courier.count(outcome, report.code)
         courier.attempts.note(report, sent.seconds, first[0].run, message_of(first), outcome, len(items), len(failures))
+        for position in _tests(items, first):
+            one = items[position]
+            courier.attempts.note(report, sent.seconds, one[0].run, message_of(one), failures.get(position, report.outcome), len(items),
+                                  len(failures) if position in failures else 0)
 
     async def _exchange(self, delivery: BatchDelivery, items: list[Item]) -> Sent:
         """Sends a batch. If some of its messages are sampled, it has a span in the trace of the first of them."""
@@ -160,8 +165,9 @@ class BatchCourier:
 
         again = batches.failed(items, outcome)
         courier.count(outcome, sent.report.code, 0 if again else len(items))
-        courier.attempts.note(sent.report, sent.seconds, first[0].run, message_of(first),
-                              replace(outcome, action=Action.RETRY) if again else outcome, len(items), len(items))
+        for one in [first] + [items[position] for position in _tests(items, first)]:
+            courier.attempts.note(sent.report, sent.seconds, one[0].run, message_of(one),
+                                  replace(outcome, action=Action.RETRY) if again else outcome, len(items), len(items))
         if again and batches.repeats(items, outcome):
             await asyncio.sleep(AGAIN_SECONDS)
 
@@ -178,3 +184,8 @@ class BatchCourier:
 def _event(item: Item) -> Event:
     run = item[0].run
     return Event(run.key, run.shard, message_of(item).sequence)
+
+
+def _tests(items: list[Item], noted: Item) -> list[int]:
+    """Returns the positions of test events that need an attempt of their own, as that of their batch names another message."""
+    return [position for position, one in enumerate(items) if one[0].run.key.startswith(TEST_KEY_PREFIX) and one is not noted]

@@ -14,6 +14,7 @@ from urllib.parse import quote
 import msgspec
 from spillway.contract.http.customers import alike
 from spillway.contract.http.headers import HEADER_NAME
+from spillway.contract.trial import TEST_HEADER
 from spillway.dispatcher.ports import Gap, Message, Run
 
 JSON, TEXT, BYTES = "application/json", "text/plain; charset=utf-8", "application/octet-stream"
@@ -69,6 +70,8 @@ def request_headers(shared: dict[str, str], shard: int, message: Message, gap: G
     headers = message_headers(own)
     if REPLAY in own:
         headers["Spillway-Replay"] = "true"
+    if TEST_HEADER in own:
+        headers["Spillway-Test"] = "true"
     if "Content-Type" not in headers:
         headers["Content-Type"] = content_type or type_of(message.payload)
     headers.update(shared)

@@ -269,3 +269,18 @@ async def test_an_attempt_repeats_a_status_only_if_it_is_not_the_requests(monkey
         await BatchCourier(courier, Batch()).deliver([run])
     await courier.attempts.report()
     assert [(one.status, one.answer) for one in run.broker.reported.tenants[0].attempts] == [shown]
+
+
+async def test_a_test_event_in_a_batch_has_an_attempt_of_its_own(monkeypatch):
+    async def post(sender, body, headers, line=None):
+        return Result(200, body=b"fine")
+
+    monkeypatch.setattr(Sender, "post", post)
+    broker = FakeBroker()
+    for key in "k", "spillway-test-1":
+        broker.put("d", b"1", tenant="t", key=key)
+    with connecting() as connections:
+        courier = courier_of(connections, Batch(), broker)
+        await BatchCourier(courier, Batch()).deliver([broker._lease(queue, 1000, 30.0) for queue in list(broker.queues.values())])
+    await courier.attempts.report()
+    assert [(one.key, one.answer, one.messages) for one in broker.reported.tenants[-1].attempts] == [("spillway-test-1", "fine", 2)]

@@ -8,8 +8,10 @@ from spillway.broker.core.bounds import check_subject
 from spillway.broker.core.entry import Attempted
 from spillway.broker.core.shard.overlay import Overlay
 from spillway.contract.limits import ATTEMPTS_KEPT
+from spillway.contract.trial import TEST_KEY_PREFIX, TESTS_KEPT
 
 KEPT_MS = 7 * 86_400_000  # after a tenant's last attempt
+_TEST = TEST_KEY_PREFIX.encode()  # not worth parsing for: an answer that has this text only stays longer
 
 
 class Attempts:
@@ -20,13 +22,13 @@ class Attempts:
         self._created = 0  # rows since the last sweep
         self._swept = b""  # key at which the next sweep goes on
 
-    def add(self, new: Attempted, now: int) -> None:
-        """Adds attempts, and forgets the oldest ones."""
+    def add(self, new: Attempted, now: int, spare_tests: bool = False) -> None:
+        """Adds attempts, and forgets the oldest ones. Replicas before feature level 5 do not spare those of test events."""
         check_subject(new.subject)
         succeeded, failed = self.of(new.subject, now)
         self._created += not succeeded and not failed
         self._rows.put(rows.ATTEMPTS + new.subject, rows.encode_row(rows.AttemptsRow(
-            rows.VERSION, now, (succeeded + new.succeeded)[-ATTEMPTS_KEPT:], (failed + new.failed)[-ATTEMPTS_KEPT:])))
+            rows.VERSION, now, _last(succeeded + new.succeeded, spare_tests), _last(failed + new.failed, spare_tests))))
 
     def remove(self, subject: bytes, attempt: bytes, now: int) -> bool:
         """Removes one of a tenant's attempts, also if it is too old to be shown. Returns whether it was shown."""
@@ -76,3 +78,12 @@ class Attempts:
             for key, value in found:
                 if rows.decode_row(rows.AttemptsRow, value).at_ms + KEPT_MS <= now:
                     self._rows.put(key, b"")
+
+
+def _last(attempts: list[bytes], spare_tests: bool) -> list[bytes]:
+    """Returns those that stay. A busy tenant would otherwise displace a test before its sender has seen the answer."""
+    tests = [i for i, one in enumerate(attempts) if _TEST in one][-TESTS_KEPT:] if spare_tests and len(attempts) > ATTEMPTS_KEPT else []
+    if not tests:
+        return attempts[-ATTEMPTS_KEPT:]
+    others = [i for i in range(len(attempts)) if i not in tests][len(tests) - ATTEMPTS_KEPT:]
+    return [attempts[i] for i in sorted(tests + others)]

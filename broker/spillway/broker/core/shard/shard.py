@@ -154,7 +154,7 @@ class Shard:
                 if kind != DISCARDED:
                     effects.history.fail(subject, count if kind == FAILED else 0, count if kind == DEAD_LETTERED else 0)
         if notes is not None:
-            self._note(index, notes)
+            self._note(index, notes, entry.version)
             for step in notes.erasures:
                 self._eraser.apply(step, effects)
 
@@ -162,7 +162,7 @@ class Shard:
         if entry.grants:
             self._leases.grant_all(entry.grants, entry.consumers, effects)
 
-    def _note(self, index: int, notes: Notes) -> None:
+    def _note(self, index: int, notes: Notes, version: int) -> None:
         for put in notes.settings:
             self.settings.put(index, put.subject, put.row)
             if not put.row:
@@ -172,7 +172,7 @@ class Shard:
         for put in notes.health:
             self.health.put(put.subject, put.row)
         for attempted in notes.attempts:
-            self.attempts.add(attempted, self.now_ms)
+            self.attempts.add(attempted, self.now_ms, version >= VERSION_OF_SHARES)
         for keep in notes.keeps:
             self.kept.trim(keep, self.now_ms)
         self.kept.keeping.clear()

@@ -31,6 +31,7 @@ from spillway.broker.services.rpc.shard_leaders import (
     metadata_of,
 )
 from spillway.broker.services.rpc.subjects import subject_of_request
+from spillway.broker.services.rpc.unhurried import slow_rate, take_over
 from spillway.broker.services.rpc.visible_tenants import Seen, seen_in
 from spillway.contract.hashing import PART, queue_key
 from spillway.v1 import admin_service_pb2 as pb
@@ -53,6 +54,8 @@ class DeadLetters:
         """See admin_service.proto. A page has the dead letters of one shard, so it may be short though others follow."""
         if not self._shards.peer:
             await self._leader.known("destination", request.destination)
+        else:
+            take_over(context)
         tenant = request.tenant if request.HasField("tenant") else None
         if tenant is not None:
             check_name("tenant", tenant, empty=True)
@@ -125,6 +128,7 @@ class DeadLetters:
         rate = request.messages_per_second or REDRIVE_PER_SECOND
         if not REDRIVE_PER_SECOND_MIN <= rate <= REDRIVE_PER_SECOND_MAX:
             raise RequestError("messages_per_second", f"is {rate:g}; it must be {REDRIVE_PER_SECOND_MIN:g} to {REDRIVE_PER_SECOND_MAX:g}")
+        rate = min(rate, slow_rate() or rate)
         if self._shards.peer:
             led = self._shards.own_part(await self._shards.plan(context))
             if request.validate_only:

@@ -25,6 +25,7 @@ from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders, is_exhausted, metadata_of
 from spillway.broker.services.rpc.subjects import gate_of, subject_of_request
+from spillway.broker.services.rpc.unhurried import wait_for_messages
 from spillway.broker.services.traffic.record_checks import DIGEST_BYTES
 from spillway.contract.hashing import BULK, PART
 from spillway.v1 import history_pb2 as pb
@@ -165,6 +166,7 @@ class Replay:
             batch.add(i, row.queue.partition(PART)[0] + BULK + (b"" if policy.ordered else PART), body)
 
         if batch.names:
+            await wait_for_messages(len(batch.names))
             await self._store(number, batch)
         return full
 

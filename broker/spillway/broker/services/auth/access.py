@@ -23,11 +23,15 @@ from spillway.broker.services.auth.customer_limits import (
     CALLS_PER_SECOND,
     CHANGES_MAX,
     CHANGES_PER_SECOND,
+    RESENDING,
+    RESENDS_MAX,
+    RESENT_PER_SECOND,
     Pace,
     cost_of_call,
     cost_of_change,
     is_paced,
     manages_as_customer,
+    resends_as_customer,
 )
 from spillway.broker.services.auth.quotas import Quotas, enter_quota
 from spillway.broker.services.auth.rules import SERVICES, Rule, rule_of
@@ -36,6 +40,7 @@ from spillway.broker.services.rpc.intercept import intercept
 from spillway.broker.services.rpc.principal import Authenticator, Principal, current, enter
 from spillway.broker.services.rpc.redaction import ClientContext
 from spillway.broker.services.rpc.status import abort
+from spillway.broker.services.rpc.unhurried import slow_down
 from spillway.broker.services.rpc.visible_tenants import for_own_tenants, names_tenant
 
 HEALTH = "/grpc.health.v1.Health/"  # needs no token
@@ -166,6 +171,7 @@ class Authorize:
     def __init__(self, audit: Audit) -> None:
         self._audit = audit
         self._scan_limit = ScanLimit()
+        self._resends = ScanLimit(RESENDS_MAX)
         self._calls = Pace("calls", CALLS_PER_SECOND, CALLS_MAX)
         self._changes = Pace("changes", CHANGES_PER_SECOND, CHANGES_MAX)
 
@@ -216,9 +222,22 @@ class Authorize:
         if rule.action == MANAGE and grants is not None and manages_as_customer(grants):
             await turn.enter_async_context(self._changes.turn(caller, cost_of_change(request)))  # bounds what `check` looks through
         check(method, request, caller)
+        if rule.action == RESEND and grants is not None:
+            await self._admit_resend(method, request, grants, turn)
         dry_run = not rule.reads and not rule.traffic and getattr(request, "validate_only", False)
         if (rule.scans or dry_run) and restricted(ADMIN) is not None:
             await turn.enter_async_context(self._scan_limit.turn(caller))
+
+    async def _admit_resend(self, method: str, request: Any, grants: Grants, turn: AsyncExitStack) -> None:
+        """Paces a customer's call that shows messages or has them sent. An admin of one tenant is paced only in tests, which are newer."""
+        testing = method.endswith("/SendTestEvent")
+        if grants.allows(RESEND, request.destination) or not (testing or resends_as_customer(grants, request)):
+            return
+        slow_down(RESENT_PER_SECOND)
+        if not rule_of(method).scans:
+            await turn.enter_async_context(self._changes.turn(current(), RESENDING))
+            if not testing:
+                await turn.enter_async_context(self._resends.turn(current()))
 
     async def _wait_for_rate(self, rule: Rule, request: Any) -> None:
         """Waits until a customer's token may make one more call, even one that will be refused. Raises TooMuch."""

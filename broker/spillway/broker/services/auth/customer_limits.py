@@ -1,6 +1,9 @@
 """Limits what one customer's token costs a process. All its calls have a rate, refused ones included, and its changes have a lower one.
 
 Calls beyond a rate wait, so a client that sends one after the other is slowed down, and only one that does not wait is refused.
+
+To have messages sent again is a change, too. Only RESENDS_MAX such calls run at a time, each at up to RESENT_PER_SECOND, and their scans
+yield to traffic (`rpc.unhurried`).
 """
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
-from spillway.broker.core.access import LEASE, MANAGE, PRODUCE, READ, Grants
+from spillway.broker.core.access import ADMIN, LEASE, MANAGE, PRODUCE, READ, RESEND, Grants
 from spillway.broker.errors import RequestError, TooMuch
 from spillway.broker.services.auth.rates import Rate
 from spillway.broker.services.auth.rules import Rule
@@ -20,12 +23,14 @@ from spillway.contract.http.sealed import listed_secrets
 CALLS_PER_SECOND, CALLS_MAX = 100.0, 256  # plain reads; calls that wait. A portal's page can ask for all of 100 tools at once
 CHANGES_PER_SECOND, CHANGES_MAX = 5.0, 32  # small changes, each of which takes two commits; calls that run or wait
 HELD_MAX, HELD_SECONDS = 256, 1.0  # further ones get their refusal late, so that a client which retries at once does not spin
+RESENDS_MAX, RESENT_PER_SECOND = 2, 100
 ROWS_MAX = 16  # that one call changes: its tenants, and subscriptions with a URL or credentials
 REQUEST_BYTES_MAX = 64 << 10  # of a change. In other calls, this much counts as one more read, and one more call that waits
 FILTER_BYTES_MAX = 4 << 10  # in one call; nothing else runs while they are compiled
 # What costs as much as a small change of one row:
 SUBSCRIPTIONS, SECRETS, FILTER_BYTES, OTHER_BYTES = 4, 2, 64, 4096  # all secrets of a row are sealed in one step
 STORED_FILTERS = 10  # added if a subscription has a filter, as all filters of its tenant are then compiled to sum their costs
+RESENDING = 2  # a call that has messages sent, as it involves several shards or a receiver
 # In plain reads:
 LOOKUP, WIDE = 4, 10  # a call that scans or changes something; one that is `Rule.wide`
 KEYS = 10  # users whose erasures cost one read
@@ -62,7 +67,7 @@ class Pace:
     @asynccontextmanager
     async def turn(self, principal: Principal, cost: int, size: int = 0) -> AsyncIterator[None]:
         """Waits until a token may make a call with a request of `size` bytes. Raises TooMuch."""
-        key, places = principal.key or principal.name, 1 + size // REQUEST_BYTES_MAX
+        key, places = principal.account, 1 + size // REQUEST_BYTES_MAX
         if (now := self._clock()) >= self._swept_at + SWEEP_SECONDS:
             self._accounts, self._swept_at = {known: one for known, one in self._accounts.items() if one.open or one.rate.used}, now
         account = self._accounts[key] = self._accounts.get(key) or _Account(self._per_second, self._clock)
@@ -81,6 +86,12 @@ class Pace:
 def manages_as_customer(grants: Grants) -> bool:
     """Returns whether a token manages some tenants, but in no destination all of them."""
     return grants.some(MANAGE) and not grants.whole(MANAGE)
+
+
+def resends_as_customer(grants: Grants, request: Any) -> bool:
+    """Returns whether only a scope to resend for some tenants allows a request."""
+    tenant: str = request.tenant
+    return not grants.allows(RESEND, request.destination) and not grants.allows(ADMIN, request.destination, tenant)
 
 
 def is_paced(grants: Grants, rule: Rule) -> bool:

@@ -116,6 +116,7 @@ _SERVICES = {
         "RetryStuckQueues": Rule(_tenant, RESEND),
         "DeadLetterStuckQueues": Rule(_tenant),
         "ReplayMessages": Rule(_tenant, RESEND, lasts=True),
+        "SendTestEvent": Rule(_tenant, RESEND),
         # Dead letters
         "ListDeadLetters": Rule(_tenant, RESEND, scans=True, by_tenant=True),
         "SummarizeDeadLetters": Rule(_tenant, READ, reads=True, scans=True, wide=True),

@@ -16,19 +16,20 @@ OPEN_MAX = 256  # that run or wait
 class ScanLimit:
     """Counts the lookups of all tokens."""
 
-    def __init__(self) -> None:
+    def __init__(self, running_max: int = RUNNING_MAX) -> None:
+        self._running_max = running_max
         self._open: Counter[str] = Counter()
         self._running: dict[str, asyncio.Semaphore] = {}
 
     @asynccontextmanager
     async def turn(self, principal: Principal) -> AsyncIterator[None]:
         """Waits until a token may run one more lookup. Raises TooMuch."""
-        key = principal.key or principal.name
+        key = principal.account
         if self._open[key] >= OPEN_MAX:
             raise TooMuch(f"{principal.name} has {OPEN_MAX} lookups in flight, its limit per node; retry shortly")
         self._open[key] += 1
         try:
-            async with self._running.setdefault(key, asyncio.Semaphore(RUNNING_MAX)):
+            async with self._running.setdefault(key, asyncio.Semaphore(self._running_max)):
                 yield
         finally:
             self._open[key] -= 1

@@ -59,6 +59,11 @@ class Principal:
         self.expires = expires  # seconds since 1970; 0: never
         self.limits = limits
 
+    @property
+    def account(self) -> str:
+        """Names those who share their rates of calls."""
+        return self.key or self.name
+
     def __repr__(self) -> str:
         return f"<Principal {self.name}>"
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, TypeVar
 
 import grpc
@@ -16,6 +16,7 @@ from spillway.broker.runtime.peers.leaders import Leaders
 from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.runtime.replica.shards import Shards
+from spillway.broker.services.rpc.unhurried import passed_on, slow_rate, take_over
 from spillway.broker.services.rpc.visible_tenants import Seen
 
 CALL_SECONDS = 5.0
@@ -37,12 +38,16 @@ class ShardLeaders:
         self.count = context.config.shards
         self.shards = shards
         self.wake = context.wake
-        self.page = context.searches.page
+        self._searches = context.searches
         self.glance = context.searches.glance
         self.peer = peer
         self._leaders = leaders
         self._links = links
         self._begin = context.searches.begin
+
+    def page(self) -> AbstractAsyncContextManager[None]:
+        """Gives a scan its turn; see `SpareTime.page`. A customer's yields to traffic."""
+        return self._searches.glance(patient=True) if slow_rate() else self._searches.page()
 
     # Who leads what
 
@@ -94,11 +99,11 @@ class ShardLeaders:
 
     async def at(self, node_id: str, method: str, request: Any, **options: Any) -> Any:
         """Returns the answer of another node's AdminService. Raises what that answers, or Unavailable if it cannot be reached."""
-        return await getattr(self._links.to(node_id).admin, method)(request, **options)
+        return await getattr(self._links.to(node_id).admin, method)(request, **passed_on(options))
 
     def stream_at(self, node_id: str, method: str, request: Any, **options: Any) -> Any:
         """Returns a call whose answers are a stream. Raises Unavailable."""
-        return getattr(self._links.to(node_id).admin, method)(request, **options)
+        return getattr(self._links.to(node_id).admin, method)(request, **passed_on(options))
 
     async def plan(self, context: Any) -> Plan:
         """Returns who leads which shards, with each shard once. If another node calls, returns those shards of this node that it asks for.
@@ -109,6 +114,7 @@ class ShardLeaders:
             for shard in range(1, self.count + 1):
                 plan.setdefault(await self._leaders.find(shard), []).append(shard)
             return plan
+        take_over(context)
         plan[self.own] = parse_shards(dict(context.invocation_metadata()).get(SHARDS_METADATA, ""))
         self.own_part(plan)
         return plan

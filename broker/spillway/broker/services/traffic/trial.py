@@ -1,0 +1,73 @@
+"""Serves AdminService.SendTestEvent: stores one message as Send would, for callers who need not be producers."""
+from __future__ import annotations
+
+import secrets
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+from spillway.broker.core import features
+from spillway.broker.core.access import ADMIN, PRODUCE
+from spillway.broker.core.policy import owner_of
+from spillway.broker.errors import PermissionDenied, RequestError
+from spillway.broker.services.auth.access import restricted
+from spillway.broker.services.auth.audit import note
+from spillway.broker.services.rpc.fields import check_name
+from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.principal import current
+from spillway.broker.services.rpc.status import error_of_item
+from spillway.broker.services.traffic.send import Sending, Sent
+from spillway.contract.trial import TEST_HEADER, TEST_KEY_PREFIX
+from spillway.v1.admin_service_pb2 import GetTenantRequest, GetTenantResponse
+from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, Message
+from spillway.v1.portal_pb2 import SendTestEventRequest, SendTestEventResponse
+from spillway.v1.simple_service_pb2 import SendRequest
+
+TTL_SECONDS = 60  # so that one which fails is not retried for days
+
+
+class Trial:
+    """Handles the call."""
+
+    def __init__(self, leader: MetaLeader, sending: Sending, get_tenant: Callable[[GetTenantRequest, Any], Awaitable[GetTenantResponse]],
+                 now_ms: Callable[[], int]) -> None:
+        self._leader = leader
+        self._sending = sending
+        self._get_tenant = get_tenant
+        self._now_ms = now_ms
+
+    async def SendTestEvent(self, request: SendTestEventRequest, context: Any) -> SendTestEventResponse:
+        """See admin_service.proto."""
+        await self._check(request, context)
+        name = TEST_KEY_PREFIX + secrets.token_hex(8)
+        send = SendRequest()
+        send.records.add(destination=request.destination, tenant=request.tenant, key=name, message=Message(
+            id=name, headers={TEST_HEADER: "true"}, payload=request.text.encode() or _sample(name, self._now_ms())),
+        ).ttl.FromSeconds(TTL_SECONDS)
+        _, errors = await self._sending.send(Sent.parse(send.SerializeToString()), None)
+        for error in errors:
+            error.field = "text" if error.code == ERROR_CODE_INVALID_ARGUMENT and request.text else "destination"
+            raise error_of_item(error)
+        note(message_id=name)
+        return SendTestEventResponse(message_id=name, key=name)
+
+    async def _check(self, request: SendTestEventRequest, context: Any) -> None:
+        destination, tenant = request.destination, request.tenant
+        check_name("tenant", tenant, empty=True)
+        known = await self._leader.known("destination", destination)
+        self._leader.meta.require(features.TEST_EVENTS)
+        if (grants := restricted(ADMIN)) is None or grants.allows(ADMIN, destination) or grants.allows(PRODUCE, destination, tenant):
+            return
+        if request.text:  # a shared receiver would take it for the operator's
+            raise PermissionDenied(f"text: {current().name} may not produce for this tenant; leave it out to send the sample")
+        # Such an endpoint would lack the headers that select its owner's account at the shared URL.
+        if owner_of(known.policy, tenant) != tenant and not (
+                await self._get_tenant(GetTenantRequest(destination=destination, tenant=tenant), context)).HasField("tenant"):
+            raise RequestError("tenant", "is a further endpoint that does not exist; give it a URL first")
+
+
+def _sample(message_id: str, now_ms: int) -> bytes:
+    time = datetime.fromtimestamp(now_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return msgspec.json.encode({"type": "track", "event": "Test Event", "messageId": message_id, "userId": "spillway-test-user",
+                                "timestamp": time, "properties": {"test": True}, "context": {"library": {"name": "spillway"}}})
