@@ -107,6 +107,16 @@ class Rotation:
 
 
 @dataclass(frozen=True, slots=True)
+class PortalLink:
+    """Is the result of `create_portal_link`."""
+
+    url: str = field(repr=False)  # a secret
+    expire_time: datetime | None  # None: the cluster has no authentication
+    token_id: str  # for `revoke_token`
+    warnings: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class SentTestEvent:
     """Is the result of `send_test_event`."""
 

@@ -3880,6 +3880,7 @@ class PatchTenantsRequest(_message.Message):
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
     AS_CUSTOMER_FIELD_NUMBER: _builtins.int
     EXISTING_ONLY_FIELD_NUMBER: _builtins.int
+    KEEP_SHARED_URL_FIELD_NUMBER: _builtins.int
     PLACES_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The name of a destination, or the source of a route."""
@@ -3892,6 +3893,10 @@ class PatchTenantsRequest(_message.Message):
     existing_only: _builtins.bool
     """NOT_FOUND for a tenant that has no settings yet. Always set for a token that manages the tenant
     only by a pattern.
+    """
+    keep_shared_url: _builtins.bool
+    """Refuses a URL for a tenant that has none yet, if its destination has one. Always so for the
+    token of a link.
     """
     @_builtins.property
     def tenants(self) -> _containers.RepeatedCompositeFieldContainer[Global___Tenant]:
@@ -3919,11 +3924,12 @@ class PatchTenantsRequest(_message.Message):
         validate_only: _builtins.bool = ...,
         as_customer: _builtins.bool = ...,
         existing_only: _builtins.bool = ...,
+        keep_shared_url: _builtins.bool = ...,
         places: _abc.Iterable[Global___TenantPlace] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_customer", b"as_customer", "destination", b"destination", "existing_only", b"existing_only", "places", b"places", "tenants", b"tenants", "update_mask", b"update_mask", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_customer", b"as_customer", "destination", b"destination", "existing_only", b"existing_only", "keep_shared_url", b"keep_shared_url", "places", b"places", "tenants", b"tenants", "update_mask", b"update_mask", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -299,6 +299,11 @@ class AdminServiceStub:
                 request_serializer=spillway_dot_v1_dot_token__pb2.CreateTokenRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_token__pb2.CreateTokenResponse.FromString,
                 _registered_method=True)
+        self.CreatePortalLink = channel.unary_unary(
+                '/spillway.v1.AdminService/CreatePortalLink',
+                request_serializer=spillway_dot_v1_dot_portal__pb2.CreatePortalLinkRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_portal__pb2.CreatePortalLinkResponse.FromString,
+                _registered_method=True)
         self.ListTokens = channel.unary_unary(
                 '/spillway.v1.AdminService/ListTokens',
                 request_serializer=spillway_dot_v1_dot_token__pb2.ListTokensRequest.SerializeToString,
@@ -732,8 +737,17 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CreatePortalLink(self, request, context):
+        """Makes a short-lived link to one customer's page in `spillway web`. The caller must be allowed
+        what the link allows, for all tenants of its destinations. A tenant has up to 100 links; a
+        further one replaces the one that would end first. Since 0.5.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListTokens(self, request, context):
-        """Lists all tokens by id, in pages.
+        """Lists all tokens by id, in pages. Links are not listed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1011,6 +1025,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.CreateToken,
                     request_deserializer=spillway_dot_v1_dot_token__pb2.CreateTokenRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_token__pb2.CreateTokenResponse.SerializeToString,
+            ),
+            'CreatePortalLink': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreatePortalLink,
+                    request_deserializer=spillway_dot_v1_dot_portal__pb2.CreatePortalLinkRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_portal__pb2.CreatePortalLinkResponse.SerializeToString,
             ),
             'ListTokens': grpc.unary_unary_rpc_method_handler(
                     servicer.ListTokens,
@@ -2408,6 +2427,33 @@ class AdminService:
             '/spillway.v1.AdminService/CreateToken',
             spillway_dot_v1_dot_token__pb2.CreateTokenRequest.SerializeToString,
             spillway_dot_v1_dot_token__pb2.CreateTokenResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreatePortalLink(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/CreatePortalLink',
+            spillway_dot_v1_dot_portal__pb2.CreatePortalLinkRequest.SerializeToString,
+            spillway_dot_v1_dot_portal__pb2.CreatePortalLinkResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -232,8 +232,13 @@ class AdminServiceStub:
     """Creates a token for clients. Only this response ever has its secret. A repeated call creates
     another token.
     """
+    CreatePortalLink: _grpc.UnaryUnaryMultiCallable[_portal_pb2.CreatePortalLinkRequest, _portal_pb2.CreatePortalLinkResponse]
+    """Makes a short-lived link to one customer's page in `spillway web`. The caller must be allowed
+    what the link allows, for all tenants of its destinations. A tenant has up to 100 links; a
+    further one replaces the one that would end first. Since 0.5.0.
+    """
     ListTokens: _grpc.UnaryUnaryMultiCallable[_token_pb2.ListTokensRequest, _token_pb2.ListTokensResponse]
-    """Lists all tokens by id, in pages."""
+    """Lists all tokens by id, in pages. Links are not listed."""
     RevokeToken: _grpc.UnaryUnaryMultiCallable[_token_pb2.RevokeTokenRequest, _token_pb2.RevokeTokenResponse]
     """Permanently revokes a token. Within about a second, every node refuses it and ends the streams
     that were opened with it. NOT_FOUND if it does not exist.
@@ -438,8 +443,13 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Creates a token for clients. Only this response ever has its secret. A repeated call creates
     another token.
     """
+    CreatePortalLink: _aio.UnaryUnaryMultiCallable[_portal_pb2.CreatePortalLinkRequest, _portal_pb2.CreatePortalLinkResponse]  # type: ignore[assignment]
+    """Makes a short-lived link to one customer's page in `spillway web`. The caller must be allowed
+    what the link allows, for all tenants of its destinations. A tenant has up to 100 links; a
+    further one replaces the one that would end first. Since 0.5.0.
+    """
     ListTokens: _aio.UnaryUnaryMultiCallable[_token_pb2.ListTokensRequest, _token_pb2.ListTokensResponse]  # type: ignore[assignment]
-    """Lists all tokens by id, in pages."""
+    """Lists all tokens by id, in pages. Links are not listed."""
     RevokeToken: _aio.UnaryUnaryMultiCallable[_token_pb2.RevokeTokenRequest, _token_pb2.RevokeTokenResponse]  # type: ignore[assignment]
     """Permanently revokes a token. Within about a second, every node refuses it and ends the streams
     that were opened with it. NOT_FOUND if it does not exist.
@@ -949,12 +959,23 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """
 
     @_abc_1.abstractmethod
+    def CreatePortalLink(
+        self,
+        request: _portal_pb2.CreatePortalLinkRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_portal_pb2.CreatePortalLinkResponse, _abc.Awaitable[_portal_pb2.CreatePortalLinkResponse]]:
+        """Makes a short-lived link to one customer's page in `spillway web`. The caller must be allowed
+        what the link allows, for all tenants of its destinations. A tenant has up to 100 links; a
+        further one replaces the one that would end first. Since 0.5.0.
+        """
+
+    @_abc_1.abstractmethod
     def ListTokens(
         self,
         request: _token_pb2.ListTokensRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_token_pb2.ListTokensResponse, _abc.Awaitable[_token_pb2.ListTokensResponse]]:
-        """Lists all tokens by id, in pages."""
+        """Lists all tokens by id, in pages. Links are not listed."""
 
     @_abc_1.abstractmethod
     def RevokeToken(

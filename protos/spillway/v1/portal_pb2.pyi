@@ -5,8 +5,12 @@ Defines what customers need to run their own integration: links to their page, a
 All since 0.5.0.
 """
 
+from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -17,6 +21,91 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+@_typing.final
+class CreatePortalLinkRequest(_message.Message):
+    """Request of CreatePortalLink."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    DESTINATIONS_FIELD_NUMBER: _builtins.int
+    TTL_FIELD_NUMBER: _builtins.int
+    READ_ONLY_FIELD_NUMBER: _builtins.int
+    BASE_URL_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    """The customer's tenant, with its further endpoints. It may not be empty, or have a '*'."""
+    read_only: _builtins.bool
+    """Allows only `read`. Otherwise the link allows `manage` and `resend`."""
+    base_url: _builtins.str
+    """Where customers reach `spillway web`, such as "https://example.com/spillway". If empty, the
+    link is only a path.
+    """
+    @_builtins.property
+    def destinations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Up to 32 names or patterns. To let the customer subscribe, name the route's source, too. If
+        empty, whatever is offered to customers at the time of each call: destinations with
+        `url_per_tenant`, targets with `by_subscription`, and the sources of their routes.
+        """
+
+    @_builtins.property
+    def ttl(self) -> _duration_pb2.Duration:
+        """How long the link is valid; 1 s to 7 days, default 1 h. Never longer than the caller's token."""
+
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        destinations: _abc.Iterable[_builtins.str] | None = ...,
+        ttl: _duration_pb2.Duration | None = ...,
+        read_only: _builtins.bool = ...,
+        base_url: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ttl", b"ttl"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_url", b"base_url", "destinations", b"destinations", "read_only", b"read_only", "tenant", b"tenant", "ttl", b"ttl"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CreatePortalLinkRequest: _TypeAlias = CreatePortalLinkRequest  # noqa: Y015
+
+@_typing.final
+class CreatePortalLinkResponse(_message.Message):
+    """Response of CreatePortalLink."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    URL_FIELD_NUMBER: _builtins.int
+    EXPIRE_TIME_FIELD_NUMBER: _builtins.int
+    TOKEN_ID_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    url: _builtins.str
+    """BASE/portal#tenant=…&token=…. It is a secret, and cannot be shown again."""
+    token_id: _builtins.str
+    """For RevokeToken. Empty if the cluster has no authentication."""
+    @_builtins.property
+    def expire_time(self) -> _timestamp_pb2.Timestamp:
+        """When the link ends. Not set if the cluster has no authentication."""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What is probably not meant, for people."""
+
+    def __init__(
+        self,
+        *,
+        url: _builtins.str = ...,
+        expire_time: _timestamp_pb2.Timestamp | None = ...,
+        token_id: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "token_id", b"token_id", "url", b"url", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CreatePortalLinkResponse: _TypeAlias = CreatePortalLinkResponse  # noqa: Y015
 
 @_typing.final
 class SendTestEventRequest(_message.Message):

@@ -323,7 +323,7 @@ class RevokeTokenRequest(_message.Message):
 
     TOKEN_ID_FIELD_NUMBER: _builtins.int
     token_id: _builtins.str
-    """The token's id."""
+    """The id of a token, or of a link."""
     def __init__(
         self,
         *,
@@ -380,13 +380,26 @@ class GetCallerResponse(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     SCOPES_FIELD_NUMBER: _builtins.int
     MESSAGES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    EXPIRE_TIME_FIELD_NUMBER: _builtins.int
+    LINK_TENANT_FIELD_NUMBER: _builtins.int
+    OFFERED_ONLY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Who the caller is, as the audit log says."""
     messages_per_second: _builtins.int
     """The token's rate limit in each process; 0: none. Nodes before 0.5.0 do not set it."""
+    link_tenant: _builtins.str
+    """For the token of a link: its tenant. Since 0.5.0."""
+    offered_only: _builtins.bool
+    """Whether the scopes cover only those of their destinations that are offered to customers; see
+    CreatePortalLinkRequest. Since 0.5.0.
+    """
     @_builtins.property
     def scopes(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenScope]:
         """What it may do. Empty if the cluster has no authentication; the caller may then do everything."""
+
+    @_builtins.property
+    def expire_time(self) -> _timestamp_pb2.Timestamp:
+        """When the token expires. If unset, never. Since 0.5.0."""
 
     def __init__(
         self,
@@ -394,10 +407,13 @@ class GetCallerResponse(_message.Message):
         name: _builtins.str = ...,
         scopes: _abc.Iterable[Global___TokenScope] | None = ...,
         messages_per_second: _builtins.int | None = ...,
+        expire_time: _timestamp_pb2.Timestamp | None = ...,
+        link_tenant: _builtins.str = ...,
+        offered_only: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_messages_per_second", b"_messages_per_second", "messages_per_second", b"messages_per_second"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_messages_per_second", b"_messages_per_second", "expire_time", b"expire_time", "messages_per_second", b"messages_per_second"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_messages_per_second", b"_messages_per_second", "messages_per_second", b"messages_per_second", "name", b"name", "scopes", b"scopes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_messages_per_second", b"_messages_per_second", "expire_time", b"expire_time", "link_tenant", b"link_tenant", "messages_per_second", b"messages_per_second", "name", b"name", "offered_only", b"offered_only", "scopes", b"scopes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__messages_per_second: _TypeAlias = _typing.Literal["messages_per_second"]  # noqa: Y015
     _WhichOneofArgType__messages_per_second: _TypeAlias = _typing.Literal["_messages_per_second", b"_messages_per_second"]  # noqa: Y015

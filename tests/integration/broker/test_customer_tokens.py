@@ -345,3 +345,29 @@ async def test_a_test_event_shows_the_answer_of_the_receiver(cluster, capsys):
             await receiver.server.close()
     body, headers = next(one for one in receiver.requests if one[1]["Spillway-Tenant"] == "acme")
     assert json.loads(body)["messageId"] == headers["Spillway-Message-Id"] and headers["Spillway-Test"] == "true"
+
+
+@pytest.mark.parametrize("node", [0, 1])
+def test_a_link_works_at_once_everywhere_until_it_is_revoked(cluster, command_line, node):
+    def run(*words, token=ADMIN_TOKEN):
+        code, out, err = command_line(*words, "--address", cluster.processes.addresses[node], "--token", token)
+        assert code == 0, err
+        return json.loads(out)
+
+    name = f"linked-{node}"
+    made = run("token", "link", name, "-o", "json", token=cluster.token("manage * *", "resend * *"))
+    start, _, token = made["url"].partition("&token=")
+    assert start == f"http://127.0.0.1:8070/portal#tenant={name}" and not made["warnings"]
+    cluster.patch(token, "events", name, node=1 - node, subscriptions={"tool-a": {"http": {"url": OWN}}, "tool-b": {}})
+    for at in 0, 1:
+        described = cluster.call(token, "DescribeTenant", at, tenant=name).destinations
+        assert [(one.destination, one.subscribed) for one in described] == [("tool-a", True), ("tool-b", True)]
+        with refused("share its URL"):
+            cluster.patch(token, "tool-b", name, node=at, http={"url": OWN})
+        with refused("share its URL"):
+            cluster.patch(token, "events", name, node=at, subscriptions={"tool-b#2": {"http": {"url": OWN}}})
+        with refused("no resend or admin scope"):
+            cluster.call(token, "CreatePortalLink", at, tenant=name, destinations=["tool-a"], read_only=True)
+    cluster.call(ADMIN_TOKEN, "RevokeToken", node, token_id=made["token_id"])
+    with refused("was revoked", grpc.StatusCode.UNAUTHENTICATED):
+        cluster.call(token, "GetCaller", node)

@@ -23,6 +23,7 @@ from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1 import cluster_service_pb2, queue_service_pb2, simple_service_pb2, token_pb2
 from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 from spillway.v1.message_pb2 import ERROR_CODE_OVER_BUDGET, ERROR_CODE_PERMISSION_DENIED
+from spillway.v1.portal_pb2 import CreatePortalLinkRequest
 from spillway.v1.queue_service_pb2_grpc import QueueServiceStub
 
 from demo.ports import free_ports
@@ -173,6 +174,8 @@ def request_of(name: str) -> Any:
             request.tenants.add(name="acme", disabled=True)
         case "RecordAttempts":
             request.tenants.add(destination="crm", tenant="acme")
+        case "CreatePortalLink":
+            request.destinations.append("crm")
         case "CreateToken":
             request.scopes.add(action=token_pb2.TOKEN_ACTION_LEASE, destinations="crm")
     return request
@@ -262,6 +265,39 @@ def test_the_audit_log_tells_who_made_changed_and_read_what(node: Node) -> None:
     node.admin.GetDestination(admin.GetDestinationRequest(name="crm-hook"), metadata=token, timeout=20)
     read = node.audited("GetDestination")
     assert read["secrets_of"] == ["crm-hook"] and read["who"].startswith("token ") and "s3cret" not in node.text()
+
+
+FOR_LINKS = {  # decide for a new call after you have read what it answers
+    True: """DescribeTenant Explain GetCaller GetHistory GetTenant ListAttempts ListDeadLetters ListDeliveryCounts ListDestinations
+        ListQueues ListRoutes ListStuckQueues ListTopTenants PatchTenants PeekMessages RedriveDeadLetters ReplayMessages RetryStuckQueues
+        RotateSigningSecret SearchMessages SendTestEvent SummarizeDeadLetters""",
+    False: """Ack Backup CreateDestination CreatePortalLink CreateRoute CreateToken DeadLetterStuckQueues DeleteDestination DeleteRoute
+        DeleteTenants DrainNode Erase FindMessage GetClusterStatus GetDestination GetDestinationStats GetErasures GetNodeStatus GetRoute
+        GetTopology Lease LiftSuppressions ListDestinationStats ListErasures ListGates ListTenants ListTokens ParkDelivery PauseDelivery
+        Produce PurgeDeadLetters PurgeMessages Receive RecordAttempts RemoveNode ResumeDelivery RevokeToken Send Settle SettleAndReceive
+        SwapLoginState UndrainNode UnparkDelivery UpdateDestination UpdateDestinations UpdateRoute UpdateTenants ValidateDefinitions
+        WatchTopology"""}
+
+
+def test_a_link_makes_only_the_calls_of_its_page_and_learns_nothing_else(node: Node) -> None:
+    """It learns nothing of others, of the nodes or of the destination's policy, nor why an operator has paused its own tenant."""
+    everything = {"metadata": node.all, "timeout": 20}
+    node.restore()
+    node.admin.ResumeDelivery(admin.ResumeDeliveryRequest(destination="crm"), **everything)
+    node.admin.PauseDelivery(admin.PauseDeliveryRequest(destination="crm", tenant="acme", reason=WHY), **everything)
+    made = node.admin.CreatePortalLink(CreatePortalLinkRequest(tenant="acme", destinations=["crm*"]), **everything)
+    link = bearer(made.url.rpartition("=")[2])
+    said = {}
+    for name in sorted(METHODS):
+        allowed, said[name] = node.call(name, request_of(name), link)
+        assert name in FOR_LINKS[allowed].split(), said[name]
+        assert not [word for word in (BANK, RIVAL, WHY, node.address, '"n1"', "backoff", "consumer") if word in said[name]], name
+        if allowed and hasattr(request := request_of(name), "tenant"):
+            request.tenant = RIVAL
+            assert not node.call(name, request, link)[0], name
+    assert "STALL_CAUSE_PAUSED" in said["DescribeTenant"] and "acme" in said["ListDeadLetters"]
+    assert "STALL_CAUSE_PAUSED" in node.call("Explain", admin.ExplainRequest(destination="crm", tenant="acme"), link)[1]
+    node.admin.ResumeDelivery(admin.ResumeDeliveryRequest(destination="crm", tenant="acme"), **everything)
 
 
 @pytest.mark.parametrize("name", METHODS)

@@ -11,13 +11,14 @@ from spillway.web.errors import Refusal
 class Node:
     def __init__(self, seconds):
         self.seconds, self.now, self.calls, self.refuses = seconds, 0.0, 0, False
-        self.revoked, self.checks = False, 0
+        self.revoked, self.checks, self.ends = False, 0, 1e9
         self.recent = Recent(self.check, lambda: self.now)
 
     async def check(self, token):
         self.checks += 1
-        if self.revoked:
+        if self.revoked or self.now >= self.ends:
             raise Refusal("UNAUTHENTICATED", "revoked")
+        return self.ends - self.now
 
     async def count(self):
         self.calls += 1
@@ -60,3 +61,12 @@ async def test_a_revoked_token_gets_no_answer_that_is_still_fresh():
     with pytest.raises(Refusal):
         await node.look()
     assert node.calls == 1
+
+
+async def test_an_expired_token_gets_no_answer_however_lately_it_was_checked():
+    node = Node(0.001)
+    node.ends = 0.1
+    assert await node.look() == await node.look()
+    node.now = 0.1
+    with pytest.raises(Refusal):
+        await node.look()

@@ -56,7 +56,7 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
         token = token_of(request, basic=name is not None)
         if not tokens.knows(token):
             await tokens.check(token)
-        customer = token, name or request.query.get("tenant", "")
+        customer = tokens.account(token), name or request.query.get("tenant", "")
         return await bodies.read(request, customer), customer
 
     def post(path: str, handler: Handler, takes_query: bool = False, checks_origin: bool = False, for_pages: bool = False) -> web.RouteDef:

@@ -9,7 +9,7 @@ Scopes to read, to manage and to resend also cover a tenant's further endpoints.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from typing import Annotated
 
 import msgspec
@@ -20,6 +20,7 @@ from spillway.contract.patterns import fits
 PRODUCE, LEASE, ADMIN, READ, MANAGE, RESEND = range(6)  # Scope.action
 ACTIONS = ("produce", "lease", "admin", "read", "manage", "resend")
 ANY = "*"  # a pattern that everything matches; to ask for it is to ask for everything
+OFFERED = "\x1eoffered"  # in place of a pattern: what `Directory.offered` has at the time. No name has this character
 TOKENS_MAX = 100_000  # each costs about 800 bytes in every process
 TOKENS_V1_MAX = 10_000  # replicas apply the limit, so it is fixed for each version of a token
 SCOPES_MAX = 64  # of a token
@@ -56,6 +57,23 @@ class TokenV2(Token, frozen=True, tag=2):
     """A token that was made at feature level 5 or later. Only these have scopes to read, to manage and to resend."""
 
 
+class Link(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True, tag=1):
+    """The token of a link to a customer's page, as it is stored."""
+
+    token_id: Name
+    digest: Annotated[bytes, msgspec.Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
+    tenant: Annotated[str, msgspec.Meta(pattern=r"\A[^*]+\Z")]
+    destinations: tuple[Name, ...]  # patterns; none: OFFERED
+    read_only: bool
+    expires_ms: Time
+
+    @property
+    def scopes(self) -> tuple[Scope, ...]:
+        """What it allows."""
+        return tuple(Scope(action, pattern, self.tenant) for pattern in self.destinations or (OFFERED,)
+                     for action in ((READ,) if self.read_only else (MANAGE, RESEND)))
+
+
 class Pattern:
     """A text in which '*' stands for any characters."""
 
@@ -79,14 +97,31 @@ class Pattern:
         return fits(self._parts, text) if len(self._parts) > 1 else text == self.text
 
 
+class Offer(Pattern):
+    """Stands for the destinations that are offered to customers."""
+
+    __slots__ = ("names",)
+
+    def __init__(self) -> None:
+        super().__init__(ANY)
+        self.text = OFFERED
+        self.names: Callable[[], Container[str]] = tuple
+        """Returns those that are offered now."""
+
+    def covers(self, text: str) -> bool:
+        """See Pattern."""
+        return text in self.names()
+
+
 class Grants:
     """Answers what some scopes allow together, and remembers the answers."""
 
-    __slots__ = ("_decisions", "_owners", "_scopes", "everything", "policy_of", "scopes")
+    __slots__ = ("_decisions", "_owners", "_scopes", "everything", "offer", "policy_of", "scopes")
 
     def __init__(self, scopes: Sequence[Scope]) -> None:
         self.scopes = tuple(scopes)
-        patterns = [(s, (Pattern(s.destinations), Pattern(s.tenants))) for s in scopes]
+        offer = self.offer = Offer() if any(s.destinations == OFFERED for s in scopes) else None
+        patterns = [(s, (offer if offer and s.destinations == OFFERED else Pattern(s.destinations), Pattern(s.tenants))) for s in scopes]
         self._scopes = tuple([pair for s, pair in patterns if _includes(s, action)] for action in range(len(ACTIONS)))
         self._owners = {action: [pair for s, pair in patterns if s.action >= READ and _includes(s, action)]
                         for action in (READ, MANAGE, RESEND)}
@@ -109,7 +144,8 @@ class Grants:
         known = self._decisions.get(key)
         if known is None:
             known = any(d.covers(destination) and t.covers(tenant) for d, t in self._scopes[action])
-            if len(destination) + len(tenant) <= NAMES_LENGTH_MAX:  # longer ones are no names, and would only fill the memory
+            # The offer changes. Longer texts are no names, and would only fill the memory.
+            if self.offer is None and len(destination) + len(tenant) <= NAMES_LENGTH_MAX:
                 if len(self._decisions) >= DECISIONS_MAX:
                     self._decisions.clear()
                 self._decisions[key] = known
@@ -192,7 +228,7 @@ def described(scope: Scope) -> str:
     """Returns a scope as people write it: "produce", "lease billing-*", "produce billing acme-*"."""
     words = [ACTIONS[scope.action]]
     if scope.destinations != ANY or scope.tenants != ANY:
-        words.append(scope.destinations)
+        words.append("(offered)" if scope.destinations == OFFERED else scope.destinations)
     if scope.tenants != ANY:
         words.append(repr(scope.tenants))
     return " ".join(words)

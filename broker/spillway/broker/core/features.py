@@ -35,7 +35,8 @@ LEVEL_MIN, LEVEL_MAX = 1, 5  # at which this version can work
 # The level from which on something may be written:
 MEMBERS = 2  # nodes that join, drain and leave
 TOKENS = 3
-SCOPES = 5  # to read and to manage: the meta group's command 16, and rows of tokens of version 2
+SCOPES = 5  # to read, to manage and to resend: the meta group's command 16, and rows of tokens of version 2
+LINKS = 5  # to customers' pages: the meta group's commands 17 and 18, and their rows
 TEST_EVENTS = 5  # older replicas would let other attempts displace theirs
 HEADS = 4  # what operators do to the first messages of queues
 DELETION = 4  # of destinations

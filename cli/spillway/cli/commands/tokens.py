@@ -1,4 +1,4 @@
-"""Manages tokens, which say what clients may do: token create, list, revoke."""
+"""Manages tokens, which say what clients may do: token create, link, list, revoke."""
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated
@@ -81,9 +81,41 @@ def create(
     run_admin(connection, work)
 
 
+@command(app, "link", examples=("spillway token link acme",
+                                "spillway token link acme --destination billing --read-only --expires 1d",
+                                "spillway token link acme --web-url https://example.com/spillway"))
+def link(
+    tenant: Annotated[str, typer.Argument(help="The customer's tenant.", metavar="TENANT")],
+    destinations: Annotated[list[str] | None, typer.Option("--destination", metavar=PATTERN, help=(
+        "Cover this destination or route; repeatable. By default, those with a URL for each tenant, and targets by subscription."))] = None,
+    expires: Annotated[float | None, typer.Option("--expires", parser=seconds, metavar="DURATION", show_default="1h", help=(
+        "Lifetime, up to 7d."))] = None,
+    read_only: Annotated[bool, typer.Option("--read-only", help="Show no payloads, and allow no changes.")] = False,
+    web_url: Annotated[str, typer.Option("--web-url", envvar="SPILLWAY_WEB_URL", metavar="URL", help=(
+        "Where customers reach `spillway web`."))] = "http://127.0.0.1:8070",
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Prints a short-lived link to a customer's own page. `spillway token revoke` ends it sooner."""
+
+    async def work(admin: Admin) -> int:
+        made = await admin.create_portal_link(tenant, destinations or (), ttl=expires, read_only=read_only, base_url=web_url)
+        for warning in made.warnings:
+            remark(f"warning: {warning}")
+        if output is Output.JSON:
+            print_json(plain(made))
+            return 0
+        if made.token_id:
+            remark(f"link {made.token_id} ends at {when(made.expire_time)}:")
+        say(made.url)
+        return 0
+
+    run_admin(connection, work)
+
+
 @command(app, "list", aliases=("ls",), examples=("spillway token list", "spillway token list -o json"))
 def list_all(output: Format = Output.TABLE, connection: Connection = HERE) -> None:
-    """Lists all tokens, without their secrets."""
+    """Lists all tokens, without their secrets. Links are not listed."""
 
     async def show(admin: Admin) -> int:
         found = [one async for one in admin.list_tokens()]

@@ -1,13 +1,28 @@
 """Makes the admin calls with which customers run their own integration. `Admin` has these methods."""
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls
-from spillway.client.model import SentTestEvent
+from spillway.client.admin.convert import duration, moment
+from spillway.client.errors import texts
+from spillway.client.model import PortalLink, SentTestEvent
 from spillway.v1 import portal_pb2 as pb
 
 
 class PortalCalls(Calls):
     """Holds the methods."""
+
+    async def create_portal_link(self, tenant: str, destinations: Sequence[str] = (), *, ttl: float | None = None, read_only: bool = False,
+                                 base_url: str = "", timeout: float = TIMEOUT_SECONDS) -> PortalLink:
+        """Makes a link to a customer's own page, which is valid for `ttl` seconds, by default an hour. Make one for each visit.
+
+        `destinations` are names or patterns; by default the link covers what is offered to customers: destinations with `url_per_tenant`,
+        and targets by subscription. `base_url` is where customers reach `spillway web`; without it the link is only a path."""
+        request = pb.CreatePortalLinkRequest(tenant=tenant, destinations=texts("destinations", destinations), read_only=read_only,
+                                             base_url=base_url, ttl=None if ttl is None else duration("ttl", ttl))
+        made = await self._call(lambda stub, seconds: stub.CreatePortalLink(request, timeout=seconds), timeout)
+        return PortalLink(made.url, moment(made.expire_time) if made.HasField("expire_time") else None, made.token_id, tuple(made.warnings))
 
     async def send_test_event(self, destination: str, tenant: str = "", *, text: str = "",
                               timeout: float = TIMEOUT_SECONDS) -> SentTestEvent:

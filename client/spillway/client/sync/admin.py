@@ -34,6 +34,7 @@ from spillway.client.model import (
     GivenUp,
     History,
     Peek,
+    PortalLink,
     Purged,
     Receipt,
     RedriveProgress,
@@ -315,6 +316,15 @@ class Admin:
         Examines a few thousand, or with `thorough` all that nodes can read in 10 s. Raises DestinationNotFound."""
         return self._loop.run(self._admin.summarize_dead_letters(destination, tenant, reason=reason, newest=newest, thorough=thorough,
                                                                  timeout=timeout))
+
+    def create_portal_link(self, tenant: str, destinations: Sequence[str] = (), *, ttl: float | None = None, read_only: bool = False,
+                           base_url: str = "", timeout: float = TIMEOUT_SECONDS) -> PortalLink:
+        """Makes a link to a customer's own page, which is valid for `ttl` seconds, by default an hour. Make one for each visit.
+
+        `destinations` are names or patterns; by default the link covers what is offered to customers: destinations with `url_per_tenant`,
+        and targets by subscription. `base_url` is where customers reach `spillway web`; without it the link is only a path."""
+        return self._loop.run(self._admin.create_portal_link(tenant, destinations, ttl=ttl, read_only=read_only, base_url=base_url,
+                                                             timeout=timeout))
 
     def send_test_event(self, destination: str, tenant: str = "", *, text: str = "", timeout: float = TIMEOUT_SECONDS) -> SentTestEvent:
         """Stores one message in a destination, past all routes: `text`, or else a sample. It expires after a minute. `attempts` shows what

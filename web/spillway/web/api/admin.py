@@ -11,11 +11,13 @@ import msgspec
 from aiohttp import web
 from google.protobuf.message_factory import GetMessageClass
 from spillway.v1 import admin_service_pb2, cluster_service_pb2
+from spillway.v1.token_pb2 import GetCallerResponse
 from spillway.web.api.json_form import parse, plain, wants_base64
 from spillway.web.api.response_cache import FRESH_SECONDS_MAX, Recent
 from spillway.web.errors import Refusal
 from spillway.web.guards.parse_time import Work
 from spillway.web.guards.requests import token_of
+from spillway.web.guards.tokens import seconds_left
 from spillway.web.nodes import CALL_SECONDS, Nodes
 
 METHODS: dict[str, Any] = {
@@ -35,7 +37,10 @@ class Administration:
 
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
-        self._recent = Recent(lambda token: nodes.call("AdminService/GetCaller", b"", token))
+        self._recent = Recent(self._seconds_left)
+
+    async def _seconds_left(self, token: str) -> float:
+        return seconds_left(GetCallerResponse.FromString(await self._nodes.call("AdminService/GetCaller", b"", token)))
 
     async def call(self, request: web.Request, body: bytes, work: Work) -> web.StreamResponse:
         """Makes the call that the path names. Raises Refusal."""

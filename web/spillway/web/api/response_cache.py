@@ -38,10 +38,10 @@ class _Entry:
 class Recent:
     """Keeps answers by token and question. Errors are never kept."""
 
-    def __init__(self, check: Callable[[str], Awaitable[object]], clock: Callable[[], float] = time.monotonic) -> None:
-        """`check` raises Refusal unless a token is valid."""
+    def __init__(self, check: Callable[[str], Awaitable[float]], clock: Callable[[], float] = time.monotonic) -> None:
+        """`check` raises Refusal unless a token is valid, and returns in how many seconds it expires."""
         self._check = check
-        self._checked: dict[str, float] = {}  # when each token was last valid
+        self._checked: dict[str, float] = {}  # until when each token counts as valid
         self._clock = clock
         self._entries: OrderedDict[tuple[str, bytes], _Entry] = OrderedDict()
 
@@ -64,11 +64,11 @@ class Recent:
         return await asyncio.shield(entry.fetching)
 
     async def _check_again(self, token: str) -> None:
-        if (now := self._clock()) >= self._checked.get(token, -math.inf) + CHECK_SECONDS:
-            await self._check(token)
+        if (now := self._clock()) >= self._checked.get(token, -math.inf):
+            left = await self._check(token)
             if len(self._checked) >= ANSWERS_MAX:
                 self._checked.clear()
-            self._checked[token] = now
+            self._checked[token] = now + min(CHECK_SECONDS, left)
 
     async def _fetch(self, entry: _Entry, fetch: Callable[[], Coroutine[None, None, bytes]], seconds_max: float) -> Answer:
         start = self._clock()

@@ -1,6 +1,7 @@
 """Checks a token before the server works for it. Nodes still check it in every call, so remembering one delays no revocation."""
 from __future__ import annotations
 
+import math
 import time
 from collections import OrderedDict
 from collections.abc import Sequence
@@ -25,6 +26,7 @@ class _Known(NamedTuple):
     valid_until: float
     place: Place | None
     no_rate: bool  # the node has said that it has no rate limit
+    link_tenant: str
 
 
 class Tokens:
@@ -39,6 +41,10 @@ class Tokens:
         """Returns whether a token was valid lately."""
         return token in self._known and self._known[token].valid_until > time.monotonic()
 
+    def account(self, token: str) -> str:
+        """Names those who share this token's part of the server: all links of a tenant do."""
+        return "\0" + known.link_tenant if (known := self._known.get(token)) is not None and known.link_tenant else token
+
     def has_no_rate(self, token: str) -> bool:
         """Returns whether a token is known to have no rate limit."""
         return token in self._known and self._known[token].no_rate
@@ -52,9 +58,14 @@ class Tokens:
             while len(self._known) >= TOKENS_MAX or self._characters > CHARACTERS_MAX:
                 self._characters -= len(self._known.popitem(last=False)[0])
             place = _only_place(caller.scopes) if caller.scopes else _named_place(token)
-            self._known[token] = _Known(time.monotonic() + VALID_SECONDS, place,
-                                        caller.HasField("messages_per_second") and not caller.messages_per_second)
+            self._known[token] = _Known(time.monotonic() + min(VALID_SECONDS, seconds_left(caller)), place,
+                                        caller.HasField("messages_per_second") and not caller.messages_per_second, caller.link_tenant)
         return self._known[token].place
+
+
+def seconds_left(caller: GetCallerResponse) -> float:
+    """Returns for how long a token is still valid, by this machine's clock."""
+    return caller.expire_time.ToMilliseconds() / 1000 - time.time() if caller.HasField("expire_time") else math.inf
 
 
 def _only_place(scopes: Sequence[TokenScope]) -> Place | None:

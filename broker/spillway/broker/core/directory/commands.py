@@ -7,7 +7,7 @@ of a feature level of its own (`core.features`).
 from __future__ import annotations
 
 import msgspec
-from spillway.broker.core.access import ADMIN, Token, TokenV2
+from spillway.broker.core.access import ADMIN, Link, Token, TokenV2
 from spillway.broker.core.bounds import Count, Name, Time, check_subject
 from spillway.broker.core.directory.records import Destination, DestinationV1, DestinationV2, Home, Member, Record, Route, RouteV1
 from spillway.broker.core.errors import RUN_NEWER, CorruptEntry
@@ -136,14 +136,26 @@ class PutTokenV2(Proposed, tag=16):
 
 
 class DropToken(Proposed, tag=11):
-    """Revokes a token."""
+    """Revokes a token or a link."""
 
     token_id: Name
 
 
+class PutLink(Proposed, tag=17):
+    """Creates a link."""
+
+    link: Link
+
+
+class ExpireLinks(Proposed, tag=18):
+    """Removes some of the links that have ended by a time."""
+
+    now_ms: Time
+
+
 Command = (PutV1 | PutV2 | PutDestination | DropDestination | PutRouteV1 | PutRoute | DropRoute | SetHold | PutMember | DropMember
-           | PlaceShards | Raise | PutToken | PutTokenV2 | DropToken)
-_KINDS = range(1, 17)  # that are read
+           | PlaceShards | Raise | PutToken | PutTokenV2 | DropToken | PutLink | ExpireLinks)
+_KINDS = range(1, 19)  # that are read
 
 
 class Change(msgspec.Struct):

@@ -5,7 +5,7 @@ from bisect import insort
 from collections.abc import Container, Iterator, Sequence
 
 from msgspec.structs import replace
-from spillway.broker.core.access import TOKENS_MAX, TOKENS_V1_MAX, Token, TokenV2
+from spillway.broker.core.access import TOKENS_MAX, TOKENS_V1_MAX, Grants, Link, Token, TokenV2
 from spillway.broker.core.directory.commands import (
     CYCLE,
     ETAG,
@@ -21,8 +21,10 @@ from spillway.broker.core.directory.commands import (
     DropMember,
     DropRoute,
     DropToken,
+    ExpireLinks,
     PlaceShards,
     PutDestination,
+    PutLink,
     PutMember,
     PutRoute,
     PutToken,
@@ -30,6 +32,7 @@ from spillway.broker.core.directory.commands import (
     SetHold,
     decode_commands,
 )
+from spillway.broker.core.directory.links import Links
 from spillway.broker.core.directory.records import (
     Destination,
     Hold,
@@ -44,6 +47,7 @@ from spillway.broker.core.directory.records import (
     key_of,
 )
 from spillway.broker.core.features import LARGE, LEVEL_MIN
+from spillway.broker.core.policy import Policy
 
 DESTINATIONS_MAX = 100_000  # each takes about 1 KiB on every node
 ROUTES_MAX = 10_000
@@ -95,6 +99,10 @@ class Directory:
         self.level = LEVEL_MIN
         self.identity: Identity | None = None
         self.tokens: dict[str, Token] = {}
+        self.links = Links()
+        self.only_links = False
+        """Whether the last entry only made links, or removed some that had ended. Nothing that is derived from the rest is outdated."""
+        self._offered: frozenset[str] | None = None
 
     @property
     def cluster_id(self) -> str:
@@ -108,14 +116,39 @@ class Directory:
             self._names = sorted(self.destinations)
         return self._names
 
+    def offered(self) -> frozenset[str]:
+        """Returns where customers run their own integration: destinations with a URL for each tenant, targets by subscription, and the
+        sources of their routes."""
+        if self._offered is None:
+            self._offered = frozenset((
+                *(one.name for one in self.destinations.values() if one.http is not None and one.http.url_per_tenant),
+                *(name for route in self.routes.values() for target in route.targets if target.by_subscription
+                  for name in (route.source, target.destination))))
+        return self._offered
+
+    def inform(self, grants: Grants) -> Grants:
+        """Lets grants follow what they depend on: whose endpoint a tenant is, and what is offered. Returns them."""
+        grants.policy_of = self._policy_of
+        if grants.offer is not None:
+            grants.offer.names = self.offered
+        return grants
+
+    def _policy_of(self, name: str) -> Policy | None:
+        return None if (known := self.destinations.get(name)) is None else known.policy
+
     def load(self, rows: Iterator[tuple[bytes, bytes]]) -> None:
         """Replaces everything by what is stored. Raises CorruptEntry."""
         self._clear()
         self.tokens_revision += 1
         self.routes_revision += 1
         self.nodes_revision += 1
+        links = []
         for key, value in rows:
-            self._add(decode_record(key, value))
+            if isinstance(record := decode_record(key, value), Link):
+                links.append(record)
+            else:
+                self._add(record)
+        self.links = Links(links)
 
     def _add(self, record: Record) -> None:
         match record:
@@ -141,7 +174,11 @@ class Directory:
         CorruptEntry if the entry does not decode, and then nothing has changed."""
         changes: list[Change] = []
         rows = _Rows()
-        for command in decode_commands(entry):
+        commands = decode_commands(entry)
+        self.only_links = all(isinstance(command, PutLink | ExpireLinks) for command in commands)
+        if not self.only_links:
+            self._offered = None
+        for command in commands:
             change = Change(command.origin, command.number, OK)
             self._apply(command, index, change, rows)
             changes.append(change)
@@ -171,6 +208,12 @@ class Directory:
                 self._put_token(command, index, change, rows)
             case DropToken():
                 self._drop_token(command, change, rows)
+            case PutLink():
+                self._put_link(command.link, change, rows)
+            case ExpireLinks():
+                for link in self.links.expired(command.now_ms):
+                    self.links.remove(link)
+                    rows.delete(link)
 
     # Destinations and routes
 
@@ -313,12 +356,24 @@ class Directory:
             rows.put(change.record)
 
     def _drop_token(self, c: DropToken, change: Change, rows: _Rows) -> None:
-        old = self.tokens.pop(c.token_id, None)
+        old = self.tokens.pop(c.token_id, None) or self.links.by_id.get(c.token_id)
         if old is None:
             change.outcome = MISSING
+            return
+        if isinstance(old, Link):
+            self.links.remove(old)
+        self.tokens_revision += 1
+        rows.delete(old)
+
+    def _put_link(self, link: Link, change: Change, rows: _Rows) -> None:
+        if link.token_id in self.links.by_id or link.token_id in self.tokens:
+            change.outcome = EXISTS
+        elif (replaced := self.links.add(link)) is None:
+            change.outcome = FULL
         else:
-            self.tokens_revision += 1
-            rows.delete(old)
+            for one in replaced:
+                rows.delete(one)
+            rows.put(link)
 
     # The cluster
 

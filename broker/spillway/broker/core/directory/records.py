@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import msgspec
-from spillway.broker.core.access import Token, TokenV2
+from spillway.broker.core.access import Link, Token, TokenV2
 from spillway.broker.core.bounds import Count, Name, Number, Time, check_subject, version_of
 from spillway.broker.core.errors import RUN_NEWER, CorruptEntry
 from spillway.broker.core.policy import Nack, Policy, as_stored
@@ -211,13 +211,13 @@ class Identity(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
         return self.former[-1] if self.former else self.cluster_id
 
 
-Record = Destination | Route | Hold | Member | Home | Level | Identity | Token
+Record = Destination | Route | Hold | Member | Home | Level | Identity | Token | Link
 
 # Rows
 
 _KIND = b"\x01"  # begins the keys of all rows but destinations'. Their key is their name, which has no control characters
 _ROUTE, _HOLD, _MEMBER, _HOME, _TOKEN = b"\x01r", b"\x01h", b"\x01n", b"\x01s", b"\x01t"
-_LEVEL, _IDENTITY = b"\x01l", b"\x01i"
+_LEVEL, _IDENTITY, _LINK = b"\x01l", b"\x01i", b"\x01k"
 _DESTINATION_NEWEST, _ROUTE_NEWEST, _TOKEN_NEWEST = 3, 2, 2  # the newest shapes that are read
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -226,7 +226,7 @@ _DECODERS: dict[bytes, Callable[[bytes], Record | RouteV1]] = {
     _ROUTE: msgspec.msgpack.Decoder(RouteV1 | Route).decode, _HOLD: msgspec.msgpack.Decoder(Hold).decode,
     _MEMBER: msgspec.msgpack.Decoder(Member).decode, _HOME: msgspec.msgpack.Decoder(Home).decode,
     _TOKEN: msgspec.msgpack.Decoder(Token | TokenV2).decode, _LEVEL: msgspec.msgpack.Decoder(Level).decode,
-    _IDENTITY: msgspec.msgpack.Decoder(Identity).decode}
+    _IDENTITY: msgspec.msgpack.Decoder(Identity).decode, _LINK: msgspec.msgpack.Decoder(Link).decode}
 
 
 def key_of(record: Record) -> bytes:
@@ -244,6 +244,8 @@ def key_of(record: Record) -> bytes:
             return _HOME + record.shard.to_bytes(4, "big")
         case Token():
             return _TOKEN + record.token_id.encode()
+        case Link():
+            return _LINK + record.token_id.encode()
         case Level():
             return _LEVEL
         case Identity():

@@ -9,7 +9,7 @@ from contextlib import suppress
 from msgspec.structs import astuple
 from spillway.broker.core import directory as d
 from spillway.broker.core import features
-from spillway.broker.core.access import ADMIN, Token, TokenV2
+from spillway.broker.core.access import ADMIN, Link, Token, TokenV2
 from spillway.broker.core.directory import Change, Command, Destination, Directory, Home, Member, Route
 from spillway.broker.core.policy import Policy, level_of
 from spillway.broker.core.redaction import named
@@ -24,6 +24,7 @@ from spillway.v1.admin_service_pb2 import HttpTarget
 PENDING_MAX = 1024  # changes waiting for the log
 COMMANDS_PER_ENTRY_MAX = 64
 ENTRY_BYTES_SOFT_MAX = 1 << 20  # a destination or a route has up to some 400 KiB
+LINKS_LATE_MS = 10_000  # links are removed this long after their end, so that one entry removes many
 DEFAULT_POLICY = Policy()
 NO_ETAG = 1 << 62  # higher than any revision: a change that expects it changes nothing
 DIRECTORY_ROWS = b"\0", b"\xff\xff\xff\xff"  # from, to
@@ -41,7 +42,7 @@ class MetaRuntime:
         self.directory = Directory()
         self.level_min = features.LEVEL_MIN
         """The highest feature level that this node has known. After a crash the directory may lag behind it for a moment."""
-        self.revision = 0  # grows with every change: caches compare it
+        self.revision = 0  # grows with every change but those of links: caches compare it
         self.leading = False
         self.role = Role.FOLLOWER
         self._wake = wake
@@ -67,6 +68,11 @@ class MetaRuntime:
     def applied_index(self) -> int:
         """Index of the last entry that the directory has."""
         return self._mirrored or self.rows.applied_index
+
+    def index_of_revision(self) -> Callable[[], int]:
+        """Returns a function for what is derived from the directory as it is now: it tells up to which entry that is current."""
+        revision, index = self.revision, self.applied_index
+        return lambda: self.applied_index if self.revision == revision else index
 
     def policy(self, destination: bytes) -> Policy:
         """Returns the policy of a destination; the default if the destination is not (yet) known here."""
@@ -192,6 +198,20 @@ class MetaRuntime:
             raise RequestError("name", f"there are {len(self.directory.tokens)} tokens, the limit for a cluster; revoke some, or use JWTs")
         assert isinstance(change.record, Token)
         return change.record
+
+    async def put_link(self, link: Link) -> None:
+        """Makes a link. Raises RequestError, Unavailable."""
+        self.require(features.LINKS)
+        change = await self._change(lambda number: d.PutLink(self.node_id, number, link))
+        _check(change.outcome, f"token {link.token_id!r}", "token_id", "token_id", 0)
+        if change.outcome == d.FULL:
+            raise RequestError("ttl", f"there are {len(self.directory.links.by_id)} links, the limit for a cluster; make them shorter")
+
+    def expire_links(self, now_ms: int) -> None:
+        """Proposes to remove the links that have ended, if this node leads. Call it about once a second."""
+        if self.leading and not self._pending and self.directory.links.expired(now_ms - LINKS_LATE_MS, 1):
+            self._pending.append(d.ExpireLinks(self.node_id, next(self._numbers), now_ms))
+            self._wake()
 
     async def drop_token(self, token_id: str) -> None:
         """Ends a token. Raises NotFound, Unavailable."""
@@ -323,6 +343,8 @@ class MetaRuntime:
                 self._tell()
 
     def _tell(self) -> None:
+        if self.directory.only_links:  # there is one for each view of a page, and all processes would rebuild their caches
+            return
         self.revision += 1
         self._policies.clear()
         if self._tokens_revision != self.directory.tokens_revision:

@@ -87,6 +87,7 @@ class Upkeep:
                 last_second = now // 1000
                 self._work_stealing.look(self._scheduler.subscriptions.values())
                 self._expire(now)
+                self._meta.expire_links(now)
             self._end_leases(now)
 
     def _expire(self, now: int) -> None:

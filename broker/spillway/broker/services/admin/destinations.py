@@ -265,7 +265,13 @@ def _show(shown: Sequence[pb.Destination]) -> None:
 
 def _for_some_tenants(destination: d.Destination) -> pb.Destination:
     """Returns a destination as lists show it. A caller who may read only some tenants sees neither its URL nor the rules of other
-    tenants."""
+    tenants. A link sees only what says what the customer can do."""
+    if current().link is not None:
+        shown = pb.Destination(name=destination.name, policy=pb.DeliveryPolicy(
+            tenant_endpoints_max=destination.policy.tenant_endpoints_max))
+        if destination.policy.keep_delivered_ms:
+            shown.policy.keep_delivered.FromMilliseconds(destination.policy.keep_delivered_ms)
+        return shown
     out = destination_proto(destination, secrets=False)
     if (grants := current().grants) is not None and not visible(destination.name):
         out.ClearField("http")

@@ -1,7 +1,7 @@
 """Serves AdminService's calls about routes, which say who gets copies of what is produced to a source."""
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
 import grpc
@@ -113,8 +113,9 @@ class Routes:
         size = page_size(request.page_size)
         after = token_name(request.page_token)
         routes = self._meta.directory.routes
-        sources = sorted(s for s in routes if s > after and covers(routes[s], READ))
-        page, more = take_page(sources, size, lambda source: route_proto(routes[source]))
+        sources = sorted(s for s in routes if s > after and (covers(routes[s], READ) or any(_offers(routes[s]))))
+        page, more = take_page(sources, size, lambda s: route_proto(routes[s]) if covers(routes[s], READ) else pb.Route(
+            source=s, targets=[pb.RouteTarget(destination=name, by_subscription=True) for name in _offers(routes[s])]))
         return pb.ListRoutesResponse(routes=page, next_page_token=token(page[-1].source.encode()) if more else "")
 
     async def DeleteRoute(self, request: pb.DeleteRouteRequest, context: Any) -> pb.DeleteRouteResponse:
@@ -159,6 +160,13 @@ def check_copies(directory: d.Directory, route: d.Route) -> None:
 def covers(route: d.Route | pb.Route, action: int = ADMIN) -> bool:
     """Returns whether the caller may administer or read a route: its source, and every target."""
     return visible(route.source, action) and all(visible(target.destination, action) for target in route.targets)
+
+
+def _offers(route: d.Route) -> Iterator[str]:
+    """Yields the targets to which a customer may subscribe. That is all that it sees of a route."""
+    grants = current().grants
+    if grants is not None and grants.touches(route.source, READ) and not visible(route.source):
+        yield from (one.destination for one in route.targets if one.by_subscription and grants.touches(one.destination, READ))
 
 
 def _hidden(source: str) -> PermissionDenied:

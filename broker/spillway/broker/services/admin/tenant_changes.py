@@ -29,6 +29,7 @@ from spillway.broker.services.auth.audit import note
 from spillway.broker.services.auth.tenant_scopes import check_subscriptions, is_customer, may_create
 from spillway.broker.services.rpc.fields import check_name, count, entry
 from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.contract.http.customers import ECHO
 from spillway.contract.http.fields import levels
@@ -93,6 +94,7 @@ class TenantChanges:
                                        *(needed for one in tenants for needed in levels(one.http).values())]))
         items = [Item(f"tenants[{i}]", place, one) for i, one in enumerate(tenants)]
         request.as_customer |= is_customer(request.destination)
+        request.keep_shared_url |= current().link is not None
         request.existing_only |= not may_create(request.destination, (one.name for one in tenants))
         if isinstance(place, Route):
             if restricted(ADMIN) is not None and subscriptions_in(pb.Tenant(), paths) is None:  # needs a scope for the newest target, too
@@ -111,7 +113,7 @@ class TenantChanges:
 
     async def _try(self, items: list[Item], request: pb.PatchTenantsRequest, paths: list[Path]) -> None:
         """Raises what a change would raise. A tenant that is replaced can be judged without what is stored."""
-        if paths is not WHOLE or request.as_customer or request.existing_only or any(
+        if paths is not WHOLE or request.as_customer or request.existing_only or request.keep_shared_url or any(
                 item.given.etag or item.refused or item.given.http.HasField("mapping") or self._sealer.may_refuse(item.given.http)
                 for item in items):
             await self._at_leaders(items, request, True)
@@ -219,7 +221,8 @@ class TenantChanges:
                           for one in (items[i] for i in positions)]
                 answer = await self._shards.at(leader, "PatchTenants", pb.PatchTenantsRequest(
                     tenants=tenants, places=places, update_mask=request.update_mask, validate_only=validate_only,
-                    as_customer=request.as_customer, existing_only=request.existing_only), timeout=CHANGE_SECONDS)
+                    as_customer=request.as_customer, existing_only=request.existing_only, keep_shared_url=request.keep_shared_url),
+                    timeout=CHANGE_SECONDS)
             else:
                 await self._try_as_new([items[i] for i in positions], request)  # so that errors name the tenant's place in this request
                 answer = await self._shards.at(leader, "UpdateTenants", pb.UpdateTenantsRequest(

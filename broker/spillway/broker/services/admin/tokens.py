@@ -1,21 +1,24 @@
-"""Serves AdminService's calls that create, list and revoke tokens. The meta group's leader changes them, and every node knows all of
-them."""
+"""Serves AdminService's calls that create, list and revoke tokens, also those of links. The meta group's leader changes them, and every
+node knows all of them."""
 from __future__ import annotations
 
 from collections.abc import Callable
 from heapq import nsmallest
 from typing import Any
 
-from spillway.broker.core.access import ANY, LEASE, SCOPES_MAX, Scope, Token, described
-from spillway.broker.core.bounds import COUNT_MAX, NUMBER_MAX
+from spillway.broker.core import features
+from spillway.broker.core.access import ANY, LEASE, OFFERED, SCOPES_MAX, Link, Scope, Token, described
+from spillway.broker.core.bounds import COUNT_MAX, NUMBER_MAX, TIME_MS_MAX
 from spillway.broker.errors import RequestError
 from spillway.broker.services.auth.audit import note
+from spillway.broker.services.auth.portal_links import NO_TOKENS, checked_ttl_ms, url_of, warnings_of
 from spillway.broker.services.rpc.fields import check_name, duration_ms
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import page_size, take_page, token, token_name
 from spillway.broker.services.rpc.principal import current, make_token
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
 from spillway.v1 import token_pb2 as pb
+from spillway.v1.portal_pb2 import CreatePortalLinkRequest, CreatePortalLinkResponse
 
 TTL_MS_MIN, TTL_MS_MAX = 1000, 3650 * 86_400_000
 
@@ -41,6 +44,27 @@ class Tokens:
         note(token_id=token_id)
         self._leader.made(context)
         return pb.CreateTokenResponse(token=token_proto(stored), secret=text)
+
+    async def CreatePortalLink(self, request: CreatePortalLinkRequest, context: Any) -> CreatePortalLinkResponse:
+        """See admin_service.proto."""
+        ttl_ms = checked_ttl_ms(request, now := self._now_ms())
+        if current().grants is None and not self._leader.peer:
+            return CreatePortalLinkResponse(url=url_of(request, ""), warnings=[NO_TOKENS, *warnings_of(request, self._meta.directory)])
+        self._meta.require(features.LINKS)
+        token_id, text, digest = make_token()
+        link = Link(token_id, digest, request.tenant, tuple(dict.fromkeys(request.destinations)), request.read_only, now + ttl_ms)
+        note(scopes=[described(scope) for scope in link.scopes])
+        if (stub := await self._leader.stub()) is not None:
+            request.ttl.FromMilliseconds(ttl_ms)
+            made: CreatePortalLinkResponse = await self._leader.make(stub.CreatePortalLink(request, timeout=CALL_SECONDS))
+        else:
+            await self._meta.put_link(link)
+            self._leader.made(context)
+            made = CreatePortalLinkResponse(url=url_of(request, text), token_id=token_id,
+                                            warnings=warnings_of(request, self._meta.directory))
+            made.expire_time.FromMilliseconds(link.expires_ms)
+        note(token_id=made.token_id)
+        return made
 
     async def ListTokens(self, request: pb.ListTokensRequest, context: Any) -> pb.ListTokensResponse:
         """See admin_service.proto. The meta group's leader answers, as this node may not have heard of a token yet."""
@@ -68,8 +92,13 @@ class Tokens:
     async def GetCaller(self, request: pb.GetCallerRequest, context: Any) -> pb.GetCallerResponse:
         """See admin_service.proto."""
         caller = current()
-        return pb.GetCallerResponse(name=caller.name, scopes=map(_scope_proto, caller.grants.scopes if caller.grants else ()),
-                                    messages_per_second=caller.limits.messages_per_second)
+        grants, link = caller.grants, caller.link
+        response = pb.GetCallerResponse(name=caller.name, scopes=map(_scope_proto, grants.scopes if grants else ()),
+                                        messages_per_second=caller.limits.messages_per_second, link_tenant=link.tenant if link else "",
+                                        offered_only=grants is not None and grants.offer is not None)
+        if caller.expires:
+            response.expire_time.FromMilliseconds(round(min(caller.expires * 1000, TIME_MS_MAX)))
+        return response
 
 
 def parse_token(request: pb.CreateTokenRequest, token_id: str, digest: bytes, now: int) -> Token:
@@ -112,4 +141,4 @@ def token_proto(stored: Token) -> pb.Token:
 
 def _scope_proto(scope: Scope) -> pb.TokenScope:
     action = pb.TokenAction.ValueType(scope.action + pb.TOKEN_ACTION_PRODUCE)
-    return pb.TokenScope(action=action, destinations=scope.destinations, tenants=scope.tenants)
+    return pb.TokenScope(action=action, destinations=ANY if scope.destinations == OFFERED else scope.destinations, tenants=scope.tenants)

@@ -222,7 +222,7 @@ class Authorize:
         if rule.action == MANAGE and grants is not None and manages_as_customer(grants):
             await turn.enter_async_context(self._changes.turn(caller, cost_of_change(request)))  # bounds what `check` looks through
         check(method, request, caller)
-        if rule.action == RESEND and grants is not None:
+        if rule.action == RESEND and grants is not None and hasattr(request, "destination"):
             await self._admit_resend(method, request, grants, turn)
         dry_run = not rule.reads and not rule.traffic and getattr(request, "validate_only", False)
         if (rule.scans or dry_run) and restricted(ADMIN) is not None:
@@ -268,6 +268,8 @@ class Authorize:
 def check(method: str, request: Any, principal: Principal) -> None:
     """Raises PermissionDenied if a principal may not make a call. Of a stream, checks only whether it may be opened at all."""
     grants, rule = principal.grants, rule_of(method)
+    if principal.link is not None and not rule.links:
+        raise PermissionDenied(f"{principal.name} is for a customer's page, which has no need of this call")
     if grants is None or (action := rule.action) is None:
         return
     if rule.traffic:

@@ -150,7 +150,7 @@ class Quotas:
         if any(self._per_connection):
             wanted.append(self._account("c " + connection, f"connection {connection}", self._per_connection, _NONE))
         if principal.key and (any(self._share) or any(principal.limits)):
-            wanted.append(self._account("t " + principal.key, principal.name, principal.limits, self._share))
+            wanted.append(self._account("t " + principal.account, principal.name, principal.limits, self._share))
         if not wanted:
             return None
         for i, account in enumerate(wanted):

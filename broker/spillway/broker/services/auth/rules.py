@@ -25,6 +25,7 @@ class Rule(NamedTuple):
     wide: bool = False  # reads all shards or the whole directory, and so takes more of a customer's rate; see `customer_limits`
     by_tenant: bool = False  # a token for some tenants of the destination gets their part of the response; see `visible_tenants`
     lasts: bool = False  # counts against the limit on streams while it runs, even if it is a unary call
+    links: bool = True  # False: it tells of nodes, or in an operator's words, so the token of a link may not make it
 
     @property
     def traffic(self) -> bool:
@@ -73,6 +74,7 @@ def _definitions(request: Any) -> list[str]:
 EVERYTHING = Rule(_everything)
 _ANY_TOKEN = Rule(None, None, reads=True)
 _ANY_READER = Rule(None, READ, reads=True, wide=True)
+_TOPOLOGY, _STATUS = _ANY_TOKEN._replace(links=False), _ANY_READER._replace(links=False)
 _PRODUCES, _LEASES = Rule(None, PRODUCE, lasts=True), Rule(None, LEASE, lasts=True)
 _TENANT_LIST = Rule(_tenant, READ, reads=True, scans=True, by_tenant=True)
 _destination = _whole(lambda request: [request.destination])
@@ -85,10 +87,10 @@ _SERVICES = {
     "Queue": {"Produce": _PRODUCES, "Lease": _LEASES, "Ack": _LEASES},
     "Simple": {"Send": _PRODUCES, "Receive": _LEASES, "Settle": _LEASES, "SettleAndReceive": _LEASES},
     "Cluster": {
-        "GetTopology": _ANY_TOKEN,
-        "WatchTopology": _ANY_TOKEN,
-        "GetNodeStatus": _ANY_READER,
-        "GetClusterStatus": _ANY_READER,
+        "GetTopology": _TOPOLOGY,
+        "WatchTopology": _TOPOLOGY,
+        "GetNodeStatus": _STATUS,
+        "GetClusterStatus": _STATUS,
         "DrainNode": EVERYTHING,
         "UndrainNode": EVERYTHING,
         "RemoveNode": EVERYTHING,
@@ -110,7 +112,7 @@ _SERVICES = {
         "ListStuckQueues": _TENANT_LIST,
         "ListTopTenants": _TENANT_LIST,
         "Explain": Rule(_tenant, READ, reads=True, scans=True),
-        "FindMessage": Rule(_tenant, READ, reads=True, scans=True),
+        "FindMessage": Rule(_tenant, READ, reads=True, scans=True, links=False),
         "PeekMessages": Rule(_tenant, RESEND, scans=True),
         "PurgeMessages": Rule(_tenant),
         "RetryStuckQueues": Rule(_tenant, RESEND),
@@ -123,7 +125,7 @@ _SERVICES = {
         "PurgeDeadLetters": Rule(_tenant),
         "RedriveDeadLetters": Rule(_tenant, RESEND),
         # Gates
-        "ListGates": _TENANT_LIST,
+        "ListGates": _TENANT_LIST._replace(links=False),
         "PauseDelivery": Rule(_tenant),
         "ResumeDelivery": Rule(_tenant),
         "ParkDelivery": Rule(_tenant),
@@ -154,6 +156,7 @@ _SERVICES = {
         "ListRoutes": _ANY_READER,
         # Tokens
         "CreateToken": EVERYTHING,
+        "CreatePortalLink": Rule(_whole(lambda request: request.destinations), RESEND),  # the handler checks the right to manage
         "RevokeToken": EVERYTHING,
         "ListTokens": Rule(_everything, reads=True),
         "GetCaller": _ANY_TOKEN,

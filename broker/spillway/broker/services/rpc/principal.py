@@ -17,9 +17,8 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
-from spillway.broker.core.access import ADMIN, Grants, Scope, Token
+from spillway.broker.core.access import ADMIN, Grants, Link, Scope, Token
 from spillway.broker.core.directory import Directory
-from spillway.broker.core.policy import Policy
 from spillway.broker.errors import ConfigError, Unauthenticated
 from spillway.contract.files.changes import stamp_of
 from spillway.contract.files.text import text_of
@@ -48,21 +47,22 @@ class Limits(NamedTuple):
 class Principal:
     """A caller, and what it may do. With `grants` None it may do everything."""
 
-    __slots__ = ("expires", "grants", "key", "limits", "mark", "name")
+    __slots__ = ("expires", "grants", "key", "limits", "link", "mark", "name")
 
     def __init__(self, name: str, grants: Grants | None = None, key: str = "", mark: object = None, expires: float = 0.0,
-                 limits: Limits = Limits()) -> None:  # noqa: B008  # it cannot be changed
+                 limits: Limits = Limits(), link: Link | None = None) -> None:  # noqa: B008  # it cannot be changed
         self.name = name  # for people, as in the audit log
         self.grants = grants
         self.key = key  # names the token, for its limits; "" without one
         self.mark = mark  # what the token was verified with; once that changes, the principal is no longer valid
         self.expires = expires  # seconds since 1970; 0: never
         self.limits = limits
+        self.link = link  # if the token is a link's
 
     @property
     def account(self) -> str:
-        """Names those who share their rates of calls."""
-        return self.key or self.name
+        """Names those who share their rates and limits. Many links must get a customer no more than one."""
+        return f"links of {self.link.tenant}" if self.link is not None else self.key or self.name
 
     def __repr__(self) -> str:
         return f"<Principal {self.name}>"
@@ -190,22 +190,22 @@ class Authenticator:
         else:
             raise Unauthenticated("the token is not valid")
         if principal.grants is not None:
-            principal.grants.policy_of = self._policy_of
+            self._directory().inform(principal.grants)
         return principal
 
-    def _policy_of(self, destination: str) -> Policy | None:
-        known = self._directory().destinations.get(destination)
-        return None if known is None else known.policy
+    def _row(self, token_id: str) -> Token | Link | None:
+        directory = self._directory()
+        return directory.tokens.get(token_id) or directory.links.by_id.get(token_id)
 
     async def _stored(self, token: str) -> Principal:
         token_id, _, secret = token.removeprefix(PREFIX).partition("_")
-        row = self._directory().tokens.get(token_id)
+        row = self._row(token_id)
         if row is None and self._behind() and self._waiting < WAITING_MAX:  # another node may have made it a moment ago
             self._waiting += 1
             try:
                 for _ in range(int(NEWS_SECONDS / POLL_SECONDS)):
                     await asyncio.sleep(POLL_SECONDS)
-                    if (row := self._directory().tokens.get(token_id)) is not None:
+                    if (row := self._row(token_id)) is not None:
                         break
             finally:
                 self._waiting -= 1
@@ -213,6 +213,8 @@ class Authenticator:
             raise Unauthenticated("the token is not valid, or was revoked")
         if row.expires_ms and row.expires_ms <= self._now() * 1000:
             raise Unauthenticated(f"the token {token_id} has expired")
+        if isinstance(row, Link):  # not remembered: they would displace the tokens of producers
+            return Principal(f"link {token_id} ({row.tenant})", Grants(row.scopes), token_id, row.digest, row.expires_ms / 1000, link=row)
         known = self._known.get(token_id)
         if known is None or known[0] is not row:
             if len(self._known) >= KNOWN_MAX:
@@ -228,7 +230,7 @@ class Authenticator:
         if principal.key == "admin_token_file":
             return "" if self._admin is not None and self._admin.digest == principal.mark else "the admin token was changed"
         if isinstance(principal.mark, bytes):
-            row = self._directory().tokens.get(principal.key)
+            row = self._row(principal.key)
             return "" if row is not None and row.digest == principal.mark else "the token was revoked"
         if isinstance(principal.mark, tuple) and self._declared is not None:
             found = self._declared.principal(principal.mark[0])

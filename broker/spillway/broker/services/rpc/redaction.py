@@ -9,6 +9,8 @@ from spillway.broker.core.redaction import SOME, told
 from spillway.broker.services.rpc.principal import current
 
 STATUS_KEY = "grpc-status-details-bin"  # where gRPC has the google.rpc.Status of an error
+# Fields of explanations that speak of nodes, consumers, limits of the destination and an operator's reasons. A link gets only the cause.
+_OPERATORS = ("sentence", "why", "remedy", "problems", "slots_full")
 
 
 def sees(destination: str, tenant: str) -> bool:
@@ -24,8 +26,11 @@ def tell(text: str) -> str:
 
 def tell_all(message: Message) -> None:
     """Resolves the marks in the text fields of a message, in place. Nested messages stay as they are."""
+    link = current().link
     for field, value in message.ListFields():
-        if isinstance(value, str):
+        if link is not None and field.name in _OPERATORS:
+            message.ClearField(field.name)
+        elif isinstance(value, str):
             setattr(message, field.name, tell(value))
 
 

@@ -5,7 +5,7 @@ Filters run on the node's only thread, and a request has up to 4096 messages for
 """
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from spillway.broker.core.directory import Directory, Route
@@ -35,8 +35,8 @@ class Fanout:
     """Follows the routes that begin at one source, also through targets that are sources themselves. Knows them as of one revision of the
     directory."""
 
-    def __init__(self, directory: Directory, source: str, applied_index: int) -> None:
-        """`applied_index` is that of the meta group."""
+    def __init__(self, directory: Directory, source: str, applied_index: Callable[[], int]) -> None:
+        """`applied_index` returns up to which entry of the meta group that revision is current."""
         self._source = source
         self._applied_index = applied_index
         self._routes: dict[str, list[_Way]] = {}  # the targets for all tenants
@@ -85,7 +85,7 @@ class Fanout:
 
     def is_behind(self, source: str, settings: TenantSettings) -> bool:
         """Returns whether a tenant uses a target that this node has not heard of yet."""
-        return settings.checked_at > self._applied_index and any(self._find(source, one.target) is None for one in settings.subscriptions)
+        return settings.checked_at > self._applied_index() and any(self._find(source, one.target) is None for one in settings.subscriptions)
 
     def is_constant(self, subscriptions: Subscriptions) -> bool:
         """Returns whether all messages of a tenant go to the same targets."""

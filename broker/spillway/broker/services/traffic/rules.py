@@ -60,7 +60,7 @@ class Rules:
         if (destination := self._meta.get(name)) is not None:
             rule = PLAIN if self._takes_all(name.encode(), destination.policy) else Rule(destination.policy)
         elif name in directory.routes:
-            rule = Rule(Policy(dedup_ms=dedup_ms_of(directory, name)), Fanout(directory, name, self._meta.applied_index))
+            rule = Rule(Policy(dedup_ms=dedup_ms_of(directory, name)), Fanout(directory, name, self._meta.index_of_revision()))
         else:
             return UNKNOWN
         self.known[name] = rule

@@ -135,7 +135,7 @@ async def test_the_admin_file_lets_in_as_long_as_its_token_is_there(tmp_path: Pa
     file = AdminFile(str(path))
     world = World(file)
     principal = await world.authenticator.identify(Context(f"Bearer {ADMIN_TOKEN}"))
-    assert principal.grants is not None and principal.grants.everything == (False, False, True, True, True)
+    assert principal.grants is not None and principal.grants.everything == (False, False, True, True, True, True)
     assert not file.poll() and not world.authenticator.refusal(principal)
     path.write_text("another-token-of-enough-characters")
     assert file.poll() and "changed" in world.authenticator.refusal(principal)

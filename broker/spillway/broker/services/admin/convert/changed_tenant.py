@@ -10,7 +10,7 @@ from spillway.broker.core.directory import Destination, Route
 from spillway.broker.core.policy import owner_of, suffixes_of
 from spillway.broker.core.rows import decode_settings
 from spillway.broker.core.tenant_settings import UNSET, TenantSettings
-from spillway.broker.errors import EtagMismatch, NotFound, RequestError
+from spillway.broker.errors import EtagMismatch, NotFound, PermissionDenied, RequestError
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
 from spillway.broker.services.admin.convert.customer_parts import check_and_mark, check_further_endpoint, keep_marks
 from spillway.broker.services.admin.convert.differences import differences
@@ -91,6 +91,9 @@ def new_settings(item: Item, request: pb.PatchTenantsRequest, paths: list[Path],
     if old is None and suffix and suffix not in suffixes_of(place.policy):
         raise RequestError(f"{field}.name", f"is endpoint {suffix[1:]} of its tenant; tenant_endpoints_max allows "
                                             f"{place.policy.tenant_endpoints_max}")
+    # It would use the slots of all tenants, and failures of the shared URL would never park the destination again.
+    if request.keep_shared_url and place.http is not None and place.http.url and tenant.http.url and not before.http.url:
+        raise PermissionDenied(f"{field}.http.url: all tenants of this destination share its URL; only an operator can give one its own")
     if request.as_customer:
         target = pb.HttpTarget() if place.http is None else http_proto(place.http, secrets=True)
         check_and_mark(field, before, tenant, given, target)

@@ -1,0 +1,148 @@
+"""Tests links to customers' pages: who makes them, what they cover, what they cost, and how they end."""
+from __future__ import annotations
+
+from urllib.parse import parse_qs
+
+import pytest
+from spillway.broker.core import directory as d
+from spillway.broker.core.access import ADMIN, MANAGE, READ, RESEND, Grants, Scope
+from spillway.broker.core.directory import links
+from spillway.broker.core.tenant_settings import Subscription, TenantSettings
+from spillway.broker.errors import Unauthenticated
+from spillway.broker.services.rpc.principal import TRUSTED, Authenticator, Principal, enter
+from spillway.broker.services.traffic.rules import Rules
+from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1 import token_pb2
+from spillway.v1.portal_pb2 import CreatePortalLinkRequest
+
+from tests.unit.broker.node_world import Refused
+
+OPERATOR = Principal("operator", Grants([Scope(ADMIN)]))
+
+
+async def make(world, maker=OPERATOR, tenant="acme", **fields):
+    enter(maker)
+    try:
+        return await world.admin("CreatePortalLink", CreatePortalLinkRequest(tenant=tenant, **fields))
+    finally:
+        enter(TRUSTED)
+
+
+async def holder(world, link):
+    authenticator = Authenticator(True, lambda: world.node.meta.directory, lambda: world.now / 1000)
+    return await authenticator.by_header([f"Bearer {parse_qs(link.url.partition('#')[2])['token'][0]}"])
+
+
+async def route(world, *targets):
+    await world.admin("UpdateRoute", pb.UpdateRouteRequest(allow_missing=True, route={"source": "events", "targets": targets}))
+
+
+async def test_it_covers_what_is_offered_at_each_call(leader):
+    link = await make(leader)
+    assert "nothing is offered" in link.warnings[0]
+    caller = await holder(leader, link)
+
+    def covered():
+        return [name for name in ("archive", "d", "events", "hooks", "*") if caller.grants.allows(MANAGE, name, "acme")]
+
+    assert not covered()
+    for name, http in ("archive", None), ("hooks", {"url_per_tenant": True}):
+        await leader.admin("CreateDestination", pb.CreateDestinationRequest(destination={"name": name, "http": http, "policy": {
+            "tenant_endpoints_max": 2, "attempts_max": 7, "nack_policy": pb.NACK_POLICY_BLOCK_UNTIL}}))
+    await route(leader, {"destination": "archive"}, {"destination": "d", "by_subscription": True, "filter": 'key != "private"'})
+    assert covered() == ["d", "events", "hooks"]
+    assert caller.grants.allows(RESEND, "hooks", "acme#2") and not caller.grants.allows(READ, "hooks", "other")
+
+    enter(caller)
+    assert await leader.admin("ListRoutes", pb.ListRoutesRequest()) == pb.ListRoutesResponse(
+        routes=[{"source": "events", "targets": [{"destination": "d", "by_subscription": True}]}])
+    assert await leader.admin("ListDestinations", pb.ListDestinationsRequest()) == pb.ListDestinationsResponse(
+        destinations=[{"name": "d", "policy": {}}, {"name": "hooks", "policy": {"tenant_endpoints_max": 2}}])
+    told = await leader.admin("GetCaller", token_pb2.GetCallerRequest())
+    assert told.offered_only and told.expire_time == link.expire_time and {one.destinations for one in told.scopes} == {"*"}
+
+    enter(TRUSTED)
+    await route(leader, {"destination": "archive"})
+    assert covered() == ["hooks"]
+
+
+@pytest.mark.parametrize(("fields", "field"), [
+    ({"tenant": ""}, "tenant"), ({"tenant": "ac*"}, "tenant"), ({"destinations": [""]}, "destinations[0]"),
+    ({"destinations": ["\x1eoffered"]}, "destinations[0]"), ({"destinations": ["d"] * 33}, "destinations"), ({"ttl": {}}, "ttl"),
+    ({"ttl": {"seconds": 7 * 86_400 + 1}}, "ttl"),
+    *(({"base_url": url}, "base_url") for url in ("example.com", "javascript:x", "https://a:b@example.com", "https://example.com/?a",
+                                                 "https://example.com/#", "https://example.com:x", "https://[", "https://a.example/\n"))])
+async def test_bad_requests_name_their_field(leader, fields, field):
+    with pytest.raises(Refused) as refused:
+        await make(leader, **fields)
+    assert refused.value.details.startswith(f"{field}: ") and not leader.node.meta.directory.links.by_id
+
+
+async def test_the_url_with_and_without_authentication(leader):
+    link = await make(leader, tenant="a&b c", destinations=["d*", "typo"], base_url="https://example.com/spillway/")
+    assert link.url.startswith(f"https://example.com/spillway/portal#tenant=a%26b%20c&token=spw_{link.token_id}_")
+    assert link.warnings == ["no destination matches 'typo'"]
+    link = await make(leader, Principal("anonymous"))
+    assert link.url == "/portal#tenant=acme" and "anybody who reaches" in link.warnings[0] and not link.HasField("expire_time")
+    leader.node.meta.directory.level = 4
+    with pytest.raises(Refused, match="upgrade every node"):
+        await make(leader)
+
+
+async def test_it_is_neither_wider_nor_longer_lived_than_its_maker(leader):
+    maker = Principal("backend", Grants([Scope(RESEND, "d")]), expires=leader.now / 1000 + 60)
+    with pytest.raises(Refused, match="no manage scope"):
+        await make(leader, maker, destinations=["d"])
+    link = await make(leader, maker, destinations=["d"], read_only=True)
+    assert leader.now < link.expire_time.ToMilliseconds() <= maker.expires * 1000
+    assert (await holder(leader, link)).grants.scopes == (Scope(READ, "d", "acme"),)
+
+
+async def test_it_ends_on_time_and_is_then_removed(leader):
+    meta = leader.node.meta
+    short, long = await make(leader, ttl={"seconds": 60}), await make(leader)
+    assert not (await leader.admin("ListTokens", token_pb2.ListTokensRequest())).tokens
+    leader.now += 59_999
+    assert (await holder(leader, short)).account == (await holder(leader, long)).account
+    leader.now += 1
+    with pytest.raises(Unauthenticated, match="expired"):
+        await holder(leader, short)
+    meta.expire_links(leader.now + 60_000)
+    leader.host.turn()
+    assert list(meta.directory.links.by_id) == [long.token_id]
+    meta.reload()
+    assert list(meta.directory.links.by_id) == [long.token_id]
+    meta.directory.level = 5
+    await leader.admin("RevokeToken", token_pb2.RevokeTokenRequest(token_id=long.token_id))
+    meta.reload()
+    with pytest.raises(Unauthenticated, match="revoked"):
+        await holder(leader, long)
+
+
+async def test_one_tenant_takes_no_room_from_others(leader, monkeypatch):
+    monkeypatch.setattr(links, "TENANT_LINKS_MAX", 2)
+    monkeypatch.setattr(links, "LINKS_MAX", 3)
+    kept = [await make(leader, ttl={"seconds": 86_400})]
+    for _ in range(5):
+        last = await make(leader)
+    kept += last, await make(leader, tenant="other")
+    with pytest.raises(Refused, match="the limit for a cluster"):
+        await make(leader, tenant="third")
+    again = d.Directory()
+    again.load(leader.node.meta.rows.scan(b"\0", b"\xff"))
+    assert again.links.by_id == leader.node.meta.directory.links.by_id and again.links.by_id.keys() == {one.token_id for one in kept}
+
+
+async def test_making_one_clears_no_cache_and_leaves_no_route_behind(leader):
+    """A subscription to a target that is gone must not look like one to a target of which this node has yet to hear."""
+    await route(leader, {"destination": "d", "by_subscription": True})
+    meta, rules = leader.node.meta, Rules(leader.node.context, leader.node.meta, leader.node.disk_share)
+    rules.refresh()
+    fanout = rules.of("events").fanout
+    meta.changed = meta.tokens_changed = pytest.fail
+    await make(leader)
+    rules.refresh()
+    assert rules.of("events").fanout is fanout
+    for ahead in 0, 1:
+        settings = TenantSettings(2, subscriptions=(Subscription("gone"),), checked_at=meta.applied_index + ahead)
+        assert fanout.is_behind("events", settings) == bool(ahead)
