@@ -265,6 +265,7 @@ _ADMIN: list[tuple[Any, Callable[[Any], object]]] = [
     (pb.DeadLetter, convert.dead_letter_from_pb), (pb.Gate, convert.gate_from_pb),
     (pb.ExplainResponse, convert.explanation_from_pb), (pb.PeekedMessage, convert.peeked_from_pb),
     (pb.ListDestinationStatsResponse, convert.reports_from_pb), (pb.StuckQueue, convert.stuck_from_pb),
+    (pb.FoundMessage, convert.copy_from_pb),
     (pb.FindMessageResponse, convert.found_from_pb), (pb.WaitingQueue, convert.waiting_from_pb),
     (Token, convert.token_from_pb), (GetClusterStatusResponse, status_from_pb)]
 

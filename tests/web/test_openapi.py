@@ -82,7 +82,8 @@ class Requests:
             return [self._server.call("receive", destination=self._destination)["messages"][0]["handle"]]
         if field == "token_id":
             return self._server.call("CreateToken", scopes=[{"action": "read"}])["token"]["token_id"]
-        return {"destination": self._destination, "name": self._destination, "source": self._source, "tenants": ["t"], "duration": "1s",
+        return {"message_id": "evt",
+                "destination": self._destination, "name": self._destination, "source": self._source, "tenants": ["t"], "duration": "1s",
                 "shard": 1, "action": "TOKEN_ACTION_READ", "node_id": "n1"}[field]
 
     def _send(self):

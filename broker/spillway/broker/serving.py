@@ -39,6 +39,7 @@ from spillway.broker.services.diagnosis.explain_text import Causes
 from spillway.broker.services.diagnosis.find import Find
 from spillway.broker.services.diagnosis.history import Histories
 from spillway.broker.services.diagnosis.progress import Progress
+from spillway.broker.services.diagnosis.search import Search
 from spillway.broker.services.diagnosis.tenant_overview import TenantOverview
 from spillway.broker.services.peer.incidents import IncidentService
 from spillway.broker.services.peer.member import MemberService
@@ -111,7 +112,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         OperatedGates(leader, shards, gates, now_ms), Routes(leader, tenants.exist), Tokens(leader, now_ms), tenants,
         TenantChanges(leader, shards, store, sealer, node.mapping_checks), Attempts(leader, shards, now_ms), LoginStates(leader, shards),
         Histories(node.context, leader, node.shards, node.history_upkeep, node.members, node.links),
-        Replay(node.context, leader, shards, node.disk, node.budgets),
+        Replay(node.context, leader, shards, node.disk, node.budgets), Search(node.context, leader, shards, explain),
         TenantOverview(node.meta, shards, explain, gates, now_ms), DeadLetterSummary(leader, shards),
         Trial(leader, Sending(intake_of(node), node.context.config.shards), tenants.GetTenant, now_ms),
         DryRun(leader, sealer, node.context.config.payload_bytes_max, node.mapping_checks))

@@ -413,6 +413,7 @@ class MessageFate(enum.Enum):
     REPETITION = 8  # the receipt belongs to a repetition; an earlier attempt had stored the message
     NO_QUORUM = 9  # its shard has no leader, so nobody can tell now; the message is safe
     NOT_FOUND_IN_TIME = 10  # there are too many queues to search; tenant and key shorten the search
+    DELIVERED = 11  # only `search_messages` says so: it is kept, or an attempt shows it
 
 
 class WayOutKind(enum.Enum):
@@ -457,6 +458,40 @@ class FoundMessage:
     targets: tuple[str, ...] = ()  # COPYING and COPIED: destinations that get copies
     targets_left_out: tuple[str, ...] = ()  # COPYING and COPIED: destinations that may have got none: over budget, or a filter failed
     ways_out: tuple[WayOut, ...] = ()  # GONE: how it may have left, most likely first
+
+
+@dataclass(frozen=True, slots=True)
+class MessageCopy:
+    """Tells what became of one copy of a message that was found by its id."""
+
+    destination: str
+    tenant: str
+    key: str
+    shard: int
+    sequence: int
+    fate: MessageFate  # GONE: only attempts that failed are left
+    sentence: str  # for people: one sentence or a few
+    remedy: str  # what to do or where to look next, with commands to type; may be empty
+    explanation: Explanation | None  # WAITING: why its queue does not move
+    enqueue_time: datetime | None  # None: only attempts are left
+    dead_time: datetime | None  # DEAD_LETTER: when it became one
+    reason: str  # DEAD_LETTER: why it is one; LEASED: why the last attempt failed
+    failed_attempts: int
+    ahead: int  # how many messages are before it in its queue
+    ahead_incomplete: bool  # whether there may be more than `ahead`
+    kept: bool  # whether `replay` can send it again
+    replayed: bool  # whether `replay` made it
+    attempts: tuple[Attempt, ...]  # those of its tenant's last attempts that name it, newest first
+    headers: Mapping[str, str] | None = field(hash=False)  # None unless payloads were asked for, are still there, and may be seen
+    payload: bytes | None  # likewise
+
+
+class MessageSearch(NamedTuple):
+    """Has what a search by id has found."""
+
+    copies: tuple[MessageCopy, ...]  # by destination
+    searched: int  # how many rows were looked at
+    shards_missing: tuple[int, ...]  # that did not respond, so copies or attempts may be missing
 
 
 class Peek(NamedTuple):

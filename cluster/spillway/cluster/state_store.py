@@ -452,14 +452,17 @@ class GroupRows:
         """Returns the values of rows in the order of `keys`, with None for missing ones. Raises StorageFailed."""
         return self._store.read_all(self.prefix, keys)
 
-    def scan(self, start: bytes, end: bytes, limit: int | None = None) -> Iterator[tuple[bytes, bytes]]:
-        """Yields the rows of [start, end) in the order of their keys, at most `limit`, as of the first step. Raises StorageFailed."""
+    def scan(self, start: bytes, end: bytes, limit: int | None = None, cached: bool = True) -> Iterator[tuple[bytes, bytes]]:
+        """Yields the rows of [start, end) in the order of their keys, at most `limit`, as of the first step. Unless they are to be
+        `cached`, they push no others out of the cache. Raises StorageFailed."""
         prefix = self.prefix
         if limit is not None and limit <= 0:
             return
 
-        read = ReadOptions()
+        read: Any = ReadOptions()
         read.set_iterate_upper_bound(prefix + end)
+        if not cached:
+            read.fill_cache(False)
         rows: Any = self._store.db.iter(read)
         rows.seek(prefix + start)
 

@@ -220,6 +220,8 @@ class _MessageFateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MessageFa
     """Unknown for now, because the shard has no leader. Its messages are safe."""
     MESSAGE_FATE_NOT_FOUND_IN_TIME: _MessageFate.ValueType  # 10
     """The search took too long. Give the tenant and key to make it shorter."""
+    MESSAGE_FATE_DELIVERED: _MessageFate.ValueType  # 11
+    """SearchMessages: it was delivered, as it is kept or an attempt says so."""
 
 class MessageFate(_MessageFate, metaclass=_MessageFateEnumTypeWrapper):
     """Says what became of a message."""
@@ -248,6 +250,8 @@ MESSAGE_FATE_NO_QUORUM: MessageFate.ValueType  # 9
 """Unknown for now, because the shard has no leader. Its messages are safe."""
 MESSAGE_FATE_NOT_FOUND_IN_TIME: MessageFate.ValueType  # 10
 """The search took too long. Give the tenant and key to make it shorter."""
+MESSAGE_FATE_DELIVERED: MessageFate.ValueType  # 11
+"""SearchMessages: it was delivered, as it is kept or an attempt says so."""
 Global___MessageFate: _TypeAlias = MessageFate  # noqa: Y015
 
 class _WayOutKind:
@@ -2966,6 +2970,213 @@ class FindMessageResponse(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__tenant) -> _WhichOneofReturnType__tenant | None: ...
 
 Global___FindMessageResponse: _TypeAlias = FindMessageResponse  # noqa: Y015
+
+@_typing.final
+class SearchMessagesRequest(_message.Message):
+    """Request of SearchMessages."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_ID_FIELD_NUMBER: _builtins.int
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    PAYLOADS_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    message_id: _builtins.str
+    """The id that the producer gave the message, or "shard-sequence"."""
+    destination: _builtins.str
+    """Where to search; empty: everywhere that the token covers. The source of a route stands for the
+    destinations that it leads to.
+    """
+    tenant: _builtins.str
+    """The message's tenant, if you know it; this makes the search far shorter. It includes its further
+    endpoints.
+    """
+    key: _builtins.str
+    """With a tenant: the message's key, if you know it."""
+    payloads: _builtins.bool
+    """Sets `message` in the copies for which the token has the action resend. That is audited."""
+    page_token: _builtins.str
+    """From the previous response to the same request; empty for the first page."""
+    def __init__(
+        self,
+        *,
+        message_id: _builtins.str = ...,
+        destination: _builtins.str = ...,
+        tenant: _builtins.str | None = ...,
+        key: _builtins.str | None = ...,
+        payloads: _builtins.bool = ...,
+        page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "key", b"key", "tenant", b"tenant"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_tenant", b"_tenant", "destination", b"destination", "key", b"key", "message_id", b"message_id", "page_token", b"page_token", "payloads", b"payloads", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
+    _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
+    _WhichOneofReturnType__tenant: _TypeAlias = _typing.Literal["tenant"]  # noqa: Y015
+    _WhichOneofArgType__tenant: _TypeAlias = _typing.Literal["_tenant", b"_tenant"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__key) -> _WhichOneofReturnType__key | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__tenant) -> _WhichOneofReturnType__tenant | None: ...
+
+Global___SearchMessagesRequest: _TypeAlias = SearchMessagesRequest  # noqa: Y015
+
+@_typing.final
+class SearchMessagesResponse(_message.Message):
+    """Response of SearchMessages."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SEARCHED_FIELD_NUMBER: _builtins.int
+    SHARDS_MISSING_FIELD_NUMBER: _builtins.int
+    COPIES_FOLLOW_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    """Empty on the last page."""
+    searched: _builtins.int
+    """Number of rows that were looked at for this page."""
+    copies_follow: _builtins.bool
+    """The next page goes on with the tenant and key of a copy that was found. If an id belongs to one
+    event, stop once you have a copy and this is false.
+    """
+    @_builtins.property
+    def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___FoundMessage]:
+        """At most 64 copies. One may come again on a later page; then the later entry counts."""
+
+    @_builtins.property
+    def shards_missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Shards that did not respond, so copies or attempts may be missing. Later pages do not repeat
+        them.
+        """
+
+    def __init__(
+        self,
+        *,
+        messages: _abc.Iterable[Global___FoundMessage] | None = ...,
+        next_page_token: _builtins.str = ...,
+        searched: _builtins.int = ...,
+        shards_missing: _abc.Iterable[_builtins.int] | None = ...,
+        copies_follow: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies_follow", b"copies_follow", "messages", b"messages", "next_page_token", b"next_page_token", "searched", b"searched", "shards_missing", b"shards_missing"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SearchMessagesResponse: _TypeAlias = SearchMessagesResponse  # noqa: Y015
+
+@_typing.final
+class FoundMessage(_message.Message):
+    """Describes one copy of a message. Its destination, shard and sequence name it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    FATE_FIELD_NUMBER: _builtins.int
+    SENTENCE_FIELD_NUMBER: _builtins.int
+    REMEDY_FIELD_NUMBER: _builtins.int
+    EXPLANATION_FIELD_NUMBER: _builtins.int
+    ENQUEUE_TIME_FIELD_NUMBER: _builtins.int
+    DEAD_TIME_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    FAILED_ATTEMPTS_FIELD_NUMBER: _builtins.int
+    AHEAD_FIELD_NUMBER: _builtins.int
+    AHEAD_INCOMPLETE_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    destination: _builtins.str
+    """The destination of its queue."""
+    tenant: _builtins.str
+    """The tenant of its queue."""
+    key: _builtins.str
+    """The key of its queue."""
+    shard: _builtins.int
+    """Its shard. With COPYING, that of the message to the route's source."""
+    sequence: _builtins.int
+    """Its sequence in that shard."""
+    fate: Global___MessageFate.ValueType
+    """WAITING, LEASED, DEAD_LETTER, COPYING or DELIVERED. If only failed attempts are left, GONE; or
+    NO_QUORUM if its shard does not respond.
+    """
+    sentence: _builtins.str
+    """What became of it, as human-readable text. The token of a link gets neither this nor `remedy`."""
+    remedy: _builtins.str
+    """What to do or where to look next, with commands to type. May be empty."""
+    reason: _builtins.str
+    """DEAD_LETTER: why it became one. LEASED: why the last attempt failed, if one has."""
+    failed_attempts: _builtins.int
+    """How many attempts have failed. With DELIVERED and GONE, how many of `attempts`."""
+    ahead: _builtins.int
+    """WAITING and LEASED: number of messages before it in its queue."""
+    ahead_incomplete: _builtins.bool
+    """There may be more messages before it than `ahead` says."""
+    kept: _builtins.bool
+    """It is kept, so ReplayMessages can send it again."""
+    replayed: _builtins.bool
+    """ReplayMessages made it. That is not known if only attempts are left."""
+    @_builtins.property
+    def explanation(self) -> Global___ExplainResponse:
+        """WAITING: why its queue does not move, as Explain says."""
+
+    @_builtins.property
+    def enqueue_time(self) -> _timestamp_pb2.Timestamp:
+        """When the broker accepted it; unset if only attempts are left."""
+
+    @_builtins.property
+    def dead_time(self) -> _timestamp_pb2.Timestamp:
+        """DEAD_LETTER: when it became one."""
+
+    @_builtins.property
+    def message(self) -> _message_pb2.Message:
+        """With `payloads`: the message, if the broker still has it and the token may see it."""
+
+    @_builtins.property
+    def attempts(self) -> _containers.RepeatedCompositeFieldContainer[_history_pb2.Attempt]:
+        """Those of its tenant's last attempts that name it, newest first. An attempt of a batch names only
+        one message.
+        """
+
+    def __init__(
+        self,
+        *,
+        destination: _builtins.str = ...,
+        tenant: _builtins.str = ...,
+        key: _builtins.str = ...,
+        shard: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+        fate: Global___MessageFate.ValueType = ...,
+        sentence: _builtins.str = ...,
+        remedy: _builtins.str = ...,
+        explanation: Global___ExplainResponse | None = ...,
+        enqueue_time: _timestamp_pb2.Timestamp | None = ...,
+        dead_time: _timestamp_pb2.Timestamp | None = ...,
+        reason: _builtins.str = ...,
+        failed_attempts: _builtins.int = ...,
+        ahead: _builtins.int = ...,
+        ahead_incomplete: _builtins.bool = ...,
+        kept: _builtins.bool = ...,
+        replayed: _builtins.bool = ...,
+        message: _message_pb2.Message | None = ...,
+        attempts: _abc.Iterable[_history_pb2.Attempt] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["dead_time", b"dead_time", "enqueue_time", b"enqueue_time", "explanation", b"explanation", "message", b"message"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ahead", b"ahead", "ahead_incomplete", b"ahead_incomplete", "attempts", b"attempts", "dead_time", b"dead_time", "destination", b"destination", "enqueue_time", b"enqueue_time", "explanation", b"explanation", "failed_attempts", b"failed_attempts", "fate", b"fate", "kept", b"kept", "key", b"key", "message", b"message", "reason", b"reason", "remedy", b"remedy", "replayed", b"replayed", "sentence", b"sentence", "sequence", b"sequence", "shard", b"shard", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FoundMessage: _TypeAlias = FoundMessage  # noqa: Y015
 
 @_typing.final
 class WayOut(_message.Message):

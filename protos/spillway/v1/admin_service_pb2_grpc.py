@@ -134,6 +134,11 @@ class AdminServiceStub:
                 request_serializer=spillway_dot_v1_dot_admin__service__pb2.FindMessageRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_admin__service__pb2.FindMessageResponse.FromString,
                 _registered_method=True)
+        self.SearchMessages = channel.unary_unary(
+                '/spillway.v1.AdminService/SearchMessages',
+                request_serializer=spillway_dot_v1_dot_admin__service__pb2.SearchMessagesRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_admin__service__pb2.SearchMessagesResponse.FromString,
+                _registered_method=True)
         self.PurgeMessages = channel.unary_unary(
                 '/spillway.v1.AdminService/PurgeMessages',
                 request_serializer=spillway_dot_v1_dot_admin__service__pb2.PurgeMessagesRequest.SerializeToString,
@@ -469,6 +474,16 @@ class AdminServiceServicer:
         """Says what became of one message, by the receipt that its producer has. Without tenant and key,
         it searches all queues of the destination in that shard, for a few seconds at most. NOT_FOUND
         if the destination does not exist. Since 0.4.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SearchMessages(self, request, context):
+        """Finds the copies of a message by its id: in queues, among dead letters and kept messages, and in
+        the last attempts. There is no index, so each page searches for about 0.1 s, and may be empty.
+        With a tenant, one page is usually enough. NOT_FOUND if the destination does not exist.
+        UNAVAILABLE below feature level 5. Since 0.5.0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -860,6 +875,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.FindMessage,
                     request_deserializer=spillway_dot_v1_dot_admin__service__pb2.FindMessageRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_admin__service__pb2.FindMessageResponse.SerializeToString,
+            ),
+            'SearchMessages': grpc.unary_unary_rpc_method_handler(
+                    servicer.SearchMessages,
+                    request_deserializer=spillway_dot_v1_dot_admin__service__pb2.SearchMessagesRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_admin__service__pb2.SearchMessagesResponse.SerializeToString,
             ),
             'PurgeMessages': grpc.unary_unary_rpc_method_handler(
                     servicer.PurgeMessages,
@@ -1536,6 +1556,33 @@ class AdminService:
             '/spillway.v1.AdminService/FindMessage',
             spillway_dot_v1_dot_admin__service__pb2.FindMessageRequest.SerializeToString,
             spillway_dot_v1_dot_admin__service__pb2.FindMessageResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SearchMessages(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/SearchMessages',
+            spillway_dot_v1_dot_admin__service__pb2.SearchMessagesRequest.SerializeToString,
+            spillway_dot_v1_dot_admin__service__pb2.SearchMessagesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -113,6 +113,12 @@ class AdminServiceStub:
     it searches all queues of the destination in that shard, for a few seconds at most. NOT_FOUND
     if the destination does not exist. Since 0.4.0.
     """
+    SearchMessages: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.SearchMessagesRequest, _admin_service_pb2.SearchMessagesResponse]
+    """Finds the copies of a message by its id: in queues, among dead letters and kept messages, and in
+    the last attempts. There is no index, so each page searches for about 0.1 s, and may be empty.
+    With a tenant, one page is usually enough. NOT_FOUND if the destination does not exist.
+    UNAVAILABLE below feature level 5. Since 0.5.0.
+    """
     PurgeMessages: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.PurgeMessagesRequest, _admin_service_pb2.PurgeMessagesResponse]
     """Permanently deletes the messages of a destination, a tenant or a queue, and ends their leases.
     NOT_FOUND if the destination does not exist.
@@ -323,6 +329,12 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Says what became of one message, by the receipt that its producer has. Without tenant and key,
     it searches all queues of the destination in that shard, for a few seconds at most. NOT_FOUND
     if the destination does not exist. Since 0.4.0.
+    """
+    SearchMessages: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.SearchMessagesRequest, _admin_service_pb2.SearchMessagesResponse]  # type: ignore[assignment]
+    """Finds the copies of a message by its id: in queues, among dead letters and kept messages, and in
+    the last attempts. There is no index, so each page searches for about 0.1 s, and may be empty.
+    With a tenant, one page is usually enough. NOT_FOUND if the destination does not exist.
+    UNAVAILABLE below feature level 5. Since 0.5.0.
     """
     PurgeMessages: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.PurgeMessagesRequest, _admin_service_pb2.PurgeMessagesResponse]  # type: ignore[assignment]
     """Permanently deletes the messages of a destination, a tenant or a queue, and ends their leases.
@@ -639,6 +651,18 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Says what became of one message, by the receipt that its producer has. Without tenant and key,
         it searches all queues of the destination in that shard, for a few seconds at most. NOT_FOUND
         if the destination does not exist. Since 0.4.0.
+        """
+
+    @_abc_1.abstractmethod
+    def SearchMessages(
+        self,
+        request: _admin_service_pb2.SearchMessagesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_service_pb2.SearchMessagesResponse, _abc.Awaitable[_admin_service_pb2.SearchMessagesResponse]]:
+        """Finds the copies of a message by its id: in queues, among dead letters and kept messages, and in
+        the last attempts. There is no index, so each page searches for about 0.1 s, and may be empty.
+        With a tenant, one page is usually enough. NOT_FOUND if the destination does not exist.
+        UNAVAILABLE below feature level 5. Since 0.5.0.
         """
 
     @_abc_1.abstractmethod

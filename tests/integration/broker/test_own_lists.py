@@ -26,7 +26,7 @@ async def fill(addresses):
         _, worker = await admin.admin.create_token("worker", [TokenScope("produce"), TokenScope("lease"), TokenScope("admin")])
         _, customer = await admin.admin.create_token("customer", [TokenScope("admin", "crm", one) for one in ("acme-*", "*-shop")])
 
-    records = [Record("crm", b"{}", tenant, f"{fate}-{'own' if tenant in OWN else 'rival'}-{i}")
+    records = [Record("crm", b"{}", tenant, f"{fate}-{'own' if tenant in OWN else 'rival'}-{i}", id="evt")
                for tenant in OWN + OTHERS for fate in ("dead", "stuck") for i in range(KEYS[tenant in OWN])]
     async with Client(addresses, token=worker) as client, client.producer() as producer:
         await producer.send_many(records)
@@ -84,3 +84,14 @@ def test_a_tenant_that_is_called_star_is_one_like_any_other(asked, name):
     with pytest.raises(grpc.RpcError) as refused:
         asked(name, tenant="*")
     assert refused.value.code() is grpc.StatusCode.PERMISSION_DENIED
+
+
+def test_a_search_by_id_finds_only_own_copies_at_all_leaders(asked):
+    pages = [asked("SearchMessages", message_id="evt", payloads=True)]
+    while pages[-1].next_page_token:
+        assert b"rival" not in base64.urlsafe_b64decode(pages[-1].next_page_token)
+        pages.append(asked("SearchMessages", message_id="evt", payloads=True, page_token=pages[-1].next_page_token))
+    found = {(one.tenant, one.key): (one.fate, one.message.payload) for page in pages for one in page.messages}
+    assert found == {(tenant, f"{name}-own-{i}"): (fate, b"{}") for tenant in OWN for i in range(KEYS[True])
+                     for name, fate in (("dead", pb.MESSAGE_FATE_DEAD_LETTER), ("stuck", pb.MESSAGE_FATE_WAITING))}
+    assert not any("rival" in str(page) or "\\001" in str(page.messages) for page in pages)

@@ -170,6 +170,10 @@ def request_of(name: str) -> Any:
             request.tenant = "acme"
         case "GetHistory":
             request.destinations.append("crm")
+        case "SearchMessages":
+            request.message_id, request.payloads = "evt-0", True
+            for field in "tenant", "key":
+                request.ClearField(field)
         case "PatchTenants" | "UpdateTenants":
             request.tenants.add(name="acme", disabled=True)
         case "RecordAttempts":
@@ -216,6 +220,8 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
         node.admin.CreateRoute(admin.CreateRouteRequest(route=admin.Route(
             source=source, targets=[admin.RouteTarget(destination=target) for target in targets])), **everything)
     records = [record(name, tenant, str(i), bytes(50)) for name in ("crm", BANK) for tenant in ("acme", RIVAL) for i in range(3)]
+    for one in records:
+        one.message.id = f"evt-{one.key}"
     made = next(QueueServiceStub(node.channel).Produce(iter([queue_service_pb2.ProduceRequest(records=records)]), metadata=producer))
     assert not made.errors or {e.code for e in made.errors} == {ERROR_CODE_OVER_BUDGET}
     consumer = node.make(token_pb2.TOKEN_ACTION_LEASE, "crm")

@@ -196,6 +196,33 @@ def test_messages_are_looked_at_and_purged(run: Run) -> None:
     assert (stats["messages"], stats["purged_total"], stats["deduplicated_total"]) == (0, 7, 2)
 
 
+def test_a_message_is_found_by_its_id(run: Run, node: str) -> None:
+    """`find --id` shows each copy, and says so if there is none."""
+    assert run("destination", "apply", "one")[0] == run("destination", "apply", "two")[0] == 0
+    assert run("route", "create", "both", "one", "two")[0] == 0
+    with sync.Client(node) as client, client.producer() as producer:
+        producer.send_many([Record(to, b"x", tenant, "k", id="evt-17")
+                            for to, tenant in (("one", "acme"), ("two", "acme"), ("two", "beta"))])
+
+    def copies(*arguments: str) -> list[str]:
+        found = done(run("find", *arguments, "--id", "evt-17", "-o", "json"))
+        return [f"{one['destination']}/{one['tenant']} {one['fate']}" for one in found["copies"]]
+
+    assert copies() == copies("both") == ["one/acme waiting", "two/acme waiting", "two/beta waiting"]
+    assert copies("*", "acme") == copies("both", "acme", "k", "--first") == copies()[:2]
+    code, out, _ = run("find", "one", "--id", "evt-17")
+    assert code == 0 and out.startswith("'one', tenant 'acme', key 'k'\n  Message ") and " waits in its queue. " in out
+    code, out, err = run("find", "--id", "evt-1")
+    assert (code, out) == (3, "") and "no message has the id 'evt-1'" in err
+    for wrong in (), ("one", "--id", "a", "--receipt", "1/2"), ("--receipt", "1/2"), ("one", "--receipt", "1/2", "--first"), ("--id", ""):
+        assert run("find", *wrong)[0] == 2, wrong
+
+    with sync.Client(node) as client:
+        searched: list[int] = []
+        found = client.admin.search_messages("evt-17", payloads=True, first=True, progress=searched.append)
+    assert {copy.payload for copy in found.copies} == {b"x"} and searched[-1] == found.searched > 0
+
+
 def test_what_became_of_a_message(run: Run, node: str) -> None:
     """`find` says what became of a message from the receipt that `produce` prints: from waiting in its queue to its end, also if a route
     copied it."""

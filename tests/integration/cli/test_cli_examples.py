@@ -157,6 +157,8 @@ def test_examples_of_help_work(world: World, group: str) -> None:
     if group == "route":
         world.fill()
         world.type("spillway destination apply -f policy.toml && spillway route apply -f policy.toml")
+    if group == "find":
+        world.type("""echo '{"payload": "x", "tenant": "acme", "id": "evt-17"}' | spillway produce billing --json""")
     if group == "tenant":
         world.type("spillway destination apply hooks --url-per-tenant")
     if group in ("map", "secret"):

@@ -33,6 +33,13 @@ def test_a_broken_invariant_is_seen(name: str, seed: int) -> None:
     assert found is not None and found[1] == rule, found
 
 
+@pytest.mark.parametrize("faults", [{}, {"kill_leader": 1.0, "alone": 1.0}])
+def test_a_search_by_id_agrees_with_the_logs(faults: dict[str, float]) -> None:
+    world = World(1, Options(searches=True, seconds=4.0, shards=3, messages=30, success=0.5, routes=True, checkpoint_seconds=0.5,
+                             faults=faults))
+    assert world.run()["messages found by id"]
+
+
 @pytest.mark.parametrize(("number", "applications"), [(4, False), (5, False), (9, True)])
 def test_a_seed_is_a_run(number: int, applications: bool) -> None:
     """A seed gives exactly the same trace in every process, even if sets are ordered differently there, and whatever seeds ran before. So a

@@ -47,6 +47,7 @@ from tests.simulation.cluster.loop import SimLoop
 from tests.simulation.cluster.node import SimNode, underneath
 from tests.simulation.cluster.observer import Observer
 from tests.simulation.cluster.rpc import Network
+from tests.simulation.cluster.searches import Searcher
 from tests.simulation.cluster.simple import Receiver, Sender
 from tests.simulation.cluster.switches import Switcher
 from tests.simulation.cluster.tenants import TenantOperator
@@ -147,6 +148,13 @@ class Options:
     erasures: bool = False
     """Whether users and tenants are erased."""
 
+    searches: bool = False
+    """Whether an operator searches for messages by id."""
+
+    def with_searches(self, seed: int) -> Options:
+        """Adds them in a quarter of the seeds from 100 on. Tests rely on what happens in the first ones."""
+        return replace(self, searches=seed >= 100 and random.Random(f"with searches {seed}").random() < 1 / 4)
+
     def with_erasures(self, seed: int) -> Options:
         """Adds them in a quarter of the seeds, mostly with kept messages, and often with a route."""
         rnd = random.Random(f"with erasures {seed}")
@@ -238,7 +246,7 @@ class World:
         self.rnd = random.Random(seed)
         self.options = options or (
             Options.draw(self.rnd).with_members(seed).with_applications(seed).with_ids(seed).with_processes(seed).with_tenants(seed).with_busy(seed)
-            .with_subscriptions(seed))
+            .with_subscriptions(seed).with_searches(seed))
         if options is None and self.ERASES:
             self.options = self.options.with_erasures(seed)
         if nodes:
@@ -531,6 +539,9 @@ class World:
             self.switcher.start(self.switcher.run())
         if self.options.erasures:
             self.eraser.start(self.eraser.run())
+        if self.options.searches:
+            searcher = Searcher(self, "searches")
+            searcher.start(searcher.run())
         if self.options.drains:
             self.drainer.start(self.drainer.run())
         if not self.calm:

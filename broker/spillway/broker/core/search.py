@@ -94,6 +94,12 @@ class Search:
             after = of_tenant + b"\xff" * len(number)
 
 
+def names_of(queue: bytes) -> tuple[str, str, str]:
+    """Returns the destination, tenant and key of a queue, or of a part of it."""
+    destination, tenant, key = queue.partition(PART)[0].decode().split("\0")
+    return destination, tenant, key
+
+
 def message_in(state: Shard, name: bytes, sequence: int) -> Message | None:
     """Returns the message with a sequence, or None if the queue does not have it. Loads the queue only if it may have it."""
     row = rows.message_key(name, sequence)
@@ -123,7 +129,7 @@ def count_ahead(state: Shard, queue: Queue, sequence: int) -> Generator[int]:
     if queue.tail and sequence >= queue.tail[0].sequence:
         yield count + queue.cold + count_before(queue.tail, sequence)
         return
-    for _ in state.view.scan(rows.message_key(queue.key, queue.first_cold), rows.message_key(queue.key, sequence)):
+    for _ in state.view.scan(rows.message_key(queue.key, queue.first_cold), rows.message_key(queue.key, sequence), cached=False):
         count += 1
         yield count
 

@@ -12,8 +12,9 @@ class View(Protocol):
     def get(self, key: bytes) -> bytes | None:
         """Returns the row's value, None if there is no such row."""
 
-    def scan(self, start: bytes, end: bytes, limit: int | None = None) -> Iterator[tuple[bytes, bytes]]:
-        """Returns the rows of [start, end) in key order, at most `limit`."""
+    def scan(self, start: bytes, end: bytes, limit: int | None = None, cached: bool = True) -> Iterator[tuple[bytes, bytes]]:
+        """Returns the rows of [start, end) in key order, at most `limit`. Unless they are to be `cached`, they push no others out of the
+        store's cache."""
 
     def get_many(self, keys: list[bytes]) -> list[bytes | None]:
         """Does what `get` does for each key, but faster."""
@@ -45,7 +46,7 @@ class MemoryView:
         """Returns the row's value, None if there is no such row."""
         return self.rows.get(key)
 
-    def scan(self, start: bytes, end: bytes, limit: int | None = None) -> Iterator[tuple[bytes, bytes]]:
+    def scan(self, start: bytes, end: bytes, limit: int | None = None, cached: bool = True) -> Iterator[tuple[bytes, bytes]]:
         """Returns the rows of [start, end) in key order, at most `limit`. Later commits do not change them."""
         keys = self._keys[bisect_left(self._keys, start):bisect_left(self._keys, end)]
         return iter([(k, self.rows[k]) for k in keys[:limit]])

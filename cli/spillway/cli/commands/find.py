@@ -6,15 +6,16 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from spillway.cli.frame.running import run_admin
-from spillway.cli.options.shared import HERE, Connection, DestinationName, Format, KeyName, Output, TenantName, command
-from spillway.cli.output.formatting import told_failure
+from spillway.cli.options.shared import HERE, Connection, Format, KeyName, Output, TenantName, command
+from spillway.cli.output.formatting import silent_shards, subject, told_failure, when
 from spillway.cli.output.json_values import plain
-from spillway.cli.output.printing import print_json, say
-from spillway.client.programs.exit_codes import EXIT_UNAVAILABLE
+from spillway.cli.output.printing import print_json, remark, say
+from spillway.cli.output.progress import Bar
+from spillway.client.programs.exit_codes import EXIT_NOT_FOUND, EXIT_UNAVAILABLE
 from spillway.contract.program import as_called
 
 if TYPE_CHECKING:
-    from spillway.client import Admin, Receipt
+    from spillway.client import Admin, FoundMessage, MessageCopy, Receipt
 
 app = typer.Typer()
 
@@ -34,34 +35,73 @@ def receipt_of(text: str | Receipt) -> Receipt:
 
 
 @command(app, examples=("spillway find billing acme user-1 --receipt 17/123456789",
-                        "spillway find billing --receipt 17/123456789 -o json"))
+                        "spillway find billing --receipt 17/123456789 -o json",
+                        "spillway find --id evt-17 --first",
+                        "spillway find '*' acme --id evt-17"))
 def find(
-    destination: DestinationName,
+    destination: Annotated[str | None, typer.Argument(metavar="DESTINATION", help=(
+        "The destination. With --id, '*' or none means all."))] = None,
     tenant: TenantName = None,
     key: KeyName = None,
     receipt: Annotated[Any, typer.Option(parser=receipt_of, metavar="SHARD/SEQUENCE", help=(
-        "Receipt that the producer got, also as `produce -o json` prints it."))] = ...,
+        "Receipt that the producer got, also as `produce -o json` prints it."))] = None,
+    message_id: Annotated[str | None, typer.Option("--id", metavar="ID", help=(
+        "Id that the producer gave the message, or SHARD-SEQUENCE."))] = None,
+    first: Annotated[bool, typer.Option("--first", help="With --id: stop at the first tenant and key that have it.")] = False,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
 ) -> None:
-    """Finds a message that is missing, by its receipt. Says where it waits and why, who has leased it, or how it ended.
+    """Finds a message that is missing, by its id or receipt. Says where it waits and why, who has leased it, or how it ended.
 
-    DESTINATION may be the source of a route. TENANT and KEY make the search faster.
+    DESTINATION may be the source of a route. TENANT and KEY make the search faster. Without TENANT, --id reads all that the nodes store.
 
-    Exit code 4 if the cluster cannot tell now."""
+    Exit code 3 if no message has the id, and 4 if the cluster cannot tell now."""
+    if (receipt is None) == (message_id is None):
+        raise typer.BadParameter("give either --id or --receipt")
+    if message_id is not None:
+        run_admin(connection, lambda admin: _by_id(admin, message_id, None if destination == "*" else destination, tenant, key, first,
+                                                   output))
+    elif destination is None or first:
+        raise typer.BadParameter("--first needs --id" if first else "--receipt needs DESTINATION")
+    else:
+        run_admin(connection, lambda admin: _by_receipt(admin, receipt, destination, tenant, key, output))
 
-    async def show(admin: Admin) -> int:
-        from spillway.client import MessageFate
 
-        found = await admin.find_message(destination, receipt, tenant, key)
-        if output is Output.JSON:
-            print_json(plain(found))
-        else:
-            say(found.sentence)
-            if found.remedy:
-                say(f"  do:  {as_called(found.remedy)}")
-            if found.explanation is not None and found.explanation.last_failure is not None:
-                say(f"last failure: {told_failure(found.explanation.last_failure)}")
-        return EXIT_UNAVAILABLE if found.fate in (MessageFate.NO_QUORUM, MessageFate.NOT_FOUND_IN_TIME) else 0
+async def _by_receipt(admin: Admin, receipt: Receipt, destination: str, tenant: str | None, key: str | None, output: Output) -> int:
+    from spillway.client import MessageFate
 
-    run_admin(connection, show)
+    found = await admin.find_message(destination, receipt, tenant, key)
+    if output is Output.JSON:
+        print_json(plain(found))
+    else:
+        _tell(found)
+    return EXIT_UNAVAILABLE if found.fate in (MessageFate.NO_QUORUM, MessageFate.NOT_FOUND_IN_TIME) else 0
+
+
+async def _by_id(admin: Admin, message_id: str, destination: str | None, tenant: str | None, key: str | None, first: bool,
+                 output: Output) -> int:
+    with Bar("rows searched") as bar:
+        found = await admin.search_messages(message_id, destination, tenant, key, first=first, progress=bar.show)
+    if output is Output.JSON:
+        print_json(plain(found))
+    else:
+        for copy in found.copies:
+            say(f"{subject(copy.destination, copy.tenant, copy.key)}{' (replayed)' if copy.replayed else ''}")
+            _tell(copy, "  ")
+            for one in copy.attempts:
+                say(f"  attempt at {when(one.start_time)}: {one.status or 'no response'} {one.answer}".rstrip())
+    if found.shards_missing:
+        remark(silent_shards(found.shards_missing))
+        return EXIT_UNAVAILABLE
+    if not found.copies:
+        remark(f"no message has the id {message_id!r}. One that was delivered is found only while it is kept (--keep-delivered), or among "
+               "its tenant's last attempts")
+    return 0 if found.copies else EXIT_NOT_FOUND
+
+
+def _tell(found: FoundMessage | MessageCopy, indent: str = "") -> None:
+    say(f"{indent}{found.sentence}")
+    if found.remedy:
+        say(f"{indent}  do:  {as_called(found.remedy)}")
+    if found.explanation is not None and found.explanation.last_failure is not None:
+        say(f"{indent}last failure: {told_failure(found.explanation.last_failure)}")

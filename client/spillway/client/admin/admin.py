@@ -33,6 +33,7 @@ from spillway.client.admin.convert import (
 from spillway.client.admin.erasure import ErasureCalls
 from spillway.client.admin.overview import OverviewCalls
 from spillway.client.admin.portal import PortalCalls
+from spillway.client.admin.search import SearchCalls
 from spillway.client.admin.signing import SigningCalls
 from spillway.client.admin.tenants import TenantCalls
 from spillway.client.errors import (
@@ -90,7 +91,7 @@ PAGE_SIZE, STATS_PAGE_SIZE = 100, 1000
 T = TypeVar("T")
 
 
-class Admin(ErasureCalls, OverviewCalls, PortalCalls, SigningCalls, TenantCalls):
+class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls, TenantCalls):
     """Makes the calls of AdminService.
 
     All calls go to one node as long as it responds, so they see what this client has changed. That node may learn a moment later what was

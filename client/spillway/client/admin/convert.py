@@ -34,6 +34,7 @@ from spillway.client.model import (
     GateCause,
     History,
     HistoryPoint,
+    MessageCopy,
     MessageFate,
     PeekedMessage,
     Problem,
@@ -438,6 +439,16 @@ def peeked_from_pb(one: pb.PeekedMessage) -> PeekedMessage:
     return PeekedMessage(one.sequence, moment(one.enqueue_time), _moment_of(one, "deliver_time"),
                          _moment_of(one, "expire_time"), one.attempts, one.leased, one.message.id,
                          dict(one.message.headers), one.message.payload, failure_from_pb(one))
+
+
+def copy_from_pb(one: pb.FoundMessage) -> MessageCopy:
+    """Translates a copy of a message."""
+    whole = one.HasField("message")
+    return MessageCopy(
+        one.destination, one.tenant, one.key, one.shard, one.sequence, _known(MessageFate, one.fate), one.sentence, one.remedy,
+        explanation_from_pb(one.explanation) if one.HasField("explanation") else None, _moment_of(one, "enqueue_time"),
+        _moment_of(one, "dead_time"), one.reason, one.failed_attempts, one.ahead, one.ahead_incomplete, one.kept, one.replayed,
+        tuple(map(attempt_from_pb, one.attempts)), dict(one.message.headers) if whole else None, one.message.payload if whole else None)
 
 
 def found_from_pb(one: pb.FindMessageResponse) -> FoundMessage:

@@ -33,6 +33,7 @@ from spillway.client.model import (
     Gate,
     GivenUp,
     History,
+    MessageSearch,
     Peek,
     PortalLink,
     Purged,
@@ -330,6 +331,18 @@ class Admin:
         """Stores one message in a destination, past all routes: `text`, or else a sample. It expires after a minute. `attempts` shows what
         the receiver answers. Raises DestinationNotFound, and PermissionDenied for a `text` unless the token may produce it."""
         return self._loop.run(self._admin.send_test_event(destination, tenant, text=text, timeout=timeout))
+
+    def search_messages(self, message_id: str, destination: str | None = None, tenant: str | None = None, key: str | None = None, *,
+                        payloads: bool = False, first: bool = False, progress: Callable[[int], None] | None = None,
+                        timeout: float = TIMEOUT_SECONDS) -> MessageSearch:
+        """Finds the copies of a message by the id that its producer gave it, or by "shard-sequence". `destination` may be the source of a
+        route. With a `tenant` that is quick; without one, the nodes read all that they store, which may take minutes.
+
+        `payloads` adds headers and payloads, where the token may see them. `first` stops once it has the copies of the first tenant and key
+        that have the id. `progress` is called after each page with the number of rows so far, and `timeout` is for each page. Raises
+        DestinationNotFound."""
+        return self._loop.run(self._admin.search_messages(message_id, destination, tenant, key, payloads=payloads, first=first,
+                                                          progress=progress, timeout=timeout))
 
     def rotate_signing_secret(self, destination: str, tenant: str | None = None, *, overlap: float | None = None, signing_secret: str = "",
                               timeout: float = TIMEOUT_SECONDS) -> Rotation:

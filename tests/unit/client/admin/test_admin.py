@@ -145,7 +145,7 @@ def test_no_field_of_the_protocol_is_forgotten() -> None:
 @pytest.mark.parametrize(("kind", "read"), [
     (pb.DeadLetter, convert.dead_letter_from_pb), (pb.DestinationStats, lambda found: convert.stats_from_pb(found, ())),
     (pb.ExplainResponse, convert.explanation_from_pb), (pb.Gate, convert.gate_from_pb),
-    (pb.FindMessageResponse, convert.found_from_pb),
+    (pb.FindMessageResponse, convert.found_from_pb), (pb.FoundMessage, convert.copy_from_pb),
     (pb.PeekedMessage, convert.peeked_from_pb), (pb.StuckQueue, convert.stuck_from_pb),
     (pb.WaitingQueue, convert.waiting_from_pb), (token_pb2.Token, convert.token_from_pb)])
 def test_a_time_that_is_none_is_the_brokers_fault(kind: type[Any], read: Callable[[Any], object]) -> None:

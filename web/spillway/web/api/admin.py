@@ -29,7 +29,7 @@ SHARED = {"GetClusterStatus": 5.0, **dict.fromkeys(("Explain", "GetDestinationSt
                                                     "GetHistory", "ListStuckQueues", "ListTopTenants", "DescribeTenant",
                                                     "SummarizeDeadLetters", "ListAttempts"), FRESH_SECONDS_MAX)}
 CHANGE_SECONDS = 1800.0  # to purge or replay millions of messages takes minutes
-_READS = ("Get", "List", "Explain", "Peek", "Find", "Describe", "Summarize")
+_READS = ("Get", "List", "Explain", "Peek", "Find", "Search", "Describe", "Summarize")
 
 
 class Administration:

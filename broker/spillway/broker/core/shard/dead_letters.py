@@ -1,7 +1,7 @@
 """The dead letters of a shard: how messages become dead letters, and go back to their queues."""
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from heapq import merge
 from itertools import islice
 
@@ -35,6 +35,10 @@ class DeadLetters:
         checkpoint.deletes += sorted(self._gone)
         self._new = {}
         self._gone = set()
+
+    def unsaved(self) -> Iterable[tuple[bytes, bytes]]:
+        """Returns the rows that the next checkpoint will write."""
+        return self._new.items()
 
     def get(self, key: bytes) -> rows.DeadRow | None:
         """Returns a dead letter, or None."""

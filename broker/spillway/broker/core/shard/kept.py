@@ -143,6 +143,15 @@ class Kept:
         """Returns whether a message is still kept."""
         return bool(self._rows.get(key))
 
+    def get(self, key: bytes) -> rows.KeptRow | None:
+        """Returns a message, or None."""
+        value = self._rows.get(key)
+        return rows.decode_row(rows.KeptRow, value) if value else None
+
+    def may_have(self, subject: bytes) -> bool:
+        """Returns False only for a tenant without messages."""
+        return destination_of(subject) in self._spans or self.has_list(subject)
+
     def has_list(self, subject: bytes) -> bool:
         """Returns whether a tenant has a list."""
         return bool(self._rows.get(rows.KEPT_TENANT + subject))

@@ -85,6 +85,7 @@ class Shard:
         self.oldest, self.holds_since, self.head_sequence = self._heads.oldest, self._heads.holds_since, self._heads.head_sequence
         self.head_ms, self.waiting_head_ms = self._heads.head_ms, self._heads.waiting_head_ms
         self.destinations_with = self._overlay.destinations
+        self.unsaved_dead_letters, self.unsaved_notes = self._dead_letters.unsaved, self._overlay.unsaved
         self.reload()
 
     def reload(self) -> None:

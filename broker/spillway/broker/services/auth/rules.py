@@ -113,6 +113,7 @@ _SERVICES = {
         "ListTopTenants": _TENANT_LIST,
         "Explain": Rule(_tenant, READ, reads=True, scans=True),
         "FindMessage": Rule(_tenant, READ, reads=True, scans=True, links=False),
+        "SearchMessages": Rule(None, READ, reads=True, secrets=True, scans=True, wide=True),  # checks each copy, and its payload
         "PeekMessages": Rule(_tenant, RESEND, scans=True),
         "PurgeMessages": Rule(_tenant),
         "RetryStuckQueues": Rule(_tenant, RESEND),

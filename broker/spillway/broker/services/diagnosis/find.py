@@ -16,26 +16,23 @@ from spillway.broker.core.message import Message as QueuedMessage
 from spillway.broker.core.outbox import OUTBOX, Promise, decode_promise, place_of
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.redaction import SOME
-from spillway.broker.core.rows import DeadRow
-from spillway.broker.core.search import Search, count_ahead, message_in, ways_out
+from spillway.broker.core.search import Search, message_in, names_of, ways_out
 from spillway.broker.core.shard import SEQUENCE_SHIFT
 from spillway.broker.errors import NotFound, RequestError, Unavailable
 from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.services.diagnosis import found
 from spillway.broker.services.diagnosis.explain import Explain
 from spillway.broker.services.diagnosis.find_text import AskedNode, words
-from spillway.broker.services.rpc.failures import told
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.redaction import sees, tell_all
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
-from spillway.contract.hashing import PART, queue_key, shard_of
+from spillway.contract.hashing import queue_key, shard_of
 from spillway.v1 import admin_service_pb2 as pb
-from spillway.v1.message_pb2 import Message
 
 REPEATED = 1  # the sequence that ProduceResponse has for a repeated message; clients turn it into 0
 SEARCH_SECONDS = 8.0  # for the search through queues. It gets a third of the time, which is enough for hundreds of thousands.
 COUNT_SECONDS = 1.0  # for counting the messages ahead of the one that was found
-AHEAD_MAX = 10_000  # messages ahead that are counted
 BARRIER_SECONDS = 3.0  # for a majority to answer
 LEADER_SECONDS = 15.0  # for the leader's answer: more than all of the above
 
@@ -122,48 +119,15 @@ class Find:
         if not await self._in_spare_time(runtime, search.steps(), SEARCH_SECONDS):
             return pb.FindMessageResponse(fate=pb.MESSAGE_FATE_NOT_FOUND_IN_TIME)
         if search.letter is not None:
-            return _dead_letter(search.letter)
+            return found.dead_letter(search.letter)
         if search.queue is not None and search.message is not None:
-            return await self._in_queue(request, runtime, search.queue, search.message)
+            return await self._in_queue(runtime, search.queue, search.message)
         return _gone(runtime, request.destination)
 
-    async def _in_queue(self, request: pb.FindMessageRequest, runtime: ShardRuntime, queue: Queue,
-                        message: QueuedMessage) -> pb.FindMessageResponse:
+    async def _in_queue(self, runtime: ShardRuntime, queue: Queue, message: QueuedMessage) -> pb.FindMessageResponse:
         """Describes a message that waits or is leased."""
-        state = runtime.state
-        sequence = message.sequence
-        held = queue.lease_size - queue.lease_acked if queue.token else 0
-        state.ensure(queue, max(1, held))
-        first = queue.front[0].sequence == sequence
-        leased = any(one.sequence == sequence for one in queue.front[:held])
-
-        _, tenant, key = queue.key.partition(PART)[0].decode().split("\0")
-        answer = pb.FindMessageResponse(
-            fate=pb.MESSAGE_FATE_LEASED if leased else pb.MESSAGE_FATE_WAITING, tenant=tenant, key=key,
-            message_id=Message.FromString(message.body).id, attempts=queue.attempts if first else 0)
-        answer.enqueue_time.FromMilliseconds(message.enqueue_ms)
-        if leased:
-            pick = runtime.leases.picks.get(queue.token)
-            answer.consumer = (pick.consumer.name if pick is not None else "") or queue.consumer
-            answer.lease_end_time.FromMilliseconds(queue.deadline)
-            if answer.attempts:
-                answer.reason = told(state.failures.of(queue.key))
-        else:
-            if message.deliver_ms > self._now_ms():
-                answer.deliver_time.FromMilliseconds(message.deliver_ms)
-            answer.explanation.CopyFrom(self._explain.explained_here(
-                pb.ExplainRequest(destination=request.destination, tenant=tenant, key=key), runtime, [queue]))
-
-        def count() -> Generator[None]:
-            for ahead in count_ahead(state, queue, sequence):
-                answer.ahead = min(ahead, AHEAD_MAX)
-                answer.ahead_incomplete = ahead > AHEAD_MAX
-                if answer.ahead_incomplete:
-                    return
-                yield
-
-        if not await self._in_spare_time(runtime, count(), COUNT_SECONDS):
-            answer.ahead_incomplete = True
+        answer = found.in_queue(self._explain, runtime, queue, message, self._now_ms())
+        await self._in_spare_time(runtime, found.count(answer, runtime.state, queue, message.sequence), COUNT_SECONDS)
         return answer
 
     async def _in_spare_time(self, runtime: ShardRuntime, steps: Generator[None], seconds: float) -> bool:
@@ -195,7 +159,7 @@ class Find:
             return pb.FindMessageResponse(fate=pb.MESSAGE_FATE_COPYING, targets=dict.fromkeys(copied + left_out),
                                           targets_left_out=dict.fromkeys(left_out))
 
-        targets = _ends_of(self._meta.directory, request.destination)
+        targets = ends_of(self._meta.directory, request.destination)
         counters = runtime.state.counters
         return pb.FindMessageResponse(
             fate=pb.MESSAGE_FATE_COPIED, targets=targets,
@@ -215,15 +179,6 @@ async def _has_come_to(runtime: ShardRuntime, sequence: int) -> bool:
     return sequence >> SEQUENCE_SHIFT <= runtime.applied
 
 
-def _dead_letter(letter: DeadRow) -> pb.FindMessageResponse:
-    _, tenant, key = letter.queue.partition(PART)[0].decode().split("\0")
-    answer = pb.FindMessageResponse(fate=pb.MESSAGE_FATE_DEAD_LETTER, tenant=tenant, key=key, message_id=Message.FromString(letter.body).id,
-                                    attempts=letter.attempts, reason=letter.reason)
-    answer.enqueue_time.FromMilliseconds(letter.enqueue_ms)
-    answer.dead_time.FromMilliseconds(letter.dead_ms)
-    return answer
-
-
 def _gone(runtime: ShardRuntime, destination: str) -> pb.FindMessageResponse:
     """Describes a message that is gone. Nothing remembers single messages, so the answer says how messages of its destination have left the
     shard."""
@@ -235,11 +190,11 @@ def _gone(runtime: ShardRuntime, destination: str) -> pb.FindMessageResponse:
 
 def _is_for(request: pb.FindMessageRequest, promise: Promise) -> bool:
     """Returns whether a message of the outbox has the tenant and key that a request names."""
-    tenant, key = promise.rest.partition(PART)[0].decode().split("\0")
+    _, tenant, key = names_of(b"\0" + promise.rest)
     return (not request.HasField("tenant") or request.tenant == tenant) and (not request.HasField("key") or request.key == key)
 
 
-def _ends_of(directory: Directory, source: str) -> list[str]:
+def ends_of(directory: Directory, source: str) -> list[str]:
     """Returns the destinations that a route leads to, also by way of other routes."""
     reached = dict.fromkeys(target.destination for route in directory.routes_from(directory.routes[source]) for target in route.targets)
     return [name for name in reached if name not in directory.routes]
@@ -255,7 +210,7 @@ def _only_by_subscription(directory: Directory, source: str) -> frozenset[str]:
             new = {target.destination for target in route.targets if not target.by_subscription} - for_all
             for_all |= new
             front += new
-    return frozenset(_ends_of(directory, source)) - for_all
+    return frozenset(ends_of(directory, source)) - for_all
 
 
 def _leave_out(answer: pb.FindMessageResponse, whole: bool) -> None:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from spillway.broker.services.diagnosis.explain_text import command_words, counted, moment
 from spillway.contract.text import printable
 from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1.queue_service_pb2 import OUTCOME_ACK
 
 NAMES_MAX = 5  # destinations that a sentence names; the answer has them all
 TARGETS_MAX = 2  # targets of a route that a remedy has commands for
@@ -23,6 +24,7 @@ _WAYS = {
     pb.WAY_OUT_KIND_DEDUPLICATED: "not stored, as its dedup_id was known",
 }
 _PURGES = {pb.WAY_OUT_KIND_PURGED, pb.WAY_OUT_KIND_DEAD_LETTER_PURGED}
+_IF_IT_LASTS = "if that lasts, see what is wrong: spillway cluster status"
 Words = tuple[str, str]  # one or more sentences, and the remedy
 
 
@@ -57,8 +59,7 @@ def words(request: pb.FindMessageRequest, answer: pb.FindMessageResponse, asked:
             return ("The producer had sent this message before, and it was stored then. The receipt is for the duplicate, which was not "
                     "stored again.", f"look for the message itself: {_looks(request, request.destination)}")
         case pb.MESSAGE_FATE_NO_QUORUM:
-            sentence = f"Shard {request.shard} has no leader, as a majority of its replicas is not up. Its messages are safe and wait."
-            remedy = "see which nodes to start: spillway cluster status"
+            sentence, remedy = _no_quorum(request.shard)
         case _:
             sentence = (f"Message {receipt} was not found in time: {printable(request.destination)} has too many queues in that shard to "
                         "look through them all.")
@@ -67,6 +68,33 @@ def words(request: pb.FindMessageRequest, answer: pb.FindMessageResponse, asked:
     if request.duplicate:
         sentence = f"This message was not stored, as one with its dedup_id was there before. The receipt is for the earlier one. {sentence}"
     return sentence, remedy
+
+
+def words_of_copy(copy: pb.FoundMessage) -> Words:
+    """Returns the sentence and the remedy for what a search by id has found outside queues and dead letters. An attempt of a batch names
+    only one message, and not all attempts are kept. So an attempt that is missing proves nothing."""
+    receipt = f"{copy.shard}/{copy.sequence}"
+    if copy.fate == pb.MESSAGE_FATE_NO_QUORUM:
+        return _no_quorum(copy.shard)
+    if copy.fate == pb.MESSAGE_FATE_COPYING:
+        return (f"Message {receipt} is still being copied by a route. Its copy in {printable(copy.destination)} gets another sequence.",
+                _IF_IT_LASTS)
+    if copy.fate == pb.MESSAGE_FATE_GONE:
+        last = copy.attempts[0]
+        return (f"Message {receipt} is no longer there. Its last known attempt, at {moment(last.start_unix_ms)}, failed"
+                f"{_because(f'HTTP {last.status}' if last.status else last.answer)}. A later one may have delivered it, or it was removed.",
+                f"look for the header Spillway-Sequence: {copy.sequence} in the log of its receiver")
+
+    success = next((one for one in copy.attempts if one.outcome == OUTCOME_ACK), None)
+    how = (": a consumer has acknowledged it" if success is None else
+           f" at {moment(success.start_unix_ms)}{_because(f'HTTP {success.status}' if success.status else '')}")
+    again = f"to send it again: spillway replay {_typed(copy.destination, copy.tenant)} --id {copy.shard}-{copy.sequence}"
+    return f"Message {receipt} was delivered{how}.", again if copy.kept else ""
+
+
+def _no_quorum(shard: int) -> Words:
+    return (f"Shard {shard} has no leader, as a majority of its replicas is not up. Its messages are safe and wait.",
+            "see which nodes to start: spillway cluster status")
 
 
 # Messages that still exist
@@ -115,8 +143,7 @@ def _routed(receipt: str, request: pb.FindMessageRequest, answer: pb.FindMessage
     without = (f" There may be no copy for {_names(answer.targets_left_out)}, where messages were left out: over budget, or as a filter "
                "failed." if answer.targets_left_out else "")
     if answer.fate == pb.MESSAGE_FATE_COPYING:
-        return (f"Message {receipt} is still being copied to the targets of the route of '{source}'{to}.{without}",
-                "if that lasts, see what is wrong: spillway cluster status")
+        return f"Message {receipt} is still being copied to the targets of the route of '{source}'{to}.{without}", _IF_IT_LASTS
     looks = "; ".join(_looks(request, name) for name in targets[:TARGETS_MAX])
     remedies = [f"look for the copy: {looks}"] if looks else []
     if asked.by_subscription:

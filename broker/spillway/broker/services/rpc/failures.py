@@ -8,7 +8,7 @@ from spillway.broker.core.bounds import TIME_MS_MAX
 from spillway.broker.core.diagnosis.last_failures import Failure
 from spillway.broker.core.outcomes import OUTCOMES
 from spillway.broker.core.rows import DeadRow, sequence_of
-from spillway.contract.hashing import PART
+from spillway.broker.core.search import names_of
 from spillway.contract.text import printable
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.history_pb2 import Attempt
@@ -51,8 +51,7 @@ def shown(attempt: Attempt, subject: bytes) -> Attempt:
 
 def dead_letter_proto(shard: int, key: bytes, row: DeadRow) -> pb.DeadLetter:
     """Returns a dead letter as answers have it."""
-    # In an unordered destination each message is a queue of its own. Its name begins with the one that the producer gave.
-    destination, tenant, name = row.queue.partition(PART)[0].decode().split("\0")
+    destination, tenant, name = names_of(row.queue)
     letter = pb.DeadLetter(shard=shard, sequence=sequence_of(key), destination=destination, tenant=tenant, key=name,
                            attempts=row.attempts, reason=row.reason, message=Message.FromString(row.body))
     letter.enqueue_time.FromMilliseconds(row.enqueue_ms)

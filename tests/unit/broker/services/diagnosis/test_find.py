@@ -15,6 +15,7 @@ from spillway.broker.core.directory import Target
 from spillway.broker.core.policy import Policy, Retention
 from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.services.diagnosis import find as find_module
+from spillway.broker.services.diagnosis import found as found_module
 from spillway.broker.services.rpc.principal import Principal, enter
 from spillway.broker.serving import admin_service
 from spillway.cluster.machine import Role
@@ -234,7 +235,7 @@ async def test_a_search_that_takes_too_long(world: World, monkeypatch: pytest.Mo
     for name, value, ahead, incomplete in (("AHEAD_MAX", 30, 30, True), ("AHEAD_MAX", 39, 39, False), ("COUNT_SECONDS", -1.0, 16, True)):
         runtime.checkpoint()
         runtime.state.reload()  # after much traffic, waiting messages are only in the store
-        monkeypatch.setattr(find_module, name, value)
+        monkeypatch.setattr(found_module if name == "AHEAD_MAX" else find_module, name, value)
         found = await world.admin("FindMessage", receipt(sequence, tenant="t", key="k"))
         assert (found.ahead, found.ahead_incomplete) == (ahead, incomplete)
         assert f"waits in its queue, behind {'more than ' * incomplete}{ahead} others." in found.sentence

@@ -1,0 +1,254 @@
+"""Serves AdminService.SearchMessages: finds the copies of a message by its id.
+
+A page has two halves, and in both all leaders work at once (`search_leader`). First they sweep their shards for a short time, and name
+the copies that they meet. Then each copy is described as it is now: its state by the leader of its shard, and its attempts by the leader of
+its tenant's. So an entry is complete, wherever the copy was met.
+
+The copies of an event have the same tenant and key. Once one is found, a sweep for these alone finds the others at once.
+"""
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from typing import Any
+
+import grpc
+from spillway.broker.core import features
+from spillway.broker.core.access import ANY, READ, Grants, Scope
+from spillway.broker.core.policy import owner_of
+from spillway.broker.errors import RequestError, Unavailable
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.services.auth.access import denied
+from spillway.broker.services.auth.audit import note
+from spillway.broker.services.diagnosis.explain import Explain
+from spillway.broker.services.diagnosis.find_text import words_of_copy
+from spillway.broker.services.diagnosis.search_leader import PAYLOAD_BYTES, Part, destinations_of
+from spillway.broker.services.diagnosis.search_token import DONE, USERS_MAX, Copy, Cursor, Order, Progress, Report, cursor_of, read, written
+from spillway.broker.services.rpc.fields import check_destination, check_name
+from spillway.broker.services.rpc.meta_leader import MetaLeader
+from spillway.broker.services.rpc.principal import current
+from spillway.broker.services.rpc.redaction import tell_all
+from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, RETRY_SECONDS, ShardLeaders
+from spillway.contract.hashing import shard_of_tenant
+from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1.queue_service_pb2 import OUTCOME_ACK
+
+SWEEP_SECONDS, DESCRIBE_SECONDS = 0.085, 0.015  # of a page
+COPIES_MAX = 64  # on a page
+ATTEMPTS_BYTES = 512 << 10  # on a page; its copies share that
+HALF_DONE_MAX = 16  # shards of a sweep. Each leader leaves one, so no more than this many work at once
+
+Answer = tuple[pb.SearchMessagesResponse, Report]
+
+
+class Search:
+    """Handles the call."""
+
+    def __init__(self, context: Context, leader: MetaLeader, shards: ShardLeaders, explain: Explain) -> None:
+        self.context = context
+        self.shards = shards
+        self._leader = leader
+        self._explain = explain
+
+    async def SearchMessages(self, request: pb.SearchMessagesRequest, context: Any) -> pb.SearchMessagesResponse:
+        """See admin_service.proto. Between nodes, the request's token is an Order, and the response's a Report."""
+        if self.shards.peer:
+            order = read(Order, request.page_token)
+            grants = None if order.scopes is None else self._leader.meta.directory.inform(Grants([Scope(*one) for one in order.scopes]))
+            response, report = await self._here(request, order, grants)
+            response.next_page_token = written(report)
+            return response
+
+        await self._check(request)
+        response = await _Page(self, request, cursor_of(request.page_token, self.shards.count)).make()
+        if shown := sorted({one.destination for one in response.messages if one.HasField("message")}):
+            note(message_id=request.message_id, payloads_of=shown)
+        return response
+
+    async def _check(self, request: pb.SearchMessagesRequest) -> None:
+        """Raises RequestError, PermissionDenied, NotFound or Unavailable."""
+        check_name("message_id", request.message_id)
+        check_name("tenant", request.tenant, empty=True)
+        check_name("key", request.key, empty=True)
+        if request.HasField("key") and not request.HasField("tenant"):
+            raise RequestError("tenant", "is needed with a key")
+        if name := request.destination:
+            check_destination("destination", name)
+
+        meta, caller = self._leader.meta, current()
+        if (grants := caller.grants) is not None:
+            covered = destinations_of(meta.directory, name, grants)
+            if name and grants.touches(name, READ):
+                covered.append(name)
+            if (name or covered) and not any(not request.HasField("tenant") or grants.allows(READ, one, request.tenant) for one in covered):
+                raise denied(caller, "read or admin", name or ANY, request.tenant if request.HasField("tenant") else ANY)
+        if name:
+            await self._leader.destination_or_route("destination", name)
+        meta.require(features.SEARCHES)
+
+    async def _here(self, request: pb.SearchMessagesRequest, order: Order, grants: Grants | None) -> Answer:
+        part = Part(self.context, self._leader.meta.directory, self.shards, self._explain, request, order, grants)
+        await part.run()
+        return part.response, part.report
+
+    async def ask(self, leader: str, request: pb.SearchMessagesRequest, order: Order) -> Answer | None:
+        """Has a leader carry out an order. Returns None if it cannot be reached, or no longer leads."""
+        try:
+            if leader == self.shards.own:
+                return await self._here(request, order, current().grants)
+            asked = pb.SearchMessagesRequest()
+            asked.CopyFrom(request)
+            asked.page_token = written(order)
+            response = await self.shards.at(leader, "SearchMessages", asked, timeout=CALL_SECONDS)
+        except (Unavailable, grpc.aio.AioRpcError):
+            return None
+        return response, read(Report, response.next_page_token)
+
+
+class _Page:
+    """Makes one page, and moves the cursor on."""
+
+    def __init__(self, search: Search, request: pb.SearchMessagesRequest, cursor: Cursor) -> None:
+        self._ask = search.ask
+        self._context = search.context
+        self._shards = search.shards
+        self._request = request
+        self._cursor = cursor
+        grants = current().grants
+        self._scopes = None if grants is None else [(one.action, one.destinations, one.tenants) for one in grants.scopes]
+        self._until = self._context.clock.monotonic() + SWEEP_SECONDS
+        self._response = pb.SearchMessagesResponse()
+        self._missing: set[int] = set()
+        self._retried = False
+
+    async def make(self) -> pb.SearchMessagesResponse:
+        """Returns the page."""
+        cursor, response = self._cursor, self._response
+        if not cursor.copies:
+            while len(cursor.copies) < COPIES_MAX and (cursor.sweeps or cursor.progress.left()):
+                await (self._sweep_for_user() if cursor.sweeps else self._sweep_for_all())
+                if self._context.clock.monotonic() >= self._until:
+                    break
+        await self._describe()
+
+        left = bool(cursor.progress.left())
+        response.copies_follow = bool(cursor.copies or cursor.sweeps) or (left and self._request.HasField("key"))
+        response.next_page_token = written(cursor) if left or response.copies_follow else ""
+        response.shards_missing.extend(sorted(self._missing))
+        return response
+
+    # Which copies there are
+
+    async def _sweep_for_all(self) -> None:
+        cursor, request = self._cursor, self._request
+        follows = not request.HasField("key") and len(cursor.users) < USERS_MAX
+        blind = not request.HasField("tenant")  # it will not end on this page, so the first hit is worth following at once
+        found = await self._sweep(request, cursor.progress, 1 if follows and blind else COPIES_MAX, blind and bool(request.page_token))
+        known = set(cursor.users)
+        for copy in found:
+            owner = owner_of(self._context.policy(copy.destination.encode()), copy.tenant) if blind else request.tenant
+            if (user := (owner, copy.key)) not in known:
+                self._add(copy)
+                if follows and user not in cursor.users and len(cursor.users) < USERS_MAX and cursor.progress.left():
+                    cursor.users.append(user)
+                    cursor.sweeps.append(Progress(bytearray(self._shards.count)))
+
+    async def _sweep_for_user(self) -> None:
+        cursor, request = self._cursor, pb.SearchMessagesRequest()
+        request.CopyFrom(self._request)
+        request.tenant, request.key = cursor.users[-len(cursor.sweeps)]
+        for copy in await self._sweep(request, cursor.sweeps[0], COPIES_MAX, patient=False):
+            self._add(copy)
+        if not cursor.sweeps[0].left():
+            del cursor.sweeps[0]
+
+    def _add(self, copy: Copy) -> None:
+        if copy not in self._cursor.copies:
+            self._cursor.copies.append(copy)
+
+    async def _sweep(self, request: pb.SearchMessagesRequest, progress: Progress, limit: int, patient: bool) -> list[Copy]:
+        """Lets the leaders go on with a sweep, and returns what they meet. A shard without a leader waits until the others are done."""
+        plan: dict[str | None, list[int]] = {}
+        for number in progress.left():
+            plan.setdefault(self._shards.in_touch(number), []).append(number)
+        leaders = [leader for leader in plan if leader is not None]
+        begun = [leader for leader in leaders if not progress.starts.keys().isdisjoint(plan[leader])]
+        leaders = begun + [leader for leader in leaders if leader not in begun][:max(0, HALF_DONE_MAX - len(progress.starts))]
+
+        seconds = self._until - self._context.clock.monotonic()
+        answers = await asyncio.gather(*(self._ask(leader, request, Order(
+            self._scopes, seconds, limit, patient, plan[leader], Progress(bytearray(progress.stages), dict(progress.starts))))
+            for leader in leaders))
+        if not any(answers):
+            await self._give_up(progress, [number for leader in (None, *leaders) for number in plan.get(leader, ())], bool(leaders))
+
+        found: list[Copy] = []
+        for leader, answer in zip(leaders, answers, strict=True):
+            if answer is None or (moved := answer[1].progress) is None or (found and len(found) + len(answer[1].copies) > COPIES_MAX):
+                continue  # that part is done again
+            found += answer[1].copies
+            self._response.searched += answer[0].searched
+            for number in plan[leader]:
+                progress.set(number, moved.stages[number - 1], moved.starts.get(number, b""))
+        return found
+
+    async def _give_up(self, progress: Progress, numbers: list[int], may_have_moved: bool) -> None:
+        if may_have_moved and not self._retried:
+            self._retried = True
+            await asyncio.sleep(RETRY_SECONDS)
+            self._until = self._context.clock.monotonic() + SWEEP_SECONDS
+            return
+        self._missing.update(numbers)
+        for number in numbers:
+            progress.set(number, DONE)
+        if not numbers:  # only a token that was not issued has starts for no shard
+            progress.starts.clear()
+
+    # What has become of them
+
+    async def _describe(self) -> None:
+        cursor, count = self._cursor, self._shards.count
+        copies, later = cursor.copies[:COPIES_MAX], cursor.copies[COPIES_MAX:]
+        orders: defaultdict[str, Order] = defaultdict(lambda: Order(self._scopes, DESCRIBE_SECONDS, ATTEMPTS_BYTES // len(copies)))
+        silent: set[int] = set()
+        for copy in copies:
+            for number, of_attempts in (copy.shard, False), (shard_of_tenant(copy.subject, count), True):
+                if (leader := self._shards.in_touch(number)) is None:
+                    silent.add(number)
+                else:
+                    (orders[leader].attempted if of_attempts else orders[leader].copies).append(copy)
+
+        entries = {copy: pb.FoundMessage() for copy in copies}
+        undescribed: set[Copy] = set()
+        answers = await asyncio.gather(*(self._ask(leader, self._request, order) for leader, order in orders.items()))
+        for order, answer in zip(orders.values(), answers, strict=True):
+            if answer is None:
+                silent.update(copy.shard for copy in order.copies)
+                silent.update(shard_of_tenant(copy.subject, count) for copy in order.attempted)
+                continue
+            undescribed.update(answer[1].copies)
+            for one in answer[0].messages:
+                entries[Copy(one.destination, one.tenant, one.key, one.shard, one.sequence)].MergeFrom(one)
+
+        size, cursor.copies = 0, []
+        for copy, entry in entries.items():
+            if copy in undescribed or size >= PAYLOAD_BYTES:
+                cursor.copies.append(copy)
+            elif entry.fate or entry.attempts:
+                self._response.messages.append(_finished(entry, copy.shard in silent))
+                size += entry.message.ByteSize()
+        cursor.copies += later
+        self._missing |= silent
+
+
+def _finished(entry: pb.FoundMessage, silent: bool) -> pb.FoundMessage:
+    """Concludes from the attempts what the shard of a copy does not say, and leaves out what the caller may not read."""
+    if not entry.fate:
+        delivered = any(one.outcome == OUTCOME_ACK for one in entry.attempts)
+        entry.fate = pb.MESSAGE_FATE_DELIVERED if delivered else pb.MESSAGE_FATE_NO_QUORUM if silent else pb.MESSAGE_FATE_GONE
+    if not entry.sentence:
+        entry.failed_attempts = sum(one.outcome != OUTCOME_ACK for one in entry.attempts)
+        entry.sentence, entry.remedy = words_of_copy(entry)
+    tell_all(entry)
+    tell_all(entry.explanation)
+    return entry

@@ -1,0 +1,285 @@
+"""Looks through one shard for messages with an id. Pure.
+
+There is no index by id, as every message would pay for it. So this reads rows, and parses only those that contain the id's bytes. A message
+keeps its row until it is gone, and one without a row is in memory. So each stage looks at memory first, and at the store after that. What
+it finds may be gone by now: rows are deleted only with the next checkpoint.
+"""
+from __future__ import annotations
+
+import re
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Generator, Iterable, Iterator
+from heapq import merge
+from typing import NamedTuple
+
+from spillway.broker.core import outbox, rows
+from spillway.broker.core.access import ANY, READ, Grants, Pattern
+from spillway.broker.core.bounds import NUMBER_MAX
+from spillway.broker.core.policy import Policy, endpoints_of, owner_of
+from spillway.broker.core.search import names_of
+from spillway.broker.core.shard import Shard
+from spillway.broker.services.diagnosis import search_token as stages
+from spillway.broker.services.diagnosis.search_token import Copy
+from spillway.contract.hashing import shard_of, shard_of_tenant
+from spillway.contract.limits import NAME_BYTES_MAX
+from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1.history_pb2 import Attempt
+from spillway.v1.message_pb2 import Message
+
+STEP_BYTES, ROW_BYTES = 128 << 10, 1 << 10  # that one step reads, and what a row counts for beside its value
+STEP_SPANS = 64  # that one step plans or tests
+_PLACE = re.compile(r"([1-9]\d{0,3})-([1-9]\d{0,17})", re.ASCII)
+_KINDS = {stages.OUTBOX: rows.MESSAGE, stages.ATTEMPTS: rows.ATTEMPTS, stages.DEAD: rows.DEAD, stages.QUEUES: rows.MESSAGE,
+          stages.DEAD_AGAIN: rows.DEAD, stages.KEPT: rows.KEPT, stages.ATTEMPTS_AGAIN: rows.ATTEMPTS}
+
+Row = tuple[bytes, bytes]
+
+
+class Span(NamedTuple):
+    """Names rows that are next to each other, of any kind."""
+
+    prefix: bytes  # of their keys, without the kind
+    destination: bytes
+    subject: bytes = b""  # if all are of one tenant
+    mixed: bool = False  # some may be of tenants that are not wanted
+
+
+class Wanted:
+    """Says which messages a request means, as far as its caller may see them, and where they can be."""
+
+    def __init__(self, request: pb.SearchMessagesRequest, destinations: Iterable[str], grants: Grants | None,
+                 policy: Callable[[bytes], Policy], shards: int) -> None:
+        self.message_id = request.message_id
+        self.tenant = request.tenant if request.HasField("tenant") else None
+        self.key = request.key if request.HasField("key") else None
+        self.shards = shards
+        place = _PLACE.fullmatch(request.message_id)
+        self.place = (int(place[1]), int(place[2])) if place else (0, 0)
+        """The shard and sequence that the id may stand for."""
+        self.needle = Message(id=request.message_id).SerializeToString()[1:]  # its length and bytes, as an Attempt has them, too
+        self._destinations = dict.fromkeys(destinations)
+        self._grants = grants
+        self._policy = policy
+        self._everything = not request.destination and self.tenant is None and (grants is None or grants.everything[READ])
+        self._messages: defaultdict[int, list[Span]] = defaultdict(list)  # by shard; under 0 those of every shard
+        self._attempts: defaultdict[int, list[Span]] = defaultdict(list)
+
+    def covers(self, destination: str, tenant: str, key: str | None = None) -> bool:
+        """Returns whether messages of a tenant, or of a queue, are wanted."""
+        return (destination in self._destinations and (key is None or self.key in (None, key))
+                and (self.tenant in (None, tenant) or self.tenant == owner_of(self._policy(destination.encode()), tenant))
+                and (self._grants is None or self._grants.allows(READ, destination, tenant)))
+
+    def is_it(self, shard: int, sequence: int, body: bytes) -> bool:
+        """Returns whether a message has the id."""
+        return (shard, sequence) == self.place or Message.FromString(body).id == self.message_id
+
+    def names_it(self, attempt: Attempt) -> bool:
+        """Returns whether an attempt names a message with the id. Attempts are stored unchecked, so it may name none at all."""
+        possible = (0 < attempt.shard <= self.shards and attempt.sequence <= NUMBER_MAX and len(attempt.key) <= NAME_BYTES_MAX
+                    and min(attempt.key, default=" ") >= " ")
+        return possible and ((attempt.shard, attempt.sequence) == self.place or attempt.message_id == self.message_id)
+
+    def plan(self) -> Generator[None]:
+        """Works out the spans, a little with each step."""
+        work = 0
+        for destination in self._destinations:
+            name = destination.encode()
+            tenants, prefixes = self._tenants_in(destination)
+            if tenants or prefixes:
+                self._add(name, [name + b"\0" + one.encode() for one in tenants], [name + b"\0" + one.encode() for one in prefixes])
+            else:
+                whole = [Span(name + b"\0", name)] if self.tenant is None and self.covers(destination, ANY) else []
+                self._messages[0] += whole
+                self._attempts[0] += whole
+            if (work := work + 1 + len(tenants)) >= STEP_SPANS:
+                work = 0
+                yield
+        if self._everything:  # no counter says which destinations have attempts, so this saves a seek for each
+            self._attempts[0] = [Span(b"", b"")]
+
+    def spans(self, kind: bytes, shard: int) -> list[Span]:
+        """Returns where a shard may have wanted rows of a kind, in the order of their keys."""
+        spans = self._attempts if kind == rows.ATTEMPTS else self._messages
+        return sorted(spans[0] + spans[shard])
+
+    def _tenants_in(self, destination: str) -> tuple[list[str], list[str]]:
+        """Returns the names of the wanted tenants, and what the names of further ones begin with. Both are empty for all, and for none."""
+        if self.tenant is not None:
+            names = [self.tenant, *endpoints_of(self._policy(destination.encode()), self.tenant)]
+            return [name for name in names if self._grants is None or self._grants.allows(READ, destination, name)], []
+        if self._grants is None or self._grants.allows(READ, destination):
+            return [], []
+        patterns = self._grants.tenants(READ, destination)
+        return [text for text in patterns if "*" not in text], [Pattern(text).prefix for text in patterns if "*" in text]
+
+    def _add(self, destination: bytes, subjects: list[bytes], prefixes: list[bytes]) -> None:
+        for span in _spans(destination, subjects, prefixes):
+            self._attempts[shard_of_tenant(span.subject, self.shards) if span.subject else 0].append(span)
+        if self.key is None:  # each shard has to look, so further endpoints share one look
+            endpoints = [subject[:at + 1] for subject in subjects if (at := subject.rfind(b"#", len(destination))) > 0]
+            self._messages[0] += _spans(destination, subjects, prefixes + endpoints)
+        else:
+            for span in _spans(destination, subjects, []):
+                self._messages[shard_of(span.prefix + self.key.encode(), self.shards)].append(span)
+
+
+def _spans(destination: bytes, subjects: list[bytes], prefixes: list[bytes]) -> list[Span]:
+    """Returns spans that do not overlap."""
+    outer: tuple[bytes, ...] = ()
+    for prefix in sorted(prefixes):
+        if not prefix.startswith(outer):
+            outer += (prefix,)
+    return [Span(prefix, destination, mixed=True) for prefix in outer] + [
+        Span(subject + b"\0", destination, subject) for subject in subjects if not subject.startswith(outer)]
+
+
+class Sweep:
+    """Takes the stages of one shard. Entries may be applied between two steps."""
+
+    def __init__(self, wanted: Wanted, number: int, state: Shard, now_ms: int, found: dict[Copy, None]) -> None:
+        """Adds to `found`. The steps of `wanted.plan` must have been taken."""
+        self.searched = 0
+        """Rows of wanted tenants that were looked at."""
+        self._wanted = wanted
+        self._number = number
+        self._state = state
+        self._now_ms = now_ms
+        self._found = found
+        self._kind = self._sequence = b""  # of the present stage; and the place's sequence as its rows have it, if they can
+        self._unsaved: list[Row] | None = None
+        self._dead_lettered: dict[bytes, int] | None = None  # by destination, when this object began with the dead letters
+        self._saw_attempts = False
+
+    def steps(self, stage: int, start: bytes) -> Generator[bytes]:
+        """Takes a stage from a row on, a little with each step. Yields the row at which another Sweep could go on, which names no tenant
+        that is not wanted; or b"" if there is no such row now. Close it if you give up: it may hold an iterator of the store."""
+        shard, sequence = self._wanted.place
+        self._kind = kind = _KINDS[stage]
+        self._sequence = (sequence.to_bytes(8, "little") if shard and kind == rows.ATTEMPTS else
+                          sequence.to_bytes(8, "big") if shard == self._number else b"")
+        self._unsaved = None
+        spans = self._spans(stage, anew=not start)
+        spans = spans[bisect_right(spans, start, key=lambda span: rows.prefix_end(kind + span.prefix)):]
+
+        for at in range(0, len(spans), STEP_SPANS):
+            some = spans[at:at + STEP_SPANS]
+            for span in self._in_use(some):
+                if kind == rows.ATTEMPTS and span.subject:
+                    self.searched += self._look_at_attempts(span.subject)
+                else:
+                    yield from self._look_through(span, start)
+                yield rows.prefix_end(kind + span.prefix)
+            yield rows.prefix_end(kind + some[-1].prefix)
+
+    def _spans(self, stage: int, anew: bool) -> list[Span]:
+        """Returns the spans of a stage, without those in which counters or an earlier stage show that there is nothing."""
+        counters = self._state.counters
+        if stage == stages.OUTBOX:
+            waiting = counters.get(outbox.DESTINATION)
+            return [Span(outbox.OUTBOX + b"\0", outbox.DESTINATION)] if waiting is not None and waiting.messages else []
+        if stage == stages.ATTEMPTS_AGAIN and self._saw_attempts:
+            return []
+        if stage == stages.KEPT and not (keeping := set(self._state.kept.destinations())):
+            return []
+
+        spans = self._wanted.spans(self._kind, self._number)
+        if self._kind == rows.ATTEMPTS:
+            self._saw_attempts = anew
+            return spans
+        if stage == stages.KEPT:
+            return [span for span in spans if span.destination in keeping]
+        if stage == stages.QUEUES:
+            return [span for span in spans if (c := counters.get(span.destination)) is not None and c.messages]
+        before, dead = self._dead_lettered or {}, {name: c.dead_lettered for name, c in counters.items() if c.dead}
+        self._dead_lettered = dead if anew else None
+        return [span for span in spans if span.destination in dead and dead[span.destination] != before.get(span.destination)]
+
+    def _in_use(self, spans: list[Span]) -> list[Span]:
+        """Leaves out tenants that have no rows. To ask for many at once costs far less than to read the rows of each."""
+        state, kind = self._state, self._kind
+        subjects = [span.subject for span in spans if span.subject]
+        if not subjects or kind == rows.ATTEMPTS:
+            return spans
+        having = (state.messages_of(subjects) if kind == rows.MESSAGE else state.with_dead_letters(subjects) if kind == rows.DEAD else
+                  list(filter(state.kept.may_have, subjects)))
+        return [span for span in spans if not span.subject or span.subject in having]
+
+    def _look_through(self, span: Span, start: bytes) -> Iterator[bytes]:
+        wanted, kind, sequence = self._wanted, self._kind, self._sequence
+        begin, end = kind + span.prefix, rows.prefix_end(kind + span.prefix)
+        if kind == rows.MESSAGE and span.subject and wanted.key is not None:  # the queue and its parts
+            begin, end = begin + wanted.key.encode() + b"\0", begin + wanted.key.encode() + b"\2"
+        needle, mixed, counts = wanted.needle, span.mixed, span.destination != outbox.DESTINATION
+
+        start, work = max(start, begin), 0
+        while start < end:
+            here, start = start, end
+            for key, value in self._rows(here, end):
+                if mixed:
+                    destination, tenant = key[1:].split(b"\0", 2)[:2]
+                    if not wanted.covers(destination.decode(), tenant.decode()):
+                        start = b"%b%b\0%b\1" % (kind, destination, tenant)
+                        yield b""
+                        break
+                self.searched += counts
+                work += ROW_BYTES + len(value)
+                if needle in value or (sequence and (sequence in value if kind == rows.ATTEMPTS else key.endswith(sequence))):
+                    self._look_at(key, value)
+                    work = STEP_BYTES
+                if work >= STEP_BYTES:
+                    work = 0
+                    yield key + b"\0"
+
+    def _rows(self, start: bytes, end: bytes) -> Iterable[Row]:
+        if self._unsaved is None:
+            self._unsaved = sorted(self._only_in_memory())
+        stored = self._state.view.scan(start, end, cached=False)
+        unsaved = self._unsaved[bisect_left(self._unsaved, (start,)):bisect_left(self._unsaved, (end,))]
+        return merge(unsaved, stored) if unsaved else stored
+
+    def _only_in_memory(self) -> list[Row]:
+        """Returns the rows that the next checkpoint will write, as far as they may have the id. A checkpoint is due at half a MiB."""
+        state, needle, sequence = self._state, self._wanted.needle, self._sequence
+        if self._kind == rows.MESSAGE:
+            number = self._wanted.place[1]
+            return [(rows.message_key(queue.key, one.sequence), rows.encode_message(one)) for queue in state.queues.values() if queue.dirty
+                    for one in queue.front + queue.tail if needle in one.body or one.sequence == number]
+        changed = state.unsaved_dead_letters() if self._kind == rows.DEAD else state.unsaved_notes()
+        return [(key, value) for key, value in changed if value and key.startswith(self._kind) and (
+            needle in value or (sequence and (sequence in value or key.endswith(sequence))))]
+
+    def _look_at(self, key: bytes, value: bytes) -> None:
+        if self._kind == rows.ATTEMPTS:
+            self._look_at_attempts(key[1:])
+            return
+        if self._kind == rows.MESSAGE:
+            queue, body = key[1:-9], rows.decode_message(key, value).body
+        else:
+            row = rows.decode_dead(value) if self._kind == rows.DEAD else rows.decode_row(rows.KeptRow, value)
+            queue, body = row.queue, row.body
+        if queue == outbox.OUTBOX:
+            promise = outbox.decode_promise(body)
+            queues, body = promised(promise), promise.body
+        else:
+            queues = [names_of(queue)]
+        if self._wanted.is_it(self._number, sequence := rows.sequence_of(key), body):
+            self._found.update((Copy(*names, self._number, sequence), None) for names in queues if self._wanted.covers(*names))
+
+    def _look_at_attempts(self, subject: bytes) -> bool:
+        """Returns whether a tenant has attempts."""
+        wanted, sequence = self._wanted, self._sequence
+        destination, tenant = subject.decode().split("\0")
+        succeeded, failed = self._state.attempts.of(subject, self._now_ms)
+        for data in failed + succeeded:
+            if ((wanted.needle in data or (sequence and sequence in data)) and wanted.names_it(one := Attempt.FromString(data))
+                    and wanted.covers(destination, tenant, one.key)):
+                self._found[Copy(destination, tenant, one.key, one.shard, one.sequence)] = None
+        return bool(succeeded or failed)
+
+
+def promised(promise: outbox.Promise) -> list[tuple[str, str, str]]:
+    """Returns the destination, tenant and key of each copy that a route is to make."""
+    _, tenant, key = names_of(b"\0" + promise.rest)
+    return [(destination, tenant + suffix, key) for destination, suffix in map(outbox.place_of, promise.targets)]

@@ -1,0 +1,37 @@
+"""Makes the admin call that finds messages by their id. `Admin` has this method."""
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls
+from spillway.client.admin.convert import copy_from_pb
+from spillway.client.model import MessageCopy, MessageSearch
+from spillway.v1 import admin_service_pb2 as pb
+
+
+class SearchCalls(Calls):
+    """Holds the method."""
+
+    async def search_messages(self, message_id: str, destination: str | None = None, tenant: str | None = None, key: str | None = None, *,
+                              payloads: bool = False, first: bool = False, progress: Callable[[int], None] | None = None,
+                              timeout: float = TIMEOUT_SECONDS) -> MessageSearch:
+        """Finds the copies of a message by the id that its producer gave it, or by "shard-sequence". `destination` may be the source of a
+        route. With a `tenant` that is quick; without one, the nodes read all that they store, which may take minutes.
+
+        `payloads` adds headers and payloads, where the token may see them. `first` stops once it has the copies of the first tenant and key
+        that have the id. `progress` is called after each page with the number of rows so far, and `timeout` is for each page. Raises
+        DestinationNotFound."""
+        request = pb.SearchMessagesRequest(message_id=message_id, destination=destination or "", tenant=tenant, key=key, payloads=payloads)
+        copies: dict[tuple[str, str, int, int], MessageCopy] = {}
+        missing: set[int] = set()
+        searched = 0
+        while True:
+            page = await self._call(lambda stub, seconds: stub.SearchMessages(request, timeout=seconds), timeout)
+            copies.update(((one.destination, one.tenant, one.shard, one.sequence), copy_from_pb(one)) for one in page.messages)
+            missing.update(page.shards_missing)
+            searched += page.searched
+            if progress is not None:
+                progress(searched)
+            if not page.next_page_token or (first and copies and not page.copies_follow):
+                return MessageSearch(tuple(copies[name] for name in sorted(copies)), searched, tuple(sorted(missing)))
+            request.page_token = page.next_page_token

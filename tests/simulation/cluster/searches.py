@@ -1,0 +1,62 @@
+"""Runs an operator who searches for messages by their shard and sequence, and holds the answers against the logs."""
+from __future__ import annotations
+
+import asyncio
+import random
+from typing import TYPE_CHECKING
+
+from spillway.broker.core.outbox import OUTBOX
+from spillway.broker.core.search import names_of
+from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1.message_pb2 import Message
+
+from tests.simulation.cluster.clients import Operator
+from tests.simulation.cluster.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.simulation.cluster.observer import Observer
+    from tests.simulation.cluster.world import World
+
+
+class Searcher(Operator):
+    """A copy that is shown must be one that was stored. Without faults, one that is in its queue all along must be shown. With them, a
+    leader may be behind."""
+
+    RATE = 5.0
+
+    def __init__(self, world: World, name: str) -> None:
+        super().__init__(world, name, random.Random(f"searches {world.seed}"))
+
+    async def run(self) -> None:
+        """Searches until the faults are over."""
+        while not self.world.calm:
+            await asyncio.sleep(self.rnd.expovariate(self.RATE))
+            observer = self.rnd.choice(list(self.world.observers.values()))
+            if stored := [sequence for sequence, (queue, _) in observer.bodies.items() if queue != OUTBOX]:
+                await self._search(observer, self.rnd.choice(stored[-self.rnd.choice((3, 1000)):]))
+
+    async def _search(self, observer: Observer, sequence: int) -> None:
+        world = self.world
+        queue, body = observer.bodies[sequence]
+        destination, tenant, key = names = names_of(queue)
+        request = pb.SearchMessagesRequest(message_id=f"{observer.shard}-{sequence}", payloads=True, **self.rnd.choice((
+            {}, {"destination": destination}, {"tenant": tenant}, {"tenant": tenant, "key": key})))
+        await asyncio.sleep(0.1)  # until its leader has applied it
+        waited, found = sequence not in observer.gone, None
+        complete = not world.options.faults and not world.options.erasures and not world.options.drains and not world.options.changes
+        while (page := await self._call("SearchMessages", request)) is not None:
+            found = next((one for one in page.messages if (one.shard, one.sequence) == (observer.shard, sequence)), found)
+            complete = complete and not page.shards_missing
+            request.page_token = page.next_page_token
+            if not request.page_token:
+                break
+        else:
+            return
+
+        if found is not None:
+            world.counts["messages found by id"] += 1
+            if (found.destination, found.tenant, found.key) != names or (
+                    found.HasField("message") and found.message != Message.FromString(body)):
+                raise Violation("search", f"{request.message_id} is in {queue!r}, but the answer is {found}")
+        elif complete and waited and sequence not in observer.gone:
+            raise Violation("search", f"{request.message_id} is in {queue!r}, but was not found")

@@ -1,0 +1,130 @@
+"""Holds the sweep of a shard against a model, while entries and checkpoints come between its steps."""
+from __future__ import annotations
+
+import random
+from contextlib import closing
+
+import pytest
+from spillway.broker.core.access import READ, Grants, Scope
+from spillway.broker.core.entry import ACK, REJECT, VERSION_OF_SHARES, Attempted, Keep, Notes, Settle
+from spillway.broker.core.policy import Policy, owner_of
+from spillway.broker.core.rows import sequence_of
+from spillway.broker.core.search import names_of
+from spillway.broker.core.shard import queues
+from spillway.broker.services.diagnosis import search_rows
+from spillway.broker.services.diagnosis.search_rows import Sweep, Wanted
+from spillway.broker.services.diagnosis.search_token import DONE, Copy
+from spillway.contract.hashing import BULK, PART
+from spillway.v1.admin_service_pb2 import SearchMessagesRequest
+from spillway.v1.history_pb2 import Attempt
+from spillway.v1.message_pb2 import Message
+
+from tests.unit.broker.core.shard_log import NOW, Log
+
+TENANTS = ("", "a", "a#2", "a#x", "ab", "rival")
+IDS = ("", "1", "11", "evt")
+POLICY = Policy(tenant_endpoints_max=2)
+KEEP = Keep(destination=b"d", bytes_max=1 << 30, age_ms=1 << 30)
+
+
+class Model:
+    """Changes a shard at random, and knows all of its messages."""
+
+    def __init__(self, seed: int) -> None:
+        self.chance = random.Random(seed)
+        self.log = Log()
+        self.log.version_of_notes = VERSION_OF_SHARES
+        self.ids: dict[Copy, str] = {}
+        self.lost: set[int] = set()  # sequences of which nothing is left
+        self.redriven: set[int] = set()
+
+    def act(self) -> None:
+        chance, log, shard = self.chance, self.log, self.log.shard
+        destination = chance.choice((b"d", b"e"))
+        match chance.randrange(7):
+            case 0 | 1:
+                names = destination.decode(), chance.choice(TENANTS), chance.choice(("", "k", "kk"))
+                ids = chance.choices(IDS, k=chance.choice((1, 3, 18)))
+                base = log.enqueue(*(Message(id=one, payload=b"\x03evt\x011").SerializeToString() for one in ids),
+                                   name="\0".join(names).encode() + chance.choice((b"", b"", BULK, PART))).base
+                self.ids |= {Copy(*names, 1, base + i): one for i, one in enumerate(ids)}
+            case 2 | 3 | 4 if waiting := shard.queue_names(destination + b"\0", b"", 1000):
+                self._settle(chance.choice(waiting), chance.choice((ACK, REJECT)))
+            case 5 if letters := shard.dead_letters(destination, None, b"", 1000):
+                log.apply(redrives=[key := chance.choice(letters)[0]])
+                self.redriven.add(sequence_of(key))
+            case 6:
+                log.checkpoint()
+
+    def _settle(self, name: bytes, outcome: int) -> None:
+        """Destination d keeps what is delivered. Of the other, an attempt may be left."""
+        log, token = self.log, self.log.grant(1, name)
+        sequence = log.shard.messages(log.shard.leases[token])[0].sequence
+        copy, attempts = Copy(*names_of(name), 1, sequence), []
+        if outcome == ACK and copy.destination != "d":
+            self.lost.add(sequence)
+            if self.chance.random() < 0.5:
+                attempt = Attempt(key=copy.key, message_id=self.ids[copy], shard=1, sequence=sequence).SerializeToString()
+                attempts = [Attempted(f"e\0{copy.tenant}".encode(), [attempt], [])]
+        log.apply(settles=[Settle(token, int(outcome == ACK), sequence, outcome, 0, "")],
+                  notes=Notes(settings=[], attempts=attempts, keeps=[KEEP]))
+
+    def attempted(self) -> set[int]:
+        return {Attempt.FromString(one).sequence for tenant in TENANTS for one in self.log.shard.attempts.stored(f"e\0{tenant}".encode())}
+
+    def search(self, request: SearchMessagesRequest, grants: Grants | None, moves: int) -> tuple[set[Copy], list[bytes]]:
+        """Returns the copies, and the rows at which it could go on. Often it does so, as the next page would."""
+        wanted = Wanted(request, "de", grants, lambda name: POLICY, 1)
+        list(wanted.plan())
+        found: dict[Copy, None] = {}
+        starts, stage, start = [], 0, b""
+        sweep = Sweep(wanted, 1, self.log.shard, NOW, found)
+        while stage < DONE:
+            with closing(sweep.steps(stage, start)) as steps:
+                for at in steps:
+                    starts.append(at)
+                    if moves and self.chance.random() < 0.3:
+                        moves -= 1
+                        self.act()
+                    if at and self.chance.random() < 0.2:
+                        assert at > start
+                        start, sweep = at, Sweep(wanted, 1, self.log.shard, NOW, found)
+                        break
+                else:
+                    stage, start = stage + 1, b""
+        return set(found), starts
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_whatever_has_happened(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    """Every wanted message of which something is left is found, unless a redrive has hidden it. Nothing else is, but what has gone."""
+    monkeypatch.setattr(search_rows, "STEP_BYTES", 3000)
+    monkeypatch.setattr(search_rows, "STEP_SPANS", 2)
+    monkeypatch.setattr(queues, "CACHE_BYTES_MAX", seed % 2 << 20)
+    model = Model(seed)
+    chance, hits = model.chance, 0
+    for _ in range(15):
+        for _ in range(5):
+            model.act()
+        if not model.ids:
+            continue
+        like = chance.choice([*model.ids])
+        request = SearchMessagesRequest(message_id=chance.choice((*IDS[1:], f"1-{like.sequence}")), **chance.choice((
+            {}, {}, {"tenant": "a"}, {"tenant": like.tenant}, {"tenant": like.tenant, "key": like.key})))
+        grants = chance.choice((None, None, *(Grants([Scope(READ, "*", one) for one in some]) for some in (
+            ["a"], ["a*", "ab", ""], ["*b", "a#2"]))))
+        if grants is not None:
+            grants.policy_of = lambda name: POLICY
+
+        before, attempted = set(model.ids), model.attempted()
+        model.redriven.clear()
+        found, starts = model.search(request, grants, moves=chance.choice((0, 10)))
+        meant = {copy for copy, message_id in model.ids.items() if request.message_id in (message_id, f"1-{copy.sequence}")
+                 and (not request.HasField("tenant") or request.tenant in (copy.tenant, owner_of(POLICY, copy.tenant)))
+                 and (not request.HasField("key") or request.key == copy.key)
+                 and (grants is None or grants.allows(READ, copy.destination, copy.tenant))}
+        excused = model.redriven | (model.lost - (attempted & model.attempted()))
+        assert {copy for copy in meant & before if copy.sequence not in excused} <= found <= meant
+        assert grants is None or not any(b"rival" in start for start in starts)
+        hits += len(found)
+    assert hits
