@@ -11,6 +11,8 @@ from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import erasure_pb2
 from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 from spillway.v1.counts_pb2 import ListDeliveryCountsRequest
+from spillway.v1.history_pb2 import ReplayMessagesRequest
+from spillway.v1.portal_pb2 import CreatePortalLinkRequest, SendTestEventRequest
 from spillway.v1.signing_pb2 import RotateSigningSecretRequest
 
 from bench.harness.counters import GO, READY_BURST, STOP, Counters
@@ -20,9 +22,13 @@ TOOLS = tuple(f"tool-{i}" for i in range(100))
 SIGNED, SEALED, BACKLOGGED = TOOLS[20:23]  # the tenant has its own URL in the first two
 USERS, USERS_AT_ONCE = 20_000, 10  # each has a message in the backlog; one call erases some
 TOO_MANY, FORBIDDEN, ERASURES = "too many switches", "forbidden calls", "erasures"
+PAST, PAST_MESSAGES, STUCK = "past", 4000, 100  # there the tenant has as many kept messages as dead letters, and stuck queues
+RESENDS = ("retries", "redrives", "replays", "dry runs", "test events")
+LINKS = "links"
 KINDS = ("switches", "filters", "URLs", "sealed secrets", "rotations", TOO_MANY, FORBIDDEN, "reads", "counts", "states of erasures",
-         ERASURES)
+         ERASURES, *RESENDS, LINKS)
 REFUSALS = {TOO_MANY: "RESOURCE_EXHAUSTED", FORBIDDEN: "PERMISSION_DENIED"}
+LINKS_PER_SECOND = 100  # page views at a company's backend, whose token has no rate
 CALLERS = 32  # as many changes as may wait; for too many, twice that
 
 
@@ -56,6 +62,16 @@ def call_of(kind: str, number: int) -> tuple[str, Any]:
             return "GetErasures", erasure_pb2.GetErasuresRequest(tenant=TENANT, keys=users(number, 100))
         case "erasures":
             return "Erase", erasure_pb2.EraseRequest(tenant=TENANT, keys=users(number * USERS_AT_ONCE, USERS_AT_ONCE), suppress=True)
+        case "retries":
+            return "RetryStuckQueues", pb.RetryStuckQueuesRequest(destination=PAST, tenant=TENANT)
+        case "redrives":
+            return "RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination=PAST, tenant=TENANT, messages_per_second=100_000)
+        case "replays" | "dry runs":
+            return "ReplayMessages", ReplayMessagesRequest(destination=PAST, tenant=TENANT, validate_only=kind == "dry runs")
+        case "test events":
+            return "SendTestEvent", SendTestEventRequest(destination=PAST, tenant=TENANT)
+        case "links":
+            return "CreatePortalLink", CreatePortalLinkRequest(tenant=TENANT)
     return _patch({TOOLS[-1]: {"disabled": bool(number % 2)}})
 
 
@@ -74,7 +90,9 @@ async def change(counters: Counters, address: str, tokens: list[str]) -> dict[st
         while True:
             method, request = call_of(kind, next(numbers[kind]))
             try:
-                answer = await getattr(stub, method)(request, metadata=metadata)
+                call = getattr(stub, method)(request, metadata=metadata)
+                answer = [one async for one in call] if kind == "redrives" else await call
+                await asyncio.sleep(CALLERS / LINKS_PER_SECOND if kind == LINKS else 0)
                 while kind == ERASURES and any(one.state == erasure_pb2.ERASURE_STATE_ERASING for one in answer.erasures):
                     await asyncio.sleep(1.0)
                     answer = await stub.GetErasures(erasure_pb2.GetErasuresRequest(tenant=TENANT, keys=request.keys), metadata=metadata)

@@ -7,7 +7,19 @@ import time
 from pathlib import Path
 from typing import Any
 
-from spillway.client import Client, Destination, Endpoint, HttpTarget, Record, Route, RouteTarget, Subscription, Tenant, TokenScope
+from spillway.client import (
+    Client,
+    DeliveryPolicy,
+    Destination,
+    Endpoint,
+    HttpTarget,
+    Record,
+    Route,
+    RouteTarget,
+    Subscription,
+    Tenant,
+    TokenScope,
+)
 from spillway.contract.http.seal_keys import new_key
 
 from bench.harness.children import Children, Worker, poll
@@ -15,7 +27,23 @@ from bench.harness.counters import FINISH, GO, READY_BURST, READY_CONSUMER, READ
 from bench.harness.nodes import Nodes
 from bench.harness.stats import summary
 from bench.harness.usage import cpu_seconds
-from bench.roles.customer import BACKLOGGED, ERASURES, KINDS, REFUSALS, SEALED, SIGNED, SOURCE, TENANT, TOOLS, USERS, users
+from bench.roles.customer import (
+    BACKLOGGED,
+    ERASURES,
+    KINDS,
+    LINKS,
+    PAST,
+    PAST_MESSAGES,
+    REFUSALS,
+    SEALED,
+    SIGNED,
+    SOURCE,
+    STUCK,
+    TENANT,
+    TOOLS,
+    USERS,
+    users,
+)
 from bench.roles.neighbour import DESTINATION, QUIET
 from bench.workloads.neighbour import HANDLER_SECONDS, HANDLERS, PAYLOAD_BYTES, SETTLE_SECONDS, TENANTS
 
@@ -65,6 +93,7 @@ async def _prepare(addresses: list[str], admin: str) -> list[str]:
     """Creates the route, the subscriptions and the customer's backlog. Returns the quiet tenants' token, and one for each kind of calls."""
     async with Client(addresses, token=admin) as client:
         await client.admin.create_destination(Destination(DESTINATION))
+        await client.admin.create_destination(Destination(PAST, DeliveryPolicy(keep_delivered=3600)))
         for name in TOOLS:
             await client.admin.create_destination(Destination(name, http=HttpTarget(url_per_tenant=True)))
         await client.admin.create_route(Route(SOURCE, tuple(RouteTarget(name, by_subscription=True) for name in (DESTINATION, *TOOLS))))
@@ -73,8 +102,17 @@ async def _prepare(addresses: list[str], admin: str) -> list[str]:
         for name in SIGNED, SEALED:
             await client.admin.patch_tenants(name, [Tenant(TENANT, Endpoint("https://noisy.example/"))], as_customer=True)
         scopes = [[TokenScope("produce"), TokenScope("lease")],
-                  *([TokenScope("admin") if kind == ERASURES else TokenScope("manage", "*", TENANT)] for kind in KINDS)]
+                  *([TokenScope("admin")] if kind in (ERASURES, LINKS) else
+                    [TokenScope("manage", "*", TENANT), TokenScope("resend", "*", TENANT)] for kind in KINDS)]
         tokens = [(await client.admin.create_token("", one))[1] for one in scopes]
     async with Client(addresses, token=tokens[0]) as client, client.producer() as producer:
         await producer.send_many([Record(BACKLOGGED, bytes(100), TENANT, key) for key in users(0, USERS)], timeout=120)
+        await producer.send_many([Record(PAST, bytes(1000), TENANT, key) for key in users(0, 2 * PAST_MESSAGES + STUCK)], timeout=120)
+        async with client.consumer(PAST) as consumer, asyncio.timeout(120):
+            messages = aiter(consumer)
+            for _ in range(PAST_MESSAGES):
+                (await anext(messages)).ack()
+                (await anext(messages)).reject("no")
+            for _ in range(STUCK):  # last, as failures slow a tenant down
+                (await anext(messages)).retry(delay=3600)
     return tokens

@@ -4,9 +4,14 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Container
+from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING
 
+from spillway.broker.core import features
+from spillway.broker.core.access import Link
+from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.peers.subscription_cache import UNDER_WAY_SECONDS
 from spillway.v1 import admin_service_pb2 as admin
 
@@ -48,8 +53,19 @@ class Switcher(Operator):
 
     async def run(self) -> None:
         """Flips switches until the faults are over."""
-        await asyncio.gather(*(self._flip(*switch) for switch in self.spans))
+        await asyncio.gather(self._make_links(), *(self._flip(*switch) for switch in self.spans))
         self.finished = True
+
+    async def _make_links(self) -> None:
+        """Has entries that clear no cache come between the others. Simulated nodes ask for no token, so a call would store nothing."""
+        while not self.world.calm:
+            await asyncio.sleep(self.rnd.expovariate(1.0))
+            for node in self.world.nodes.values():
+                if node.started and node.node.meta.leading and node.node.meta.feature(features.LINKS):
+                    link = Link(f"{self.rnd.getrandbits(48):x}", bytes(32), self.rnd.choice(TENANTS) or "t", (), False,
+                                node.node.context.now_ms() + self.rnd.choice((1, 60_000)))
+                    self.world.loop.spawn(node.process, _store(node.node.meta, link))
+                    self.world.counts["links proposed"] += 1
 
     async def _flip(self, tenant: str, target: str) -> None:
         world, spans = self.world, self.spans[tenant, target]
@@ -85,3 +101,8 @@ class Switcher(Operator):
                     if wanted != ((target.encode(), record.message.payload) in stored):
                         raise Violation("switch", f"{target!r} {'lacks' if wanted else 'has'} {record.message.payload[:20]!r}, which was "
                                         f"acknowledged {sent.acknowledged_at - confirmed:.3f} s after its switch was confirmed")
+
+
+async def _store(meta: MetaRuntime, link: Link) -> None:
+    with suppress(Unavailable):
+        await meta.put_link(link)
