@@ -84,7 +84,7 @@ class Requests:
             return self._server.call("CreateToken", scopes=[{"action": "read"}])["token"]["token_id"]
         return {"message_id": "evt",
                 "destination": self._destination, "name": self._destination, "source": self._source, "tenants": ["t"], "duration": "1s",
-                "shard": 1, "action": "TOKEN_ACTION_READ", "node_id": "n1"}[field]
+                "shard": 1, "action": "TOKEN_ACTION_READ", "node_id": "n1", "tenant": "t"}[field]
 
     def _send(self):
         self._server.send(self._destination, "x", tenant="t", key=str(next(NUMBERS)))  # the tenant "" is erased here

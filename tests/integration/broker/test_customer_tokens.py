@@ -359,7 +359,13 @@ def test_a_link_works_at_once_everywhere_until_it_is_revoked(cluster, command_li
     start, _, token = made["url"].partition("&token=")
     assert start == f"http://127.0.0.1:8070/portal#tenant={name}" and not made["warnings"]
     cluster.patch(token, "events", name, node=1 - node, subscriptions={"tool-a": {"http": {"url": OWN}}, "tool-b": {}})
-    for at in 0, 1:
+    sent = cluster.call(token, "SendTestEvent", destination="tool-a", tenant=name).key
+    for at in 0, 1:  # the other node must know what the link covers
+        found, page = [], None
+        while page != "":
+            answer = cluster.call(token, "SearchMessages", at, message_id=sent, tenant=name, key=sent, page_token=page)
+            found, page = [*found, *answer.messages], answer.next_page_token
+        assert {(one.destination, one.sentence, one.explanation.why) for one in found} == {("tool-a", "", "")}
         described = cluster.call(token, "DescribeTenant", at, tenant=name).destinations
         assert [(one.destination, one.subscribed) for one in described] == [("tool-a", True), ("tool-b", True)]
         with refused("share its URL"):

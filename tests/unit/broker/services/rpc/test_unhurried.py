@@ -14,7 +14,7 @@ from spillway.broker.services.rpc.principal import Principal, enter
 from spillway.broker.services.rpc.unhurried import passed_on, slow_down, slow_rate, take_over
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.history_pb2 import ReplayMessagesRequest
-from spillway.v1.queue_service_pb2 import OUTCOME_REJECT, OUTCOME_RETRY
+from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_REJECT, OUTCOME_RETRY
 
 
 @pytest.mark.parametrize(("scope", "rate"), [(Scope(RESEND, "d", "t"), RESENT_PER_SECOND), (Scope(RESEND, "d"), 0),
@@ -46,3 +46,12 @@ async def test_a_marked_call_waits_for_its_messages(leader, monkeypatch, method,
     asked.destination, asked.tenant = "d", "t"
     await leader.admin(method, asked)
     assert sum(slept) > 3
+
+
+async def test_a_tenants_retry_opens_no_gate_of_the_destination_or_of_an_operator(leader):
+    await leader.put("d", b"x")
+    leader.settle(*await leader.take(leader.consumer(1)), OUTCOME_DOWN)
+    await leader.admin("ParkDelivery", pb.ParkDeliveryRequest(destination="d", tenant="t", duration={"seconds": 60}))
+    before = await leader.admin("ListGates", pb.ListGatesRequest(destination="d"))
+    await leader.admin("RetryStuckQueues", pb.RetryStuckQueuesRequest(destination="d", tenant="t"))
+    assert len(before.gates) == 2 and await leader.admin("ListGates", pb.ListGatesRequest(destination="d")) == before
