@@ -1450,16 +1450,22 @@ class GetDestinationStatsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
+    QUICK_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The destination's name."""
+    quick: _builtins.bool
+    """Does not wait for the search for the oldest message, which takes seconds with very many queues.
+    The search goes on, for later calls. Nodes before 0.5.0 wait.
+    """
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
+        quick: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "quick", b"quick"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1696,6 +1702,7 @@ class ListDestinationStatsRequest(_message.Message):
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
+    QUICK_FIELD_NUMBER: _builtins.int
     pattern: _builtins.str
     """Lists only destinations whose names match, where '*' matches any characters. If empty, all."""
     order: Global___DestinationOrder.ValueType
@@ -1704,6 +1711,8 @@ class ListDestinationStatsRequest(_message.Message):
     """Page size; 0 means 100, at most 1000."""
     page_token: _builtins.str
     """`next_page_token` of the previous response; empty for the first page. Only with the order NAME."""
+    quick: _builtins.bool
+    """As in GetDestinationStatsRequest."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Lists exactly these destinations, whatever the other fields say; at most 1000. Those that do
@@ -1718,10 +1727,11 @@ class ListDestinationStatsRequest(_message.Message):
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
         names: _abc.Iterable[_builtins.str] | None = ...,
+        quick: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names", "order", b"order", "page_size", b"page_size", "page_token", b"page_token", "pattern", b"pattern"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names", "order", b"order", "page_size", b"page_size", "page_token", b"page_token", "pattern", b"pattern", "quick", b"quick"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

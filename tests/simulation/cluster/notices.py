@@ -191,6 +191,16 @@ class _Customers(Operator):
         wanted = {name: tuple(happened[name, kind] for kind in ("delivered", "failed", "dead", "discarded")) for name, _ in happened}
         if found != wanted:
             raise Violation("I7", f"the counts are {found}, must be {wanted}")
+        await self._check_overviews({name: counts[2] for name, counts in wanted.items()})
+
+    async def _check_overviews(self, dead: dict[str, int]) -> None:
+        """Compares the dead letters of each tenant of "hooks", of which none was removed, with what the leaders add up."""
+        for name, count in sorted(dead.items()):
+            tenant = await self._call("DescribeTenant", admin.DescribeTenantRequest(tenant=name))
+            summary = await self._call("SummarizeDeadLetters", admin.SummarizeDeadLettersRequest(destination="hooks", tenant=name))
+            found = [*(one.dead_letters for one in tenant.destinations if one.destination == "hooks"), summary.dead_letters]
+            if found != [count, count] and not tenant.shards_missing and not summary.shards_missing:
+                raise Violation("I7", f"the overviews show {found} dead letters of {name}, must be {count}")
 
 
 class _Traffic(Producer):

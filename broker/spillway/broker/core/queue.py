@@ -45,8 +45,8 @@ class Queue:
     """A queue in memory. Only the shard changes it."""
 
     __slots__ = ("attempts", "cold", "consumer", "counters", "deadline", "dirty", "floor", "front", "gap",
-                 "gap_since", "granting", "key", "lease_acked", "lease_row", "lease_size", "not_before", "persisted", "size", "stored",
-                 "tail", "tenant", "token")
+                 "gap_since", "granting", "head_ms", "key", "lease_acked", "lease_row", "lease_size", "not_before", "persisted", "size",
+                 "stored", "tail", "tenant", "token")
 
     def __init__(self, key: bytes, counters: Counters, tenant: Tenant) -> None:
         self.key = key
@@ -58,6 +58,7 @@ class Queue:
         self.cold = 0  # how many follow that are only in the store
         self.tail: list[Message] = []  # messages in memory after those; empty unless cold > 0
         self.floor = 0  # rows below this sequence are of messages that are gone
+        self.head_ms = 0  # enqueue time of the head, for when `front` is empty; 0: see its row
         self.persisted = 0  # messages up to this sequence have rows
 
         self.attempts = 0  # how often the head has failed

@@ -117,7 +117,7 @@ class Heads:
         return queue is not None and self._since(queue) == head_ms
 
     def _since(self, queue: Queue) -> int:
-        return queue.front[0].enqueue_ms if queue.front else self._stored_head(queue.key, queue.floor).enqueue_ms
+        return queue.front[0].enqueue_ms if queue.front else queue.head_ms or self._stored_head(queue.key, queue.floor).enqueue_ms
 
     def _row(self, name: bytes) -> bytes | None:
         return None if name in self._queues.vanished else self._view.get(rows.QUEUE + name)

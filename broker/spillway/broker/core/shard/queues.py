@@ -77,6 +77,7 @@ class Queues:
         self._usage.count_cold(queue.counters, -1)
         queue.cold = row.count
         queue.floor = row.floor
+        queue.head_ms = row.head_ms
         queue.size = sum(len(m.body) for m in self.messages(queue)) if row.size is None else row.size
         queue.persisted = ALL
         queue.attempts = row.attempts
@@ -273,7 +274,7 @@ class Queues:
             queue.tail = []
 
         queue.floor = sequence + 1
-        queue.attempts = queue.not_before = 0
+        queue.attempts = queue.not_before = queue.head_ms = 0
         if queue.gap is not None and queue.gap.last < sequence:  # a redriven message may come before what is missing
             queue.gap = None
 
@@ -284,7 +285,7 @@ class Queues:
             return False
         self._deletes.append(rows.message_key(queue.key, sequence))
         self._usage.add(queue, -1, -queue.size)
-        queue.cold = 0
+        queue.cold = queue.head_ms = 0
         queue.floor = sequence + 1
         return True
 
@@ -370,7 +371,8 @@ class Queues:
                 puts.append((rows.lease_key(queue.token), name))
             queue.lease_row = queue.token
 
-        floor, head_ms = (queue.front[0].sequence, queue.front[0].enqueue_ms) if queue.front else (queue.floor, 0)
+        floor, head_ms = (queue.front[0].sequence, queue.front[0].enqueue_ms) if queue.front else (queue.floor, queue.head_ms)
+        queue.head_ms = head_ms
         puts.append((rows.QUEUE + name, rows.encode_row(rows.QueueRow(
             rows.VERSION, queue.count, floor, queue.attempts, queue.not_before, head_ms, queue.token, queue.lease_size,
             queue.lease_acked, queue.deadline, queue.consumer, queue.gap, queue.size, queue.gap_since))))

@@ -76,7 +76,7 @@ class Shard:
         self.queues, self.leases = self._queues.memory, self._leases.live
         self.counters = self._usage.counters
         self.tenant, self.top_tenants, self.waiting = self._usage.tenant, self._usage.top_tenants, self._usage.waiting
-        self.messages_of = self._usage.messages_of
+        self.messages_of, self.tenants_after = self._usage.messages_of, self._usage.tenants_after
         self.ensure, self.messages = self._queues.ensure, self._queues.messages
         self.settled, self.settled_before = self._leases.settled, self._leases.settled_before
         self.dead_letter, self.dead_letters = self._dead_letters.get, self._dead_letters.page

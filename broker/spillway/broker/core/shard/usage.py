@@ -182,15 +182,26 @@ class Usage:
 
     def top_tenants(self, destination: bytes, limit: int) -> list[tuple[int, int, bytes]]:
         """Returns (messages, bytes, subject) of the destination's tenants with the most messages. Looks at every tenant."""
-        prefix = destination + b"\0"
-        found = {}
-        for key, value in self._view.scan(rows.TENANT + prefix, rows.prefix_end(rows.TENANT + prefix)):
-            row = rows.decode_row(rows.TenantRow, value)
-            found[key[1:]] = (row.messages, row.size, key[1:])
-        for subject, tenant in self.tenants.items():
-            if subject.startswith(prefix):
-                found[subject] = (tenant.messages, tenant.size, subject)
-        best = heapq.nlargest(limit, [f for f in found.values() if f[0]])
+        best = heapq.nlargest(limit, self.tenants_after(destination, b"", None)[0])
         for _, _, subject in best:
             check_subject(subject)
         return best
+
+    def tenants_after(self, destination: bytes, after: bytes, limit: int | None) -> tuple[list[tuple[int, int, bytes]], bytes]:
+        """Returns the same, unsorted and unchecked, for the next tenants after a subject; `limit` bounds the rows that are read. Also
+        returns the subject to go on after; b"" at the end."""
+        prefix = destination + b"\0"
+        start = max(prefix, after + b"\0")
+        found = {}
+        last = b""
+        for key, value in self._view.scan(rows.TENANT + start, rows.prefix_end(rows.TENANT + prefix), limit):
+            row = rows.decode_row(rows.TenantRow, value)
+            last = key[1:]
+            found[last] = (row.messages, row.size, last)
+        if len(found) != limit:
+            last = b""
+        end = last + b"\0" if last else rows.prefix_end(prefix)
+        for subject, tenant in self.tenants.items():
+            if start <= subject < end:
+                found[subject] = (tenant.messages, tenant.size, subject)
+        return [one for one in found.values() if one[0]], last

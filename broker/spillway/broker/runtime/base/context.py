@@ -44,6 +44,8 @@ class Context:
     idle_timer: IdleTimer = field(default_factory=IdleTimer)
     searches: SpareTime = field(default_factory=lambda: SpareTime(lambda: 0.0))
     """Paces all scans of backlogs: for ages, lists and dry runs."""
+    age_search: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Lets one search for an oldest message run at a time, as thousands may be due and other scans take turns with each."""
     tenancy: Callable[[bytes], Tenancy] = NO_SETTINGS.tenancy
     """Returns how the tenants of a destination differ."""
     feature: Callable[[int], bool] = lambda level: True

@@ -1,19 +1,20 @@
 """Finds out how old the oldest messages of a shard's destinations are, on its leader.
 
 No counter knows that, so it takes a look at every queue of a destination. But new messages are younger than all that are there: once found,
-the oldest message stays the oldest until it is gone, and only then the search is repeated. With many queues the search runs in slices, and
+the oldest message stays the oldest until it is gone, and only then the search is repeated. With many queues the search runs in glances, and
 goes on after the caller has given up.
 """
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from spillway.broker.core.shard import Shard
 from spillway.broker.runtime.base.spare_time import SCAN_PAGE, SpareTime
 
 AT_ONCE_MAX = 256  # queues of a destination that are looked at in a row
+CALL_AT_ONCE_MAX = 512  # the same for all destinations and shards of one call
 LOOK_MS = 1000  # a search is not repeated sooner
 
 
@@ -25,11 +26,35 @@ class _Found(NamedTuple):
     looked_ms: int
 
 
+class AgesCall:
+    """Finds the oldest messages for one call, within its time."""
+
+    def __init__(self, seconds: float) -> None:
+        """`seconds` is for how long it waits for searches, all together."""
+        self.deadline = asyncio.get_running_loop().time() + seconds
+        self.queues_left = CALL_AT_ONCE_MAX
+
+    async def oldest(self, destination: bytes, shards: Iterable[Ages]) -> tuple[int, int]:
+        """Returns when the oldest message came that is known in some shards, and a time before which none of theirs did. Both are in ms
+        since 1970, or 0. The second is right only if each shard has messages of the destination."""
+        oldest = floor = 0
+        for ages in sorted(shards, key=lambda ages: ages.bound(destination)):
+            if 0 < oldest <= ages.bound(destination):
+                break
+            if head := await ages.oldest(destination, self):
+                oldest = min(oldest or head, head)
+            bound = head or ages.bound(destination) or 1
+            floor = min(floor or bound, bound)
+        return oldest, floor
+
+
 class Ages:
     """Remembers what was found in one shard."""
 
-    def __init__(self, state: Shard, leads: Callable[[], bool], now_ms: Callable[[], int], spare_time: SpareTime) -> None:
-        """`leads`: returns whether this node still leads the shard."""
+    def __init__(self, state: Shard, leads: Callable[[], bool], now_ms: Callable[[], int], spare_time: SpareTime,
+                 turn: asyncio.Lock) -> None:
+        """`leads`: returns whether this node still leads the shard. A search holds `turn`."""
+        self._turn = turn
         self._state = state
         self._leads = leads
         self._spare_time = spare_time
@@ -53,9 +78,9 @@ class Ages:
         """Notes that a destination has no messages now."""
         self._found[destination] = _Found(b"", now, now)
 
-    async def oldest(self, destination: bytes, seconds: float) -> int:
-        """Returns when a destination's oldest message came, in ms since 1970; 0 if it has none, or if the search takes longer than
-        `seconds`."""
+    async def oldest(self, destination: bytes, call: AgesCall) -> int:
+        """Returns when a destination's oldest message came, in ms since 1970; 0 if it has none, or if the search takes too long for the
+        call."""
         state = self._state
         counters = state.counters.get(destination)
         if counters is None or not counters.messages:
@@ -66,13 +91,15 @@ class Ages:
                 now - found.looked_ms < LOOK_MS or state.holds_since(found.queue, found.enqueue_ms)):
             return found.enqueue_ms
 
-        if counters.queues <= AT_ONCE_MAX:
+        if counters.queues <= min(AT_ONCE_MAX, call.queues_left):
+            call.queues_left -= counters.queues
             self._note(destination, state.oldest(destination), now)
         else:
             search = self._searches.get(destination)
             if search is None:
                 search = self._searches[destination] = asyncio.get_running_loop().create_task(self._search(destination))
-            if not (await asyncio.wait((search,), timeout=seconds))[0] or search.cancelled():
+            seconds = call.deadline - asyncio.get_running_loop().time()
+            if seconds <= 0 or not (await asyncio.wait((search,), timeout=seconds))[0] or search.cancelled():
                 return 0
             search.result()
 
@@ -81,7 +108,11 @@ class Ages:
 
     async def _search(self, destination: bytes) -> None:
         try:
-            await self._spare_time.finish(self._steps(destination))
+            async with self._turn:
+                steps, done = self._steps(destination), False
+                while not done:
+                    async with self._spare_time.glance(patient=True):
+                        done = self._spare_time.begin(steps)
         finally:
             self._searches.pop(destination, None)
 
@@ -96,11 +127,13 @@ class Ages:
                 head = state.head_ms(name)
                 if head and (best is None or head < best[1]):
                     best = name, head
+                yield  # it may have taken a seek
+                if not self._leads():
+                    return
             if len(names) < SCAN_PAGE:
                 self._note(destination, best, begun)
                 return
             start = names[-1] + b"\0"
-            yield
 
     def _note(self, destination: bytes, found: tuple[bytes, int] | None, now: int) -> None:
         if found is None:

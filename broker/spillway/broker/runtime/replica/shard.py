@@ -143,7 +143,7 @@ class ShardRuntime:
         self._instruments = context.instruments
         self._linger = shared.linger
         self.stuck = Stuck(lambda: self.state.failures, context.now_ms)
-        self.ages = Ages(self.state, self.leads, context.now_ms, context.searches)
+        self.ages = Ages(self.state, self.leads, context.now_ms, context.searches, context.age_search)
         self.chores = Chores(self.state, self.leads, context.policy, shared.ttl_destinations)
         self.side_rows = SideRows(self.state, context)
         self.erasing = Erasing(self.state, context.policy)

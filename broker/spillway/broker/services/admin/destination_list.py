@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import fnmatch
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from heapq import nsmallest
 from typing import Any
 
@@ -19,6 +19,7 @@ from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.replica.gates import Gates
+from spillway.broker.runtime.replica.message_ages import AgesCall
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.admin.destination_stats import Stats, add_stats
 from spillway.broker.services.auth.access import visible
@@ -64,7 +65,7 @@ class DestinationList:
         if len(request.names) > PAGE_MAX:
             raise RequestError("names", f"has {len(request.names)} names; at most {PAGE_MAX}")
         if self._shards.peer:
-            return await (self._own_reports(request.names) if request.names else self._own_ranks(request))
+            return await (self._own_reports(request) if request.names else self._own_ranks(request))
 
         response = pb.ListDestinationStatsResponse()
         if request.names:
@@ -75,7 +76,7 @@ class DestinationList:
             if grants is None or grants.everything[READ]:
                 ranks = await self._ranks(request, response.totals)
             else:  # the totals may count only what the caller may see
-                ranks = await self._ranks_of(names, request.order, response.totals)
+                ranks = await self._ranks_of(names, request, response.totals)
             response.totals.destinations = len(names)
             if request.order in (pb.DESTINATION_ORDER_UNSPECIFIED, pb.DESTINATION_ORDER_NAME):
                 chosen = nsmallest(size + 1, (name for name in names if name > after))
@@ -84,7 +85,7 @@ class DestinationList:
             else:
                 chosen = nsmallest(size, names, key=lambda name: (-ranks.get(name, 0.0), name))
 
-        await self.report(chosen[:size] if not request.names else chosen, response)
+        await self.report(chosen[:size] if not request.names else chosen, response, request.quick)
         return response
 
     def _fitting(self, pattern: str) -> list[str]:
@@ -114,16 +115,16 @@ class DestinationList:
                 raise part
         return ranks
 
-    async def _ranks_of(self, names: list[str], order: int, totals: pb.DestinationTotals) -> dict[str, float]:
+    async def _ranks_of(self, names: list[str], request: pb.ListDestinationStatsRequest, totals: pb.DestinationTotals) -> dict[str, float]:
         """Returns the same as `_ranks`, from all counts of the named destinations."""
         now = self._now_ms()
         ranks: dict[str, float] = {}
         for i in range(0, len(names), PAGE_MAX):
             found = pb.ListDestinationStatsResponse()
-            await self.report(names[i:i + PAGE_MAX], found)
+            await self.report(names[i:i + PAGE_MAX], found, request.quick)
             for one in found.destinations:
                 _add_totals(totals, one.stats)
-                ranks[one.name] = _rank(one.stats, order, now)
+                ranks[one.name] = _rank(one.stats, request.order, now)
         return ranks
 
     async def _own_ranks(self, request: pb.ListDestinationStatsRequest) -> pb.ListDestinationStatsResponse:
@@ -137,15 +138,15 @@ class DestinationList:
                 if start + SLICE <= len(found):
                     await asyncio.sleep(0)
 
-        ranks = await self._ranked(request.order, levels)
+        ranks = await self._ranked(request.order, levels, request.quick)
         for name in nsmallest(RANKED, ranks, key=lambda name: -ranks[name]):
             if ranks[name]:
                 response.destinations.add(name=name.decode(), rank=ranks[name])
         return response
 
-    async def _ranked(self, order: int, levels: dict[bytes, _Levels]) -> dict[bytes, float]:
+    async def _ranked(self, order: int, levels: dict[bytes, _Levels], quick: bool) -> dict[bytes, float]:
         if order == pb.DESTINATION_ORDER_AGE:
-            return await self._ranked_by_age({name: one for name, one in levels.items() if one.messages})
+            return await self._ranked_by_age({name: one for name, one in levels.items() if one.messages}, quick)
         if order == pb.DESTINATION_ORDER_MESSAGES:
             return {name: one.messages for name, one in levels.items()}
         if order == pb.DESTINATION_ORDER_DEAD_LETTERS:
@@ -163,11 +164,11 @@ class DestinationList:
         return any(runtime.stuck.count(name) for runtime in one.led) or (
             flow is not None and flow.ready > 0 and not self._scheduler.consumers(flow))
 
-    async def _ranked_by_age(self, levels: dict[bytes, _Levels]) -> dict[bytes, float]:
+    async def _ranked_by_age(self, levels: dict[bytes, _Levels], quick: bool) -> dict[bytes, float]:
         """Ranks destinations by their oldest message. Searches those first that may have the oldest ones. Stops when no other can be among
         the first, or when time is up."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + AGES_SECONDS
+        deadline, ages = loop.time() + AGES_SECONDS, AgesCall(0.0 if quick else AGES_SECONDS)
         now = self._now_ms()
         bounds = {name: min((r.ages.bound(name) for r in one.led), default=0) for name, one in levels.items()}
         ranks: dict[bytes, float] = {}
@@ -175,20 +176,19 @@ class DestinationList:
         for i, name in enumerate(sorted(bounds, key=lambda name: (bounds[name], -levels[name].messages))):
             if len(found) >= RANKED and i % SLICE == 0 and nsmallest(RANKED, found)[-1] <= bounds[name]:
                 break
-            left = deadline - loop.time()
-            if left <= 0:
+            if loop.time() >= deadline:
                 break
-            heads = [head for runtime in levels[name].led if (head := await runtime.ages.oldest(name, left))]
-            if heads:
-                found.append(min(heads))
-                ranks[name] = max(1, now - min(heads))
+            oldest, _ = await ages.oldest(name, (runtime.ages for runtime in levels[name].led))
+            if oldest:
+                found.append(oldest)
+                ranks[name] = max(1, now - oldest)
             if i % 16 == 15:
                 await asyncio.sleep(0)
         return ranks
 
     # Counts
 
-    async def report(self, names: list[str], response: pb.ListDestinationStatsResponse) -> None:
+    async def report(self, names: list[str], response: pb.ListDestinationStatsResponse, quick: bool = False) -> None:
         """Adds all counts of some destinations, over all nodes, to a response."""
         reports = {}
         for name in names:
@@ -198,8 +198,8 @@ class DestinationList:
         if not names:
             return
         leaders = self._shards.others()
-        asked = pb.ListDestinationStatsRequest(names=names)
-        answers = await asyncio.gather(self._own_reports(names), *(self._reports_of(node, asked) for node in leaders))
+        asked = pb.ListDestinationStatsRequest(names=names, quick=quick)
+        answers = await asyncio.gather(self._own_reports(asked), *(self._reports_of(node, asked) for node in leaders))
         for node, part in zip((None, *leaders), answers, strict=True):
             if part is None:
                 self._shards.note_silent(node, response)
@@ -207,11 +207,11 @@ class DestinationList:
             for one in part.destinations:
                 add_stats(reports[one.name].stats, one.stats)
 
-    async def _own_reports(self, names: Iterable[str]) -> pb.ListDestinationStatsResponse:
+    async def _own_reports(self, request: pb.ListDestinationStatsRequest) -> pb.ListDestinationStatsResponse:
         response = pb.ListDestinationStatsResponse()
         led = self._shards.shards.led()
-        facts = self._stats.facts(AGES_SECONDS)
-        for i, name in enumerate(names):
+        facts = self._stats.facts(0.0 if request.quick else AGES_SECONDS)
+        for i, name in enumerate(request.names):
             if i % 16 == 15:
                 await asyncio.sleep(0)
             response.destinations.add(name=name, stats=await self._stats.own(name, led, facts))

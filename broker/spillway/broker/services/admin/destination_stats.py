@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable
+from operator import attrgetter
 from typing import Any
 
 import grpc
@@ -12,6 +13,7 @@ from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.scheduler.flows import Subscription
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.replica.gates import Gates
+from spillway.broker.runtime.replica.message_ages import AgesCall
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.rpc.failures import failure_proto, later
 from spillway.broker.services.rpc.meta_leader import MetaLeader
@@ -24,6 +26,7 @@ _COUNTERS = {  # field of DestinationStats -> field of core.queue.Counters
     "acked_total": "acked", "dead_lettered_total": "dead_lettered", "retried_total": "retried", "expired_total": "expired",
     "message_bytes": "size", "ttl_expired_total": "ttl_expired", "purged_total": "purged", "redriven_total": "redriven",
     "discarded_total": "discarded", "deduplicated_total": "deduplicated", "overflowed_total": "overflowed"}
+_read = attrgetter(*_COUNTERS.values())
 _SUMS = (*_COUNTERS, "queues_ready", "queues_waiting", "queues_stuck", "leases_limit", "acked_per_second")
 _MAXIMA = ("parked_tenants", "consumers")  # every node knows nearly the same ones, so they must not be added up
 AGE_SECONDS_MAX = 2.0  # how long an answer waits for the age of the oldest message, which takes a while with very many queues
@@ -63,7 +66,7 @@ class Stats:
             self._shards.at(n, "GetDestinationStats", request, timeout=CALL_SECONDS, metadata=metadata_of(shards))
             for n, shards in remote.items()), return_exceptions=True)
         try:
-            response.stats.CopyFrom(await self.own(request.name, led))
+            response.stats.CopyFrom(await self.own(request.name, led, self.facts(0.0 if request.quick else AGE_SECONDS_MAX)))
             answers = await calls
         finally:
             calls.cancel()
@@ -84,32 +87,23 @@ class Stats:
 
     def facts(self, seconds: float) -> NodeFacts:
         """Gathers what the counts of many destinations need. `seconds` is for how long their oldest messages may be searched for."""
-        return NodeFacts(self._scheduler, self._gates, asyncio.get_running_loop().time() + seconds)
+        return NodeFacts(self._scheduler, self._gates, AgesCall(seconds))
 
-    async def own(self, name: str, led: list[ShardRuntime], facts: NodeFacts | None = None) -> pb.DestinationStats:
+    async def own(self, name: str, led: list[ShardRuntime], facts: NodeFacts) -> pb.DestinationStats:
         """Returns the counts of shards that this node leads. `facts` has what was gathered for many destinations at once."""
-        stats = pb.DestinationStats()
         destination = name.encode()
-        oldest = floor = stuck_since = 0
-        loop = asyncio.get_running_loop()
-        facts = facts or self.facts(AGE_SECONDS_MAX)
+        counted = [(runtime, c) for runtime in led if (c := runtime.state.counters.get(destination)) is not None]
+        sums: dict[str, Any] = dict(zip(_COUNTERS, map(sum, zip(*(_read(c) for _, c in counted), strict=True)), strict=False))
+        stats = pb.DestinationStats(**sums)
+        stats.acked_per_second = sum(runtime.acked_per_second(destination) for runtime, c in counted if c.acked)
 
-        for runtime in led:
-            c = runtime.state.counters.get(destination)
-            if c is None:
-                continue
-            for field, counter in _COUNTERS.items():
-                if value := getattr(c, counter):
-                    setattr(stats, field, getattr(stats, field) + value)
-            stats.acked_per_second += runtime.acked_per_second(destination)
-            if c.messages:
-                if head := await runtime.ages.oldest(destination, max(0.0, facts.deadline - loop.time())):
-                    oldest = min(oldest or head, head)
-                bound = head or runtime.ages.bound(destination) or 1
-                floor = min(floor or bound, bound)
-                if since := runtime.stuck.longest(destination):
-                    stats.queues_stuck += runtime.stuck.count(destination)
-                    stuck_since = min(stuck_since or since, since)
+        waiting = [runtime for runtime, c in counted if c.messages]
+        stuck_since = 0
+        for runtime in waiting:
+            if since := runtime.stuck.longest(destination):
+                stats.queues_stuck += runtime.stuck.count(destination)
+                stuck_since = min(stuck_since or since, since)
+        oldest, floor = await facts.ages.oldest(destination, (runtime.ages for runtime in waiting))
 
         if oldest:
             stats.oldest_enqueue_time.FromMilliseconds(oldest)
@@ -149,9 +143,8 @@ class Stats:
 class NodeFacts:
     """Holds what the counts of many destinations need from the node, gathered once for all."""
 
-    def __init__(self, scheduler: Scheduler, gates: Gates, deadline: float) -> None:
-        """`deadline` ends the search for the oldest messages, by the loop's clock."""
-        self.deadline = deadline
+    def __init__(self, scheduler: Scheduler, gates: Gates, ages: AgesCall) -> None:
+        self.ages = ages
         self.gates: dict[bytes, set[bytes]] = {}
         """Destination -> subjects in it that failures or operators keep closed."""
         for subject in gates.closed_by_failures_or_operators():

@@ -29,7 +29,7 @@ GROUPS_MAX = 500  # that a leader tells apart
 PATTERNS_MAX = 4096  # reasons whose pattern a scan remembers
 REST = "(other reasons)"
 # Work is measured in bytes, as in `count_rows`. A limit on it, unlike one on time, gives the same sample for each page.
-PATTERN_BYTES = 2 * ROW_BYTES  # for a reason that is new
+PATTERN_BYTES = 3 * ROW_BYTES  # for a reason that is new
 TURN_BYTES = 192 << 10  # of one shard
 EXAMINED_BYTES_MAX, COUNTED_BYTES_MAX = 10 << 20, 16 << 20  # of one leader, unless it is thorough
 QUICK_SECONDS, THOROUGH_SECONDS, FETCH_SECONDS = 0.25, 10.0, 2.0

@@ -1,6 +1,7 @@
 """Tests the overview of many destinations in one call."""
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -9,8 +10,10 @@ from typing import Any
 import grpc
 import pytest
 from google.protobuf.duration_pb2 import Duration
+from spillway.broker.core import rows
 from spillway.broker.core.access import ADMIN, Grants, Scope
 from spillway.broker.runtime.replica import message_ages
+from spillway.broker.services.admin import top_tenants
 from spillway.broker.services.rpc.principal import Principal, enter
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_REJECT, OUTCOME_RETRY
@@ -130,6 +133,49 @@ async def test_ages_of_what_has_many_queues_are_searched_in_slices(world: World,
     world.now += 2000
     stats = (await ask(world, names=["a"])).destinations[0].stats
     assert stats.oldest_enqueue_time.ToMilliseconds() == begin + 1000
+
+
+async def test_a_quick_call_leaves_long_searches_to_the_background(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A call looks at few queues itself, even if each destination has few. Later calls get what the searches have found."""
+    monkeypatch.setattr(message_ages, "CALL_AT_ONCE_MAX", 1)
+    for name in "abc":
+        await world.put(name, b"x")
+    async with world.node.context.age_search:
+        first = await ask(world, names=["a", "b", "c"], quick=True)
+    assert [one.stats.HasField("oldest_enqueue_time") for one in first.destinations] == [True, False, False]
+    await asyncio.gather(*(search for shard in world.node.shards.values() for search in shard.ages._searches.values()))
+    monkeypatch.setattr(message_ages, "CALL_AT_ONCE_MAX", 0)
+    assert all(one.stats.HasField("oldest_enqueue_time") for one in (await ask(world, names=["a", "b", "c"], quick=True)).destinations)
+
+
+async def test_the_row_of_a_queue_keeps_the_time_of_its_head(world: World) -> None:
+    """If a message comes to a queue that is only in the store, its age can still be told without reading a message."""
+    begin, runtime = world.now, world.node.shards[world.node.context.shard_of(queue := b"a\0t\0k")]
+
+    def stored_ms() -> int:
+        runtime.checkpoint()
+        runtime.state.reload()
+        return rows.decode_queue(runtime.rows.get(rows.QUEUE + queue) or b"").head_ms
+
+    for _ in range(2):
+        await world.put("a", b"x")
+        world.now += 1000
+        assert stored_ms() == begin
+    run, = await world.take(world.consumer(1, 1 << 20, "a"))
+    world.settle(run)
+    assert stored_ms() in (0, begin + 1000) and runtime.state.head_ms(queue) == begin + 1000
+
+
+async def test_top_tenants_are_read_in_pages(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each tenant counts once, be it in the store, in memory, or in both."""
+    monkeypatch.setattr(top_tenants, "PAGE", 2)
+    for tenants in ("bcdefghij", "aeez"):
+        for runtime in world.node.shards.values():
+            runtime.checkpoint()
+        for tenant in tenants:
+            await world.put("a", b"x", tenant=tenant)
+    found = await world.admin("ListTopTenants", pb.ListTopTenantsRequest(destination="a", limit=20))
+    assert [(one.tenant, one.messages) for one in found.tenants] == [("e", 3), *((tenant, 1) for tenant in "abcdfghijz")]
 
 
 async def test_ten_thousand_destinations_cost_one_look(world: World) -> None:

@@ -5,7 +5,7 @@ import asyncio
 
 import pytest
 from spillway.broker.core.access import READ, Grants, Scope
-from spillway.broker.runtime.base.spare_time import AT_ONCE_SECONDS, PAUSES, SCAN_PAGE
+from spillway.broker.runtime.base.spare_time import AT_ONCE_SECONDS, GLANCE_PAUSES, PAUSES, SCAN_PAGE
 from spillway.broker.services.admin import destinations
 from spillway.broker.services.rpc.principal import Principal, enter
 from spillway.v1 import admin_service_pb2 as pb
@@ -42,9 +42,9 @@ class Work:
             return found
         return counted
 
-    def check(self, rows):
+    def check(self, rows, pauses=PAUSES):
         assert self.rows >= rows and max(self.stretches) <= 2 * SCAN_PAGE
-        assert self.paused >= PAUSES * (self.rows - 2 * SCAN_PAGE) * ROW_SECONDS
+        assert self.paused >= pauses * (self.rows - 2 * SCAN_PAGE) * ROW_SECONDS
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ async def backlog(leader):
 async def test_scans_of_queues_pause(backlog, monkeypatch, method, asked):
     work = Work(backlog, monkeypatch)
     await backlog.admin(method, asked)
-    work.check(QUEUES)
+    work.check(QUEUES, GLANCE_PAUSES if method == "GetDestinationStats" else PAUSES)
 
 
 async def test_scans_at_the_same_time_share_their_time(backlog, monkeypatch):

@@ -101,7 +101,7 @@ async def test_small_groups_make_up_the_rest(leader: World, monkeypatch: pytest.
 async def test_a_quick_look_takes_some_of_each_shard(leader: World, monkeypatch: pytest.MonkeyPatch) -> None:
     await reject(leader, "t", ["no"] * 12)
     monkeypatch.setattr(dead_letter_summary, "TURN_BYTES", 1)
-    monkeypatch.setattr(dead_letter_summary, "EXAMINED_BYTES_MAX", 6000)
+    monkeypatch.setattr(dead_letter_summary, "EXAMINED_BYTES_MAX", 7000)
     for tenant in (None, "t"):
         quick = await summary(leader, tenant=tenant)
         assert (quick.dead_letters, quick.examined, quick.dead_letters_incomplete) == (12, 4, False)
