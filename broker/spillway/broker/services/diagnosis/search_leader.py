@@ -25,6 +25,7 @@ from spillway.v1.history_pb2 import Attempt
 from spillway.v1.message_pb2 import Message
 
 PAYLOAD_BYTES = 512 << 10  # a page that has this much gets no further copy, which may have 2 MiB
+USEFUL_GLANCES = 3  # for each one that a page takes to prepare; else a busy process would do little else
 
 
 def destinations_of(directory: Directory, name: str, grants: Grants | None) -> list[str]:
@@ -54,13 +55,14 @@ class Part:
         """Raises Unavailable if this process does not lead one of the shards."""
         now, spare_time, order = self._context.clock.monotonic, self._context.searches, self._order
         until = now() + order.seconds
+        owed = 0  # glances that the page has yet to get, however long it waits for them
         with closing(self._describe() if order.progress is None else self._sweep(order.progress)) as steps:
             while True:
                 async with spare_time.glance(order.patient):
-                    begun = self._begun  # so a page has a whole glance after its preparations, however long it had to wait
+                    owed += -1 if self._begun else USEFUL_GLANCES
                     if spare_time.begin(steps):
                         return
-                    self._late = begun and now() >= until
+                    self._late = owed <= 0 and now() >= until
                     if self._late and spare_time.begin(steps):
                         return
 

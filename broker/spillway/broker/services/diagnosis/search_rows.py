@@ -83,16 +83,20 @@ class Wanted:
 
     def plan(self) -> Generator[None]:
         """Works out the spans, a little with each step."""
-        work = 0
+        work, messages, attempts = 0, self._messages, self._attempts
         for destination in self._destinations:
             name = destination.encode()
-            tenants, prefixes = self._tenants_in(destination)
-            if tenants or prefixes:
+            tenants, prefixes = self._tenants_in(destination, name)
+            if len(tenants) == 1 and not prefixes:  # as nearly always, and each page has to do this
+                subject = b"%b\0%b" % (name, tenants[0].encode())
+                span = Span(subject + b"\0", name, subject)
+                attempts[shard_of_tenant(subject, self.shards)].append(span)
+                messages[0 if self.key is None else shard_of(span.prefix + self.key.encode(), self.shards)].append(span)
+            elif tenants or prefixes:
                 self._add(name, [name + b"\0" + one.encode() for one in tenants], [name + b"\0" + one.encode() for one in prefixes])
-            else:
-                whole = [Span(name + b"\0", name)] if self.tenant is None and self.covers(destination, ANY) else []
-                self._messages[0] += whole
-                self._attempts[0] += whole
+            elif self.tenant is None and self.covers(destination, ANY):
+                messages[0].append(span := Span(name + b"\0", name))
+                attempts[0].append(span)
             if (work := work + 1 + len(tenants)) >= STEP_SPANS:
                 work = 0
                 yield
@@ -104,11 +108,11 @@ class Wanted:
         spans = self._attempts if kind == rows.ATTEMPTS else self._messages
         return sorted(spans[0] + spans[shard])
 
-    def _tenants_in(self, destination: str) -> tuple[list[str], list[str]]:
+    def _tenants_in(self, destination: str, name: bytes) -> tuple[list[str], list[str]]:
         """Returns the names of the wanted tenants, and what the names of further ones begin with. Both are empty for all, and for none."""
         if self.tenant is not None:
-            names = [self.tenant, *endpoints_of(self._policy(destination.encode()), self.tenant)]
-            return [name for name in names if self._grants is None or self._grants.allows(READ, destination, name)], []
+            names = [self.tenant, *endpoints_of(self._policy(name), self.tenant)]
+            return names if self._grants is None else [one for one in names if self._grants.allows(READ, destination, one)], []
         if self._grants is None or self._grants.allows(READ, destination):
             return [], []
         patterns = self._grants.tenants(READ, destination)

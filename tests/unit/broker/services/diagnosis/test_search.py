@@ -17,6 +17,7 @@ from spillway.broker.core.directory import Target
 from spillway.broker.core.policy import Policy
 from spillway.broker.errors import Unavailable
 from spillway.broker.services.diagnosis import search as search_module
+from spillway.broker.services.diagnosis import search_leader
 from spillway.broker.services.diagnosis.search_token import Copy, Cursor, Order, Progress, Report, read, written
 from spillway.broker.services.rpc.pages import token_bytes
 from spillway.broker.services.rpc.principal import Principal, enter
@@ -82,6 +83,7 @@ def hurry(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     ticks = count()
     monkeypatch.setattr(search_module, "SWEEP_SECONDS", 0.0)
     monkeypatch.setattr(search_module, "DESCRIBE_SECONDS", 0.0)
+    monkeypatch.setattr(search_leader, "USEFUL_GLANCES", 1)
     monkeypatch.setattr(world.node.context.searches, "begin", lambda steps: all(next(ticks) % 2 for _ in steps))
 
 
