@@ -4,6 +4,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+from spillway.cli.commands.find import receipt_of
 from spillway.cli.frame.running import confirmed, run_admin
 from spillway.cli.options.shared import (
     HERE,
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
     from spillway.client import Admin, DeadLetter, GivenUp
 
 app = typer.Typer(no_args_is_help=True, help="Lists, redrives and removes undeliverable messages.")
+
+Only = Annotated[Any, typer.Option("--receipt", parser=receipt_of, metavar="SHARD/SEQUENCE", help="Only this dead letter.")]
 
 
 @command(app, "list", aliases=("ls",), examples=(
@@ -132,15 +135,15 @@ def add(
 @command(app, "purge", examples=(
     "spillway dead-letter purge billing acme --dry-run",
     "spillway dead-letter purge billing --yes"))
-def purge(destination: DestinationName, tenant: TenantName = None, yes: Yes = False, dry_run: DryRun = False,
+def purge(destination: DestinationName, tenant: TenantName = None, only: Only = None, yes: Yes = False, dry_run: DryRun = False,
           output: Format = Output.TABLE, connection: Connection = HERE) -> None:
     """Removes the dead letters of a destination or tenant. This cannot be undone."""
 
     async def work(admin: Admin) -> int:
-        count = await admin.purge_dead_letters(destination, tenant, dry_run=True)
+        count = await admin.purge_dead_letters(destination, tenant, only=only, dry_run=True)
         if not dry_run and count:
             confirmed(f"remove {plural(count, 'dead letter')} of {subject(destination, tenant)} permanently?", yes)
-            count = await admin.purge_dead_letters(destination, tenant)
+            count = await admin.purge_dead_letters(destination, tenant, only=only)
         print_done(f"{'would be removed' if dry_run else 'removed'}: {plural(count, 'dead letter')} of "
                    f"{subject(destination, tenant)}", output, dead_letters=count, dry_run=dry_run)
         return 0
@@ -156,6 +159,7 @@ def redrive(
     tenant: TenantName = None,
     key: KeyName = None,
     rate: Annotated[float, typer.Option(help="Put back at most this many per second; 0.1 to 100,000.")] = 100.0,
+    only: Only = None,
     dry_run: DryRun = False,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
@@ -164,13 +168,13 @@ def redrive(
 
     async def work(admin: Admin) -> int:
         total = count = 0
-        async for step in admin.redrive_dead_letters(destination, tenant, key, messages_per_second=rate, dry_run=True):
+        async for step in admin.redrive_dead_letters(destination, tenant, key, messages_per_second=rate, only=only, dry_run=True):
             total = count = step.redriven
         if not dry_run:
             count = 0
             try:
                 with Bar("putting back", total) as bar:
-                    async for step in admin.redrive_dead_letters(destination, tenant, key, messages_per_second=rate):
+                    async for step in admin.redrive_dead_letters(destination, tenant, key, messages_per_second=rate, only=only):
                         count = step.redriven
                         bar.show(count)
             finally:

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 import grpc
 from spillway.client.admin import before_0_4, chunked
 from spillway.client.admin.calls import ATTEMPT_SECONDS_MAX, TIMEOUT_SECONDS, in_python, translated
+from spillway.client.admin.cluster import Cluster
 from spillway.client.admin.convert import (
     count,
     dead_letter_from_pb,
@@ -84,6 +85,7 @@ from spillway.v1 import token_pb2
 PURGE_TIMEOUT_SECONDS = 120.0
 PURGE_ATTEMPT_SECONDS_MAX = 60.0  # a million queues take their time
 REDRIVE_TIMEOUT_SECONDS = 60.0
+SINGLE_LETTERS_LEVEL = 4
 FIND_TIMEOUT_SECONDS = 30.0
 FIND_ATTEMPT_SECONDS_MAX = 20.0  # the broker may look through very many queues
 PAGE_SIZE, STATS_PAGE_SIZE = 100, 1000
@@ -310,19 +312,29 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
             for one in page.dead_letters:
                 yield dead_letter_from_pb(one)
 
-    async def purge_dead_letters(self, destination: str, tenant: str | None = None, *, dry_run: bool = False,
+    async def purge_dead_letters(self, destination: str, tenant: str | None = None, *, only: Receipt | None = None, dry_run: bool = False,
                                  timeout: float = PURGE_TIMEOUT_SECONDS) -> int:
-        """Permanently deletes dead letters. Returns their number; `dry_run` only counts them. If the response to an attempt is lost, what
-        it removed is not counted. Raises DestinationNotFound."""
-        request = pb.PurgeDeadLettersRequest(destination=destination, tenant=tenant, validate_only=dry_run)
+        """Permanently deletes dead letters, or `only` the one with this shard and sequence. Returns their number; `dry_run` only counts
+        them. If the response to an attempt is lost, what it removed is not counted. Raises DestinationNotFound."""
+        request = pb.PurgeDeadLettersRequest(destination=destination, tenant=tenant, only=await self._single(only), validate_only=dry_run)
         response = await self._call(lambda stub, seconds: stub.PurgeDeadLetters(request, timeout=seconds), timeout,
                                     PURGE_ATTEMPT_SECONDS_MAX)
         return int(response.dead_letters)
 
+    async def _single(self, only: Receipt | None) -> pb.DeadLetterId | None:
+        if only is None:
+            return None
+        if not (0 < only.shard < 1 << 32 and 0 <= only.sequence < 1 << 64):
+            raise InvalidArgument("only", f"{only.shard}/{only.sequence} is not the shard and sequence of a message")
+        if await Cluster(self._router, self._channels).feature_level() < SINGLE_LETTERS_LEVEL:
+            raise InvalidArgument("only", "needs every node at 0.4.0 or later; an older one would take all dead letters")
+        return pb.DeadLetterId(shard=only.shard, sequence=only.sequence)
+
     async def redrive_dead_letters(self, destination: str, tenant: str | None = None, key: str | None = None, *,
-                                   messages_per_second: float = 100.0, dry_run: bool = False,
+                                   messages_per_second: float = 100.0, only: Receipt | None = None, dry_run: bool = False,
                                    timeout: float = REDRIVE_TIMEOUT_SECONDS) -> AsyncIterator[RedriveProgress]:
-        """Puts dead letters back at the head of their queues, in order, and yields how far it is. `dry_run` only counts them.
+        """Puts dead letters back at the head of their queues, in order, and yields how far it is. `only` names one by its shard and
+        sequence. `dry_run` only counts them.
 
         It runs as long as the caller iterates, and stops when the iterator is closed. A later call puts back the rest. If the node
         fails, another one continues. `messages_per_second` is 0.1 to 100,000, and `timeout` is how long to wait for any node. Raises
@@ -331,7 +343,8 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         if not 0.1 <= messages_per_second <= 100_000:
             raise InvalidArgument("messages_per_second", f"{messages_per_second:g} is not 0.1 to 100,000")
         request = pb.RedriveDeadLettersRequest(destination=destination, tenant=tenant, key=_key(tenant, key),
-                                               messages_per_second=messages_per_second, validate_only=dry_run)
+                                               messages_per_second=messages_per_second, only=await self._single(only),
+                                               validate_only=dry_run)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         backoff = Backoff(0.05, 1.0)

@@ -185,22 +185,23 @@ class Admin:
         DestinationNotFound."""
         return self._loop.collect(self._admin.list_dead_letters(destination, tenant=tenant, timeout=timeout))
 
-    def purge_dead_letters(self, destination: str, tenant: str | None = None, *, dry_run: bool = False,
+    def purge_dead_letters(self, destination: str, tenant: str | None = None, *, only: Receipt | None = None, dry_run: bool = False,
                            timeout: float = PURGE_TIMEOUT_SECONDS) -> int:
-        """Permanently deletes dead letters. Returns their number; `dry_run` only counts them. If the response to an attempt is lost, what
-        it removed is not counted. Raises DestinationNotFound."""
-        return self._loop.run(self._admin.purge_dead_letters(destination, tenant, dry_run=dry_run, timeout=timeout))
+        """Permanently deletes dead letters, or `only` the one with this shard and sequence. Returns their number; `dry_run` only counts
+        them. If the response to an attempt is lost, what it removed is not counted. Raises DestinationNotFound."""
+        return self._loop.run(self._admin.purge_dead_letters(destination, tenant, only=only, dry_run=dry_run, timeout=timeout))
 
     def redrive_dead_letters(self, destination: str, tenant: str | None = None, key: str | None = None, *,
-                             messages_per_second: float = 100.0, dry_run: bool = False,
+                             messages_per_second: float = 100.0, only: Receipt | None = None, dry_run: bool = False,
                              timeout: float = REDRIVE_TIMEOUT_SECONDS) -> Iterator[RedriveProgress]:
-        """Puts dead letters back at the head of their queues, in order, and yields how far it is. `dry_run` only counts them.
+        """Puts dead letters back at the head of their queues, in order, and yields how far it is. `only` names one by its shard and
+        sequence. `dry_run` only counts them.
 
         It runs as long as the caller iterates, and stops when the iterator is closed. A later call puts back the rest. If the node fails,
         another one continues. `messages_per_second` is 0.1 to 100,000, and `timeout` is how long to wait for any node. Raises
         DestinationNotFound, even if only the dead letters are missing."""
         yield from self._loop.iterate(self._admin.redrive_dead_letters(destination, tenant, key, messages_per_second=messages_per_second,
-                                                                       dry_run=dry_run, timeout=timeout))
+                                                                       only=only, dry_run=dry_run, timeout=timeout))
 
     def pause(self, destination: str, tenant: str | None = None, *, reason: str = "", timeout: float = TIMEOUT_SECONDS) -> None:
         """Stops deliveries of a destination, or of one of its tenants, until `resume`. Present leases stay valid. `reason` is for people,
