@@ -235,7 +235,8 @@ def form_schemas() -> dict[str, Any]:
             tenant=said(TEXT, "Whose URL, expressions and values apply, too."), key=said(TEXT, "The message's key."),
             fields=said(TEXTS, f"{KEYS} The destination is tried with them; nothing is stored."),
             status=said({"type": "integer"}, "Also say what a response with this status would mean."),
-            response=said(TEXT, "The body of that response."), response_headers=said(TEXTS, "Its headers.")),
+            response=said(TEXT, "The body of that response."), response_headers=said(TEXTS, "Its headers."),
+            secrets=said({"type": "boolean"}, "Use and show the secrets that are stored in clear, instead of placeholders.")),
         "MappedEvent": written({
             "requests": {"type": "array", "items": reference("MappedRequest")},
             "events": {"type": "array", "items": reference("MappedOutcome")},

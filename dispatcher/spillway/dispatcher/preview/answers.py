@@ -51,7 +51,7 @@ class Answers:
         try:
             found, left_out = self._loop.run_until_complete(preview(
                 destination_from_pb(Destination.FromString(asked.destination)), tenant_from_pb(Tenant.FromString(asked.tenant)), asked.key,
-                [Event(message.payload, 1, message.id, dict(message.headers))], reply, runner=self._runner))
+                [Event(message.payload, 1, message.id, dict(message.headers))], reply, asked.secrets, self._runner))
         except InvalidArgument as error:
             return Answer(field=error.field, fault=error.description)
         return Answer(msgspec.json.encode(as_json(found, bool(asked.status), left_out)))

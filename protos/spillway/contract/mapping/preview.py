@@ -16,6 +16,7 @@ class Question(msgspec.Struct):
     status: int = 0  # of the response; 0: there is none
     response_headers: dict[str, str] = {}
     response: bytes = b""
+    secrets: bool = False  # use and show those that are stored in clear
 
 
 class Answer(msgspec.Struct):

@@ -58,6 +58,7 @@ class MapRequest(msgspec.Struct, forbid_unknown_fields=True):
     status: Annotated[int, msgspec.Meta(ge=200, le=999)] | None = None
     response: str | None = None
     response_headers: Texts | None = None
+    secrets: bool | None = None
 
 
 _APPLY, _MAP = msgspec.json.Decoder(ApplyRequest), msgspec.json.Decoder(MapRequest)
@@ -134,7 +135,7 @@ class Forms:
         status = asked.status or (200 if asked.response is not None or headers else 0)
         return web.Response(content_type="application/json", body=await self._previewer.ask(Question(
             destination.SerializeToString(), tenant.SerializeToString(), asked.key or "", message, status, headers,
-            (asked.response or "").encode())))
+            (asked.response or "").encode(), bool(asked.secrets))))
 
     async def _settings(self, asked: MapRequest, token: str, work: Work) -> tuple[pb.Destination, pb.Tenant]:
         """Returns the destination, as it is to be tried, and the tenant."""
