@@ -25,7 +25,6 @@ ELSEWHERE = {"Batch": ROOT / "docs/deliver/batches.md", "OAuth2": ROOT / "docs/d
              "Certificates": ROOT / "docs/deliver/logins.md", "AwsLogin": ROOT / "docs/deliver/logins.md",
              "HttpMapping": ROOT / "docs/deliver/mapping.md"}  # tables that stand on the page about their subject
 CLASSES = {ROOT / "client/spillway/client/policy.py": kinds.FIELDS, ROOT / "client/spillway/client/endpoints.py": http.FIELDS}
-CONSOLE = ROOT / "web/spillway/web/console/secret_fields.js"
 FORMS = ROOT / "web/spillway/web/console/fields.js"
 NOT_IN_FORMS = ("tenants", "http.signing_secret_ends", "http.aws.external_id")  # tenant settings replace the first; nodes write the others
 LINE_CHARACTERS = 140
@@ -125,9 +124,7 @@ def forms() -> str:
 
 def wanted() -> dict[Path, str]:
     """Returns path -> what the file should say."""
-    secrets = json.dumps({path: field.secret for path, field in http.SECRETS.items()}, indent=2)
-    return {**{path: page(path) for path in (PAGE, *ELSEWHERE.values())}, **{path: classes(path) for path in CLASSES}, FORMS: forms(),
-            CONSOLE: f"// Written by `make policies` from the table of HTTP fields.\nexport const SECRETS = {secrets};\n"}
+    return {**{path: page(path) for path in (PAGE, *ELSEWHERE.values())}, **{path: classes(path) for path in CLASSES}, FORMS: forms()}
 
 
 def main(argv: list[str]) -> int:

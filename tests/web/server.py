@@ -89,15 +89,15 @@ def serving(nodes, *flags, tls=None):
 
 
 @contextmanager
-def running(directory, count, *flags, tokens=False):
-    """Runs nodes and a server. With `tokens`, the server's calls have one that allows everything."""
+def running(directory, count, *flags, tokens=False, web=()):
+    """Runs nodes, and a server with the flags `web`. With `tokens`, the server's calls have one that allows everything."""
     (directory / "admin.token").write_text(ADMIN_TOKEN)
     auth = ["--auth", "tokens", "--admin-token-file", str(directory / "admin.token")] if tokens else []
     nodes = ClusterProcesses(directory, count, [*flags, *auth])
     try:
         for node in nodes.nodes.values():
             node.start()
-        with serving(nodes) as server:
+        with serving(nodes, *web) as server:
             server.nodes, server.token = nodes, ADMIN_TOKEN * tokens
             until(lambda: is_settled(server))
             if tokens:

@@ -1,27 +1,16 @@
-"""Uses each page and action of the console in Chromium. Screenshots go to build/screenshots."""
+"""Uses each page and action of the console in Chromium, on three nodes. test_console_tasks.py has those that need receivers."""
 from __future__ import annotations
 
 import re
-import shutil
-import subprocess
-import sys
-from pathlib import Path
-from urllib.parse import urlencode
 
 import pytest
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import expect
 
-from demo.ports import free_ports
 from tests.marked_secrets import MARKED, MARKER
-from tests.web.server import SECONDS_MAX, is_settled, running, until
+from tests.web.browser import MARKUP, NEEDS_CHROMIUM, SCRIPT, button, change, chromium, inspect, photograph, shows, stays_text, tab, tab_to
+from tests.web.server import is_settled, running, until
 
-CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
-pytestmark = [pytest.mark.xdist_group("web-console"),
-              pytest.mark.skipif(not CHROMIUM, reason="chromium is not installed: apt-get install chromium")]
-
-ROOT = Path(__file__).resolve().parents[2]
-MARKUP = "<img src=x onerror=alert(1)>\"'&amp;#?/%"
-SCRIPT = "</pre><script>alert(1)</script>\u202egpj.exe"
+pytestmark = [pytest.mark.xdist_group("web-console"), NEEDS_CHROMIUM]
 
 
 @pytest.fixture(scope="module")
@@ -51,72 +40,31 @@ def troubled(server, destination, tenant="acme", key="user-1", text='{"order": %
 
 @pytest.fixture(scope="module")
 def browser():
-    expect.set_options(timeout=SECONDS_MAX * 1000)
-    with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=CHROMIUM, args=["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"])
+    with chromium() as made:
+        yield made
 
 
 @pytest.fixture
 def page(browser, server):
-    """Provides a tab, in which no script may fail, no policy be violated, and nothing be fetched from elsewhere."""
-    made, wrong = browser.new_page(viewport={"width": 1280, "height": 800}), []
-    made.on("pageerror", lambda error: wrong.append(error))
-    made.on("console", lambda said: said.text.startswith("Failed to load resource") or said.type != "error" or wrong.append(said.text))
-    made.on("request", lambda request: request.url.startswith(f"http://{server.address}/") or wrong.append(request.url))
-
-    def visit(name="", token=server.token, **scope):
-        made.goto(f"http://{server.address}/#/{name}?{urlencode({**scope, 'token': token})}")
-        expect(made).not_to_have_url(re.compile("token"))
-        expect(made.locator("h1")).to_be_visible()
-        expect(made.locator(".loading")).to_have_count(0)
-
-    made.visit = visit
-    yield made
-    made.close()
-    assert not wrong
-
-
-def shows(page, text):
-    expect(page.locator("main")).to_contain_text(text)
-
-
-def button(within, name):
-    return within.get_by_role("button", name=name, exact=True)
-
-
-def change(page, label, says, did, within=None):
-    button(within or page.locator("main"), label).first.click()
-    dialog = page.get_by_role("dialog")
-    expect(dialog).to_contain_text(says)
-    button(dialog, label).click()
-    expect(dialog).to_contain_text(did)
-    button(dialog, "Close").click()
-
-
-def photograph(page, name):
-    page.screenshot(path=ROOT / "build" / "screenshots" / f"{name}.png", full_page=True)
+    with tab(browser, server) as made:
+        yield made
 
 
 PAGES = {
-    "destinations": ("", {}, "no connection"), "destination": ("show", {"destination": "billing"}, "unpaid invoice"),
-    "tenant": ("show", {"destination": "billing", "tenant": "acme"}, "database is locked"),
+    "parked": ("show", {"destination": "billing"}, "unpaid invoice"),
     "queue": ("show", {"destination": "billing", "tenant": "acme", "key": "user-1"}, '{"order": 3}'),
-    "dead-letters": ("dead-letters", {"destination": "billing"}, '{"order": 0}'), "routes": ("routes", {}, 'headers.type == "order"'),
-    "cluster": ("cluster", {}, "The cluster is healthy")}
+    "routes": ("routes", {}, 'headers.type == "order"'), "cluster": ("cluster", {}, "The cluster is healthy")}
 
 
-@pytest.mark.parametrize(("device", "width", "scheme", "background"), [
-    ("desk", 1280, "light", "rgb(244, 246, 248)"), ("phone", 360, "dark", "rgb(15, 20, 26)")])
-def test_every_page_fits_its_screen(page, device, width, scheme, background):
-    page.set_viewport_size({"width": width, "height": 800})
-    page.emulate_media(color_scheme=scheme)
+def test_every_page_fits_its_screen_and_is_accessible(page):
     for title, (name, scope, text) in PAGES.items():
         page.visit(name, **scope)
         shows(page, text)
         expect(page.get_by_role("alert")).to_have_count(0)
+        inspect(page, title)
+    for scheme, background in (("light", "rgb(244, 246, 248)"), ("dark", "rgb(15, 20, 26)")):
+        page.emulate_media(color_scheme=scheme)
         expect(page.locator("body")).to_have_css("background-color", background)
-        assert page.locator("html, section").evaluate_all("all => all.every(one => one.scrollWidth <= one.clientWidth)"), title
-        photograph(page, f"{title}-{device}")
 
 
 def test_many_targets_by_subscription_are_folded(page, server):
@@ -141,11 +89,13 @@ def test_the_list_says_why_each_stands_still_and_follows_what_happens(page, serv
     for name, state in (("billing", "1 queue failing"), ("crm", "parked"), ("warehouse", "no consumer")):
         expect(page.get_by_role("row").filter(has_text=name)).to_contain_text(state)
     page.get_by_label("Order").select_option("Name")
+    expect(page.locator('td[data-head="Destination"]').first).to_have_text("billing")
     page.get_by_role("searchbox").fill("ware")
     page.keyboard.press("Enter")
     expect(page.locator("tbody tr")).to_have_count(1)
     until(lambda: server.send("warehouse", "{}") and re.match("[1-9]", page.locator('td[data-head="Sent/s"]').inner_text()))
-    expect(page.get_by_role("img", name=f"waiting: {int(server.stats('warehouse')['messages']):,}")).to_be_visible()
+    page.get_by_role("link", name="warehouse").click()
+    expect(page.get_by_role("img", name=f"Backlog: {int(server.stats('warehouse')['messages']):,} now")).to_be_visible()
 
 
 def test_a_long_list_has_pages(page, server):
@@ -155,10 +105,10 @@ def test_a_long_list_has_pages(page, server):
         button(page, label).click()
         expect(page.locator("tbody tr")).to_have_count(rows)
     server.take("long", 25, "reject")
-    page.get_by_role("link", name="Dead letters").click()
-    expect(page.locator("article")).to_have_count(20)
+    page.visit("dead-letters", destination="long", tenant="")
+    expect(page.locator(".letters tbody tr")).to_have_count(20)
     button(page, "Next").click()
-    expect(page.locator("article")).to_have_count(5)
+    expect(page.locator(".letters tbody tr")).to_have_count(5)
 
 
 def test_each_change_of_deliveries_says_what_it_will_do_and_does_it(page, server):
@@ -219,7 +169,8 @@ def test_a_queue_is_found_by_name_and_long_payloads_are_cut(page, server):
 
     server.take("heads", 1, "reject")
     page.get_by_role("link", name="Dead letters").click()
-    tenant, key = (page.locator("article").get_by_role("link", name=name).bounding_box()["x"] for name in ("שלום", "مرحبا"))
+    page.locator('td[data-head="Event"] a').click()
+    tenant, key = (page.locator("section").get_by_role("link", name=name).bounding_box()["x"] for name in ("שלום", "مرحبا"))
     assert tenant < key, "names that are written from right to left must not change places"
 
 
@@ -242,9 +193,9 @@ def test_trouble_is_told_once_and_goes_when_it_is_over(page):
 def test_dead_letters_are_put_back_and_removed_singly_or_all(page, server):
     troubled(server, "letters")
     page.visit("dead-letters", destination="letters")
-    change(page, "Remove", "deletes 1 dead letter", "Removed 1", page.locator("article").filter(has_text='"order": 1'))
-    change(page, "Put back", "queues 1 dead letter", "Put back 1", page.locator("article").filter(has_text='"order": 2'))
-    expect(page.locator("pre")).to_have_text(['{"order": 0}'])
+    change(page, "Remove", "deletes 1 dead letter", "Removed 1", page.get_by_role("row").filter(has_text="user-1-1"))
+    change(page, "Put back", "queues 1 dead letter", "Put back 1", page.get_by_role("row").filter(has_text="user-1-2"))
+    expect(page.locator('td[data-head="Event"]')).to_have_text(["user-1-0"])
     change(page, "Put back all", "queues 1 dead letter", "Put back 1")
     server.call("RetryStuckQueues", destination="letters")
     assert [one["message"]["id"][-1] for one in server.take("letters", 3, "reject")] == ["0", "2", "3"]
@@ -252,34 +203,20 @@ def test_dead_letters_are_put_back_and_removed_singly_or_all(page, server):
     assert server.stats("letters")["dead_letters"] == "0"
 
 
-def test_a_delivered_message_is_sent_again_and_secrets_stay_hidden(page, server):
-    port, = free_ports(1)
-    server.call("CreateDestination", destination={"name": "hooks", "policy": {"keep_delivered": "1h"}, "http": {
-        "url": f"http://127.0.0.1:{port}/events?hush", "allow_private_addresses": True, "headers": {"X-Key": "hush"}}})
-    server.send("hooks", "{}", tenant="acme")
-    programs = [subprocess.Popen([sys.executable, *words]) for words in (
-        [ROOT / "examples" / "receiver.py", "--port", str(port)],
-        ["-m", "spillway.cli.main", "dispatch", "-a", server.nodes.addresses[0], "--token", server.token])]
-    try:
-        page.visit("show", destination="hooks", tenant="acme")
-        change(page, "Send again", "adds 1 message", "Queued 1 message")
-        until(lambda: server.stats("hooks")["acked_total"] == "2")
-        photograph(page, "attempts")
-    finally:
-        for one in programs:
-            one.kill()
-            one.wait()
-    page.visit("show", destination="hooks")
-    page.get_by_text("Settings").click()
-    shows(page, f"127.0.0.1:{port}/events")
-    assert "hush" not in page.content()
-
+def test_secrets_stay_hidden(page, server):
     server.call("CreateDestination", destination={"name": "marked", "http": {**MARKED, "mapping": {"body": '{\n  "<b>": event}'}}})
     page.visit("show", destination="marked")
-    page.get_by_text("Settings").click()
+    page.get_by_text("Settings", exact=True).click()
     shows(page, "token.example/token")
     assert MARKER not in page.content() and "needs 0.5.0" not in page.content()
     assert page.locator("dd pre").text_content() == '{\n  "<b>": event}'
+    for label in ("Edit", "Try the mapping"):
+        button(page, label).click()
+        expect(page.get_by_role("dialog").get_by_role("status")).to_have_text(re.compile("Nothing is changed|POST|not sent|Correct"))
+        page.locator("dialog summary").evaluate_all("all => all.forEach(one => one.click())")
+        expect(page.get_by_label("http.mapping.outcome")).to_be_visible()
+        assert MARKER not in page.content() + str(page.locator("input, textarea").evaluate_all("all => all.map(one => one.value)"))
+        page.keyboard.press("Escape")
 
 
 def test_texts_of_users_stay_text(page, server):
@@ -287,24 +224,30 @@ def test_texts_of_users_stay_text(page, server):
     server.call("CreateRoute", route={"source": f"<b>{MARKUP}", "targets": [{"destination": MARKUP, "filter": 'key == "<img>"'}]})
     server.call("PauseDelivery", destination=MARKUP, tenant=MARKUP, reason=MARKUP)
 
-    def check(text):
-        shows(page, text)
-        expect(page.locator(".loading")).to_have_count(0)
-        expect(page.locator("main, dialog").locator("img, script, b")).to_have_count(0)
-
     page.visit("routes")
-    check(f"<b>{MARKUP}")
+    stays_text(page, f"<b>{MARKUP}")
     page.visit()
     for kind in ("Destination", "Tenant", "Queue"):
-        check(MARKUP)
+        stays_text(page, MARKUP)
         page.locator(f'td[data-head="{kind}"]').get_by_text(MARKUP).first.click()
         expect(page.locator("h1")).to_have_text(f"{kind} {MARKUP}")
-    check("</pre><script>alert(1)</script>\\u{202e}gpj.exe3")
+    stays_text(page, "</pre><script>alert(1)</script>\\u{202e}gpj.exe3")
     page.get_by_role("link", name="Dead letters").click()
     button(page, "Remove all").click()
     expect(page.get_by_role("dialog")).to_contain_text(MARKUP)
-    check("<script>")
+    stays_text(page, MARKUP)
+    page.keyboard.press("Escape")
+    page.locator('td[data-head="Event"] a').first.click()
+    stays_text(page, "<script>")
     photograph(page, "markup")
+    page.locator(".trail a").click()
+    expect(page.locator("h1")).to_have_text(f"Customer {MARKUP}")
+    stays_text(page, "paused")
+    for text, found in ((MARKUP, "paused"), (f"{MARKUP}-4", "waiting")):
+        page.get_by_role("search").get_by_role("searchbox").fill(text)
+        page.keyboard.press("Enter")
+        expect(page.locator("h1")).to_have_text(f"Search {text}")
+        stays_text(page, found)
 
 
 def test_a_token_for_several_tenants_chooses_among_its_own(page, server):
@@ -318,6 +261,9 @@ def test_a_token_for_several_tenants_chooses_among_its_own(page, server):
     shows(page, "no read or admin scope")
 
 
+OWN = {"read": (), "manage": ("Edit",)}
+
+
 @pytest.mark.parametrize(("action", "tenants"), [("read", "*"), ("manage", "acme")])
 def test_a_token_that_only_reads_is_offered_no_change_and_no_payload(page, server, action, tenants):
     token, answers = server.make_token(action, destinations="billing", tenants=tenants), []
@@ -325,13 +271,17 @@ def test_a_token_that_only_reads_is_offered_no_change_and_no_payload(page, serve
     page.visit(token=token)
     page.get_by_role("link", name="billing").first.click()
     tenant = {"tenant": "acme"}
-    for subject, text in (({}, "Failing queues"), (tenant, "Last requests"), ({**tenant, "key": "user-1"}, "Queue user-1")):
+    for subject, text in (({}, "Failing queues"), (tenant, "3 dead letters"), ({**tenant, "key": "user-1"}, "Queue user-1")):
         page.visit("show", token, destination="billing", **subject)
         shows(page, text)
         shows(page, "Waiting")
         expect(page.locator(".loading")).to_have_count(0)
-        assert set(page.locator("main").get_by_role("button").all_inner_texts()) <= {"Open"}
-        expect(page.get_by_role("link", name="Dead letters")).to_have_count(0)
+        assert set(page.locator("main").get_by_role("button").all_inner_texts()) <= {"Open", "Last hour", "Last day", *OWN[action]}
+    for name, subject, text in (("dead-letters", tenant, "database is locked"), ("event", {**tenant, "id": "user-1-0"}, "dead letter")):
+        page.visit(name, token, destination="billing", **subject)
+        shows(page, text)
+        expect(page.get_by_role("button", name=re.compile("Put back|Remove"))).to_have_count(0)
+        assert '"order"' not in page.content()
     assert answers and all(one.ok for one in answers)
 
 
@@ -339,9 +289,9 @@ def test_a_customer_sees_only_its_own_until_its_token_is_revoked(page, server):
     token, answers = server.make_token("admin", destinations="billing", tenants="acme"), []
     page.on("requestfinished", lambda request: "/v1/" in request.url and answers.append(request.response()))
     page.visit(token=token)
-    expect(page.get_by_role("link")).to_have_text(["Spillway", "billing"])
+    expect(page.get_by_role("link")).to_have_text(["Spillway", "billing", "3 dead letters"])
     photograph(page, "customer")
-    for link, text in (("billing", "Tenant acme"), ("user-1", '"order": 3'), ("Dead letters", '"order": 0')):
+    for link, text in (("billing", "Tenant acme"), ("user-1", '"order": 3'), ("Dead letters", "user-1-0"), ("user-1-0", '"order": 0')):
         page.get_by_role("link", name=link).first.click()
         shows(page, text)
     assert answers and all(one.ok and not re.search("rival|crm|unpaid", one.text()) for one in answers)
@@ -365,11 +315,8 @@ def test_the_token_leaves_room_for_the_password_of_a_proxy(page, server):
 
 def test_the_keyboard_is_enough(page, server):
     def go_to(text):
-        for _ in range(60):
-            page.keyboard.press("Tab")
-            if page.evaluate("document.activeElement.textContent") == text:
-                return page.keyboard.press("Enter")
-        raise AssertionError(f"Tab does not reach {text}")
+        tab_to(page, text)
+        page.keyboard.press("Enter")
 
     server.send("keys", "x")
     page.visit(token="")
@@ -410,7 +357,7 @@ def test_the_cluster_shows_what_moves_and_which_machine_is_away(page, server):
     expect(page.get_by_role("dialog").get_by_role("button")).to_have_text(["Close"])
     page.visit("show", destination="billing", tenant="idle")
     shows(page, "Shards without a leader")
-    assert "no messages" not in page.locator("main").inner_text()
+    assert not re.search("no messages|Nothing waits", page.locator("main").inner_text())
     page.visit()
     shows(page, "These shards did not respond")
     expect(page.get_by_role("row").filter(has_text="unused")).to_contain_text("unknown")

@@ -24,13 +24,14 @@ from spillway.web.incoming.hook_file import Hook
 from spillway.web.incoming.hooks import Hooks
 from spillway.web.incoming.segment_api import CALL_PATH, PREFIXES, SETTINGS_PATH, Segment, is_call
 from spillway.web.nodes import Nodes
+from spillway.web.portal import Portal
 
 Handler = Callable[[web.Request, bytes, Work], Awaitable[web.StreamResponse]]
 STOP = web.AppKey[Callable[[], None]]("stop")  # ends the requests that only wait
 
 
 def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[], str], hosts: Sequence[str] | None,
-                origins: Sequence[str] = ()) -> web.Application:
+                origins: Sequence[str] = (), portal: Portal | None = None) -> web.Application:
     """Makes the server. `hosts` are the names by which it may be called; None allows all, because callers need tokens. Pages of
     `origins` may send events. Raises InvalidArgument."""
     tokens, parse_time = Tokens(nodes), ParseTime()
@@ -101,5 +102,6 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
           for path in ("/hooks/{name}", "/hooks/{name}/")),
         *(post(prefix + CALL_PATH, segment.take, for_pages=True) for prefix in PREFIXES),
         *(cors.opened(web.get(prefix + SETTINGS_PATH, segment.settings)) for prefix in PREFIXES),
-        web.get("/livez", probe), web.get("/readyz", probe), *static_files.routes(), web.route("*", "/{rest:(?s:.*)}", unknown)])
+        web.get("/livez", probe), web.get("/readyz", probe), *static_files.routes(portal or Portal()),
+        web.route("*", "/{rest:(?s:.*)}", unknown)])
     return made

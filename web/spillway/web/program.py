@@ -27,6 +27,7 @@ from spillway.client.programs.exit_codes import EXIT_USAGE
 from spillway.client.programs.monitoring import add_log_arguments, configure_logs
 from spillway.client.programs.servers import event_loop, host_and_port
 from spillway.contract.listening import bound_host
+from spillway.web import portal
 from spillway.web.application import STOP, application
 from spillway.web.guards.connections import Connection, close_late, drain
 from spillway.web.incoming.hook_file import load_hooks
@@ -65,6 +66,7 @@ def parser() -> argparse.ArgumentParser:
                      help="OTLP/HTTP collector for metrics and traces, such as http://host:4318 (env var: SPILLWAY_OTLP_ENDPOINT)")
     out.add_argument("--trace-sample-ratio", type=_up_to(1), metavar="RATIO", default=0.0,
                      help="fraction of untraced requests that start a trace, 0 to 1 (default: 0)")
+    portal.add_arguments(out)
     add_log_arguments(out, traces=True)
     return out
 
@@ -95,7 +97,7 @@ async def serve(options: argparse.Namespace) -> None:
     nodes = Nodes(connection.address, channels, needs_tokens=public)
 
     hooks = load_hooks(options.hooks) if options.hooks else {}
-    made = application(nodes, hooks, own.token, None if public else options.host, options.allow_origin)
+    made = application(nodes, hooks, own.token, None if public else options.host, options.allow_origin, portal.from_arguments(options))
     telemetry = Telemetry(nodes, hooks)
     if options.metrics_listen or options.otlp_endpoint:
         made.middlewares.append(telemetry.measure)

@@ -1,7 +1,7 @@
 """The table of HTTP fields: everything that clients, nodes and dispatchers know of each field of an HTTP target, once.
 
 Policy files, options of commands, defaults, range checks, what is stored, and every place that hides secrets follow this table as they run.
-`make policies` writes the rest: the classes in `client/endpoints.py`, the tables in the docs, and the console's list of secrets.
+`make policies` writes the rest: the classes in `client/endpoints.py`, the tables in the docs, and the console's forms.
 
 To add a field, write it in `HttpTarget` of `admin_service.proto` and at the end of "HttpTarget" here, with the newest feature level. Then
 run `make protos policies cli-page`. The dispatcher finds it in its `Target`.

@@ -1,4 +1,8 @@
 // Works out what a token allows, so that pages offer only that. The nodes enforce it.
+import { lastWord } from "./words.js";
+
+/** Has the `access` of the token that is signed in, and is a `customer` in the portal. */
+export const viewer = {};
 
 function matches(pattern, name) {
   const [first, ...rest] = pattern.split("*");
@@ -13,23 +17,31 @@ function matches(pattern, name) {
   return name.startsWith(first) && name.slice(at).endsWith(last);
 }
 
-const ADMIN = "TOKEN_ACTION_ADMIN";
-const READERS = [ADMIN, "TOKEN_ACTION_READ", "TOKEN_ACTION_MANAGE"];
+/** Returns "acme" for "acme#2". */
+export const ownerOf = (tenant) => tenant.replace(/#([2-9]|[1-3]\d)$/, "");
 
-/** Takes the answer of GetCaller. All but `administers` is about what the token may read. */
+const READERS = ["admin", "read", "manage", "resend"];
+
+/** Takes the answer of GetCaller. All but `may` is about what the token may read. */
 export function accessOf(caller) {
   const open = !caller.scopes.length;
-  const scopes = open ? [{ action: ADMIN, destinations: "*", tenants: "*" }] : caller.scopes.filter((one) => READERS.includes(one.action));
+  const given = caller.scopes.map((one) => ({ ...one, action: lastWord(one.action) }));
+  const scopes = open ? [{ action: "admin", destinations: "*", tenants: "*" }] : given.filter((one) => READERS.includes(one.action));
   const tenants = (destination) => scopes.filter((one) => matches(one.destinations, destination)).map((one) => one.tenants);
+  const allows = (scope, action) =>
+    scope.action === action || (scope.action === "admin" && (action === "resend" || scope.tenants === "*"));
+  const covers = (scope, tenant) => matches(scope.tenants, tenant) || (scope.action !== "admin" && matches(scope.tenants, ownerOf(tenant)));
   return {
     open,
     name: caller.name,
     anything: scopes.length > 0,
     someDestination: scopes.some((one) => one.tenants === "*"),
     someTenant: scopes.some((one) => one.tenants !== "*"),
-    /** Returns whether the token may change a subject, and see its payloads. What it does not name, it means all of. */
-    administers: ({ destination = "*", tenant = "*" }) =>
-      scopes.some((one) => one.action === ADMIN && matches(one.destinations, destination) && matches(one.tenants, tenant)),
+    /** Returns whether the token may "admin", "manage" or "resend" in a subject. What that does not name, it means all of. */
+    may: (action, { destination = "*", tenant = "*" } = {}) =>
+      scopes.some((one) => allows(one, action) && matches(one.destinations, destination) && covers(one, tenant)),
+    /** Returns the same for any destination, and if no tenant is named, for all tenants of one. */
+    maySomewhere: (action, tenant = "*") => scopes.some((one) => allows(one, action) && covers(one, tenant)),
     whole: (destination) => tenants(destination).includes("*"),
     /** Returns the tenant if the token covers exactly one in a destination. */
     onlyTenant(destination) {

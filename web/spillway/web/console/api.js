@@ -8,24 +8,49 @@ const PASSING = [undefined, "UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "RE
 
 /** Tells all parts of the page of a "change" in the cluster, and that the token was "refused". */
 export const news = new EventTarget();
+export const refresh = () => news.dispatchEvent(new Event("change"));
 
-export const token = {
-  get: () => sessionStorage.getItem("token") ?? "",
-  set: (text) => sessionStorage.setItem("token", text.replace(/[^!-~]/g, "")),
-};
+/** Returns a text that survives a reload of this page. The console's never reach the portal. Browsers may deny a frame all storage. */
+export function remembered(what) {
+  const key = `${what} ${location.pathname}`;
+  const stored = (use) => {
+    try {
+      return use(sessionStorage);
+    } catch {
+      return undefined;
+    }
+  };
+  let text = stored((storage) => storage.getItem(key)) ?? "";
+  return {
+    get: () => text,
+    set(next) {
+      text = next;
+      stored((storage) => storage.setItem(key, next));
+    },
+  };
+}
+
+export const token = remembered("token");
+
+/** Returns whether an error may end by itself. */
+export const passes = (error) => PASSING.includes(error.code);
 
 function checked(answer) {
   if (answer.error) throw Object.assign(new Error(), answer.error);
   return answer;
 }
 
-/** Returns the answer, or the last one of a stream. Its `at` says when the cluster gave it, and `seconds` how long ago. */
+/**
+ * Returns the answer, or the last one of a stream. Its `at` says when the cluster gave it, and `seconds` how long ago. A method in lower
+ * case is one of the server's own.
+ */
 export async function call(method, request = {}, { recent = false, signal } = {}) {
-  const headers = { "Spillway-Authorization": `Bearer ${token.get()}` }; // Authorization may carry the password of a proxy
+  const headers = { "Spillway-Authorization": `Bearer ${token.get().replace(/[^!-~]/g, "")}` }; // Authorization may be a proxy's
   if (recent) headers["Cache-Control"] = "max-stale";
   let response, answer;
   try {
-    response = await fetch(`v1/admin/${method}`, { method: "POST", headers, body: JSON.stringify(request), signal });
+    const path = /^[a-z]/.test(method) ? `v1/${method}` : `v1/admin/${method}`;
+    response = await fetch(path, { method: "POST", headers, body: JSON.stringify(request), signal });
     answer = JSON.parse((await response.text()).trimEnd().split("\n").at(-1));
   } catch {
     answer = undefined;
@@ -36,11 +61,23 @@ export async function call(method, request = {}, { recent = false, signal } = {}
   return { ...checked(answer), at, seconds: Number(response.headers.get("Age")) };
 }
 
+/** Returns a function like `call` that fills a page of the list `field`, as nodes end a page with each shard. */
+export const filling = (field) => async (method, request, options) => {
+  const page = await call(method, request, options);
+  while (page.next_page_token && page[field].length < request.page_size) {
+    const rest = { page_token: page.next_page_token, page_size: request.page_size - page[field].length };
+    const more = await call(method, { ...request, ...rest }, options);
+    page[field].push(...more[field]);
+    page.next_page_token = more.next_page_token;
+  }
+  return page;
+};
+
 /**
- * Returns `{data, error}` of a call. It is made again after each change, when the value of `after` differs, and every two seconds if it is
- * `live` or has failed.
+ * Returns `{data, error}` of a call. It is made again after each change, when the value of `after` differs, and after `ms` if it is `live`
+ * or has failed.
  */
-export function useCall(method, request = {}, { live = true, fetcher = call, after } = {}) {
+export function useCall(method, request = {}, { live = true, fetcher = call, after, ms = POLL_MS } = {}) {
   const question = JSON.stringify([method, request]);
   const [state, setState] = useState({});
   useLayoutEffect(() => {
@@ -49,7 +86,7 @@ export function useCall(method, request = {}, { live = true, fetcher = call, aft
       clearTimeout(timer);
       stop?.abort();
     };
-    const later = () => (timer = setTimeout(() => (document.hidden ? later() : load()), POLL_MS));
+    const later = (wait) => (timer = setTimeout(() => (document.hidden ? later(POLL_MS) : load()), wait));
     const show = (next) => setState((last) => ({ question, data: last.question === question ? last.data : undefined, ...next }));
     function late() {
       show({ error: new Error("The server has not responded for a while.") });
@@ -63,7 +100,7 @@ export function useCall(method, request = {}, { live = true, fetcher = call, aft
       if (signal.aborted) return;
       clearTimeout(timer);
       show(next);
-      if (live || (next.error && PASSING.includes(next.error.code))) later();
+      if (live || (next.error && passes(next.error))) later(next.error ? POLL_MS : ms);
     }
     load();
     news.addEventListener("change", load);

@@ -1,19 +1,24 @@
 // Finds out who is looking, and shows the page that the address names.
-import { accessOf } from "./access.js";
+import { accessOf, viewer } from "./access.js";
 import { news, token, useCall } from "./api.js";
-import { Cluster } from "./cluster.js";
-import { Confirmations, viewer } from "./confirmation.js";
-import { DeadLetters } from "./dead_letters.js";
-import { Destinations } from "./destinations.js";
-import { Ask, Heading, loaded } from "./parts.js";
-import { Routes } from "./routes.js";
-import { Subject } from "./subject.js";
+import { Dialogs } from "./changes/dialog.js";
+import { Cluster } from "./pages/cluster.js";
+import { Customer } from "./pages/customer.js";
+import { DeadLetters } from "./pages/dead_letters.js";
+import { Destinations } from "./pages/destinations.js";
+import { Event } from "./pages/event.js";
+import { Routes } from "./pages/routes.js";
+import { Search } from "./pages/search.js";
+import { Subject } from "./pages/subject.js";
+import { Ask, Heading, address, href, loaded } from "./parts.js";
 import { Troubles } from "./trouble.js";
 import { html, render } from "./ui.js";
 import { sentence, visible } from "./words.js";
 
 const TABS = new Map([["", "Destinations"], ["routes", "Routes"], ["cluster", "Cluster"]]);
-const PAGES = new Map([["routes", Routes], ["cluster", Cluster], ["show", Subject], ["dead-letters", DeadLetters]]);
+const PAGES = new Map(Object.entries({
+  routes: Routes, cluster: Cluster, show: Subject, "dead-letters": DeadLetters, search: Search, customer: Customer, event: Event,
+}));
 
 let visit = 0; // changes with the token, so that nothing that the last one saw stays on the page
 
@@ -33,18 +38,22 @@ function page(name, query, access) {
   if (!access.anything) return html`<${SignIn} why="This token has no read or admin scope, so there is nothing to show." />`;
   const destination = query.get("destination") ?? "";
   const subject = { destination, tenant: query.get("tenant") ?? access.onlyTenant(destination), key: query.get("key") ?? undefined };
-  return html`<${PAGES.get(name) ?? Destinations} key=${`${name}?${query}`} subject=${subject} access=${access} />`;
+  return html`<${PAGES.get(name) ?? Destinations} key=${`${name}?${query}`} subject=${subject} query=${query} access=${access} />`;
 }
+
+const search = (text) => text.trim() && (location.hash = href("search", { q: text.trim() }));
 
 function App({ name, query }) {
   const caller = useCall("GetCaller", {}, { live: false });
   const refused = caller.error?.code === "UNAUTHENTICATED";
   const access = (viewer.access = !refused && caller.data && accessOf(caller.data));
-  const tab = ([path, title]) => html`<a href="#/${path}" aria-current=${path === (TABS.has(name) ? name : "") && "page"}>${title}</a>`;
+  const tab = ([path, title]) => html`<a href="#/${path}" aria-current=${path === name && "page"}>${title}</a>`;
   return html`
     <header>
       <a class="brand" href="#/"><img src="console/icon.svg" alt="" width="24" height="24" /> Spillway</a>
       <nav aria-label="Main">${access?.someDestination && [...TABS].map(tab)}</nav>
+      ${access?.anything && html`
+        <${Ask} role="search" label="Search" hint="Destination, customer or event id" button="Search" then=${search} />`}
       ${access && !access.open && html`
         <span class="muted">${visible(access.name)}</span>
         <button onClick=${() => signIn("")}>Sign out</button>`}
@@ -53,12 +62,11 @@ function App({ name, query }) {
       <${Troubles} />
       ${refused ? html`<${SignIn} why=${token.get() && caller.error.message} />` : loaded(caller, () => page(name, query, access))}
     </main>
-    <${Confirmations} />`;
+    <${Dialogs} />`;
 }
 
 function draw() {
-  const [, name, rest] = location.hash.match(/^#?\/?([^?]*)\??(.*)$/);
-  const query = new URLSearchParams(rest);
+  const [name, query] = address();
   const given = query.get("token");
   if (given === null) return render(html`<${App} key=${visit} name=${name} query=${query} />`, document.getElementById("app"));
   query.delete("token");

@@ -1,4 +1,5 @@
 // Holds the pieces that several pages are made of. A subject is `{destination, tenant, key}`, of which the last two may be undefined.
+import { viewer } from "./access.js";
 import { useCall } from "./api.js";
 import { Trouble } from "./trouble.js";
 import { html, useLayoutEffect, useRef, useState } from "./ui.js";
@@ -10,19 +11,32 @@ const PAYLOAD_LINES = 20;
 
 export const href = (page, subject) => `#/${page}?${new URLSearchParams(Object.entries(subject).filter(([, one]) => one !== undefined))}`;
 export const link = (subject) => html`<a href=${href("show", subject)}>${name(subject.key ?? subject.tenant ?? subject.destination)}</a>`;
+export const customerLink = (tenant) => html`<a href=${href("customer", { tenant })}>${name(tenant)}</a>`;
+export const eventLink = (id, { tenant, key }) => html`<a href=${href("event", { id, tenant, key })}>${name(id)}</a>`;
 export const badge = (tone, text) => html`<span class="badge ${tone}">${text}</span>`;
 
-/** Begins a page. It takes the focus, so that keyboards and screen readers go on from here. */
-export function Heading({ kind, title, above = [] }) {
+/** Returns the name of the page that the address names, and its query. */
+export function address() {
+  const [, page, rest] = location.hash.match(/^#?\/?([^?]*)\??(.*)$/);
+  return [page, new URLSearchParams(rest)];
+}
+
+const SITE = document.title;
+
+/** Begins a page, with links to those `above` it and buttons beside the title. It takes the focus for keyboards and screen readers. */
+export function Heading({ kind, title, above = [], children }) {
   const heading = useRef();
   useLayoutEffect(() => {
-    document.title = `${title} – Spillway`;
+    document.title = `${title} – ${SITE}`;
     heading.current.focus({ preventScroll: true });
     scrollTo(0, 0);
   }, [title]);
   return html`
-    ${above.length > 0 && html`<nav class="trail" aria-label="Above this page">${above.map((one) => html`${link(one)} / `)}</nav>`}
-    <h1 tabindex="-1" ref=${heading}>${kind && html`<span class="muted">${kind} </span>`}${title}</h1>`;
+    ${above.length > 0 && html`<nav class="trail" aria-label="Above this page">${above.map((one) => html`${one} / `)}</nav>`}
+    <div class="heading">
+      <h1 tabindex="-1" ref=${heading}>${kind && html`<span class="muted">${kind} </span>`}${title}</h1>
+      <div class="row">${children}</div>
+    </div>`;
 }
 
 export const Section = ({ title, children }) => html`<section><h2>${title}</h2>${children}</section>`;
@@ -36,24 +50,31 @@ export function Folded({ title, children }) {
 /** Shows the result of `useCall`, and says if it is old or incomplete. */
 export function loaded({ data, error }, show) {
   const missing = [...new Set(data?.shards_missing)].sort((a, b) => a - b).join(", ");
+  const lacking = viewer.customer ? "Some events cannot be counted right now."
+    : `These shards did not respond, and are not counted: ${missing}.`;
   return html`
     ${error && html`<${Trouble} error=${error} stale=${Boolean(data)} />`}
-    ${missing && html`<p class="notice warn">These shards did not respond, and are not counted: ${missing}.</p>`}
+    ${missing && html`<p class="notice warn">${lacking}</p>`}
     ${data ? show(data) : !error && html`<p class="muted loading">Loading …</p>`}
     ${data?.seconds > OLD_SECONDS && html`<p class="muted">Counted ${data.seconds} s ago.</p>`}`;
 }
 
-/** Shows a list page by page. */
-export function Paged({ method, request, live, fetcher, show, size = 20 }) {
-  const [tokens, setTokens] = useState([]);
+/** Shows a list page by page. Another request begins with the first page. */
+export function Paged({ method, request = {}, live, fetcher, show, size = 20 }) {
+  const [place, setPlace] = useState({});
+  const question = JSON.stringify(request);
+  const [tokens, setTokens] = [place.question === question ? place.tokens : [], (next) => setPlace({ question, tokens: next })];
   const answer = useCall(method, { ...request, page_size: size, page_token: tokens.at(-1) }, { live, fetcher });
-  const next = answer.data?.next_page_token;
+  const last = useRef(); // stays while another page loads, so that the focus stays, too
+  const loading = !answer.data && !answer.error;
+  last.current = loading ? last.current : answer.data;
+  const next = last.current?.next_page_token;
   return html`
-    ${loaded(answer, show)}
+    <div aria-busy=${loading}>${loaded({ ...answer, data: last.current }, show)}</div>
     ${(next || tokens.length > 0) && html`
       <div class="row">
         <button disabled=${!tokens.length} onClick=${() => setTokens(tokens.slice(0, -1))}>Previous</button>
-        <button aria-disabled=${!next} onClick=${() => next && setTokens([...tokens, next])}>Next</button>
+        <button aria-disabled=${!next} onClick=${() => next && !loading && setTokens([...tokens, next])}>Next</button>
       </div>`}`;
 }
 
@@ -86,15 +107,32 @@ export function Message({ message }) {
     ${shown.length < text.length && html`<p><button onClick=${() => setWhole(true)}>Show all</button></p>`}`;
 }
 
+export function Copyable({ label, text }) {
+  const box = useRef();
+  const [copied, setCopied] = useState(false);
+  function copy() {
+    box.current.select();
+    setCopied(document.execCommand("copy")); // unlike navigator.clipboard, it works without HTTPS and in a frame
+  }
+  return html`
+    <div class="row copyable">
+      <label>${label} <input ref=${box} readonly value=${text} /></label>
+      <button type="button" onClick=${copy}>${copied ? "Copied" : "Copy"}</button>
+    </div>`;
+}
+
 /** Asks for one text, and passes it on when Enter is pressed. */
-export function Ask({ label, button, then, type = "search", value = "" }) {
+export function Ask({ label, button, then, type = "search", value = "", hint, role }) {
   function submit(event) {
     event.preventDefault();
     then(event.currentTarget.elements.text.value);
   }
   return html`
-    <form class="row" onSubmit=${submit}>
-      <label>${label} <input name="text" type=${type} defaultValue=${value} autocomplete="off" autocapitalize="off" /></label>
+    <form class="row" role=${role} onSubmit=${submit}>
+      <label>
+        <span>${label}</span>
+        <input name="text" type=${type} defaultValue=${value} placeholder=${hint} autocomplete="off" autocapitalize="off" />
+      </label>
       <button>${button}</button>
     </form>`;
 }

@@ -1,71 +1,69 @@
-// Plots rates and backlog from the totals that the page has seen since it was opened.
-import { html, useEffect, useRef } from "./ui.js";
-import { number } from "./words.js";
+// Draws series over time. The caption has their names, and their values under the pointer.
+import { html, useEffect, useRef, useState } from "./ui.js";
 
-const SAMPLES_MAX = 300;
 const HEIGHT = 150;
-const SPAN_SECONDS_MIN = 60;
 
-/** Returns samples of `{at, sent, delivered, waiting}`. Answers with missing shards are left out, as their totals would jump. */
-export function useSamples(answer, totals) {
-  const kept = useRef({ samples: [] }).current;
-  if (answer.at !== kept.at && !answer.shards_missing.length) {
-    const rate = (field) => (kept.totals ? Math.max(0, (1000 * (totals[field] - kept.totals[field])) / (answer.at - kept.at)) : null);
-    const sample = { at: answer.at / 1000, sent: rate("enqueued_total"), delivered: rate("acked_total"), waiting: Number(totals.messages) };
-    Object.assign(kept, { at: answer.at, totals, samples: [...kept.samples.slice(-SAMPLES_MAX), sample] });
-  }
-  return kept.samples;
-}
+const clock = (at) => new Date(at * 1000).toISOString().slice(11, 16);
 
-export function latest(samples, field) {
-  const value = samples.at(-1)?.[field] ?? null;
-  return value === null ? "…" : number(value);
-}
+/** Returns the places of the values that no line reaches. */
+const alone = ({ data }, series) =>
+  data[series].flatMap((value, i, all) => (value !== null && (all[i - 1] ?? all[i + 1] ?? null) === null ? [i] : []));
 
-function options(fields) {
+function options(series, format, point) {
   const colour = (name) => () => getComputedStyle(document.body).getPropertyValue(`--${name}`);
   const axis = { stroke: colour("muted"), grid: { stroke: colour("line"), width: 1 }, ticks: { show: false } };
-  const clock = (at) => new Date(at * 1000).toISOString().slice(11, 19);
+  const style = ({ tone, bars, dashed }) => bars
+    ? { fill: colour(tone), width: 0, paths: uPlot.paths.bars({ size: [0.8] }), points: { show: false } }
+    : { stroke: colour(tone), width: 2, dash: dashed ? [5, 4] : [],
+      points: { show: false, filter: alone, size: 6, fill: colour(tone), width: 0 } };
   return {
     width: 100,
     height: HEIGHT,
-    padding: [8, 28, 0, 0],
+    padding: [8, 16, 0, 0],
     legend: { show: false },
-    cursor: { show: false },
+    cursor: { y: false, points: { show: false }, drag: { x: false } },
+    tzDate: (at) => uPlot.tzDate(new Date(at * 1000), "Etc/UTC"),
+    hooks: { setCursor: [(plot) => point(plot.cursor.idx)] },
     scales: {
-      x: { range: ({ data: [times] }) => [Math.min(times[0], times.at(-1) - SPAN_SECONDS_MIN), times.at(-1)] },
+      x: { range: ({ data: [times] }) => [times[0] - (times[1] - times[0]), 2 * times.at(-1) - times.at(-2)] },
       y: { range: (_, low, high) => [0, Math.max(4, high * 1.1)] },
     },
     axes: [
-      { ...axis, size: 26, space: 90, values: (_, ticks) => ticks.map(clock) },
-      { ...axis, size: 46, values: (_, ticks) => ticks.map((value) => value.toLocaleString("en-US", { notation: "compact" })) },
+      { ...axis, size: 26, space: 70, values: (_, ticks) => ticks.map(clock) },
+      { ...axis, size: 56, values: (_, ticks) => ticks.map(format) },
     ],
-    series: [{}, ...fields.map((field, i) => ({ stroke: colour(i ? "good" : "accent"), width: 2, dash: i ? [8, 4] : [] }))],
+    series: [{}, ...series.map(style)],
   };
 }
 
-function Plot({ title, samples, fields }) {
+/** A series has `name`, `tone`, `values`, and may have `bars` or be `dashed`. Bars are stacked, the first on top. */
+export function Plot({ title, times, series, format, summary }) {
   const box = useRef();
   const plot = useRef();
+  const [at, point] = useState(null);
   useEffect(() => {
-    plot.current = new uPlot(options(fields), null, box.current);
+    plot.current = new uPlot(options(series, format, point), null, box.current);
     const resizing = new ResizeObserver(([{ contentRect }]) => plot.current.setSize({ width: contentRect.width, height: HEIGHT }));
     resizing.observe(box.current);
+    const [scheme, redraw] = [matchMedia("(prefers-color-scheme: dark)"), () => plot.current.redraw()];
+    scheme.addEventListener("change", redraw);
     return () => {
+      scheme.removeEventListener("change", redraw);
       resizing.disconnect();
       plot.current.destroy();
     };
-  }, []);
-  useEffect(() => plot.current.setData(["at", ...fields].map((field) => samples.map((one) => one[field]))), [samples]);
+  }, [series.length]);
+  useEffect(() => {
+    const stacked = (from) => times.map((_, i) => series.slice(from).reduce((sum, one) => sum + (one.bars ? one.values[i] : 0), 0));
+    plot.current.setData([times, ...series.map((one, i) => (one.bars ? stacked(i) : one.values))]);
+  }, [times, series.length]);
+  const legend = ({ name, tone, bars, dashed, values }) => html`
+    <span class="legend ${tone} ${bars ? "bars" : dashed ? "dashed" : ""}">
+      ${name} ${(values[at] ?? null) !== null && format(values[at])}
+    </span>`;
   return html`
     <figure>
-      <figcaption>${title} ${fields.length > 1 && fields.map((field) => html`<span class="legend">${field}</span>`)}</figcaption>
-      <div ref=${box} role="img" aria-label=${fields.map((field) => `${field}: ${latest(samples, field)}`).join(", ")}></div>
+      <figcaption>${times[at] ? `${clock(times[at])} UTC` : title} ${[...series].reverse().map(legend)}</figcaption>
+      <div ref=${box} role="img" aria-label="${title}: ${summary}"></div>
     </figure>`;
 }
-
-export const plots = (samples) => html`
-  <div class="plots">
-    <${Plot} title="Per second" samples=${samples} fields=${["sent", "delivered"]} />
-    <${Plot} title="Waiting" samples=${samples} fields=${["waiting"]} />
-  </div>`;

@@ -1,13 +1,19 @@
 // Tells of failed calls at the top of the page, each message once: when the server is away, every part of a page fails alike.
+import { viewer } from "./access.js";
+import { passes } from "./api.js";
 import { html, useLayoutEffect, useState } from "./ui.js";
 import { failure } from "./words.js";
 
 const open = new Set();
 let redraw = () => {};
 
+/** Returns an error in words for the viewer. What passes by itself names shards and nodes, which mean nothing to a customer. */
+export const told = (error) =>
+  (viewer.customer && passes(error) ? "This is not available right now. Please try again shortly." : failure(error));
+
 /** Stands where a call has failed. With `stale`, an earlier answer is still shown there. */
 export function Trouble({ error, stale }) {
-  const text = failure(error);
+  const text = told(error);
   useLayoutEffect(() => {
     const entry = { text, stale };
     open.add(entry);

@@ -15,6 +15,11 @@ export function bytes(count) {
   return `${number(count / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
 }
 
+export function milliseconds(ms) {
+  const [length, unit] = [[3_600_000, "h"], [60_000, "min"], [1000, "s"]].find(([length]) => ms >= length) ?? [1, "ms"];
+  return `${number(ms / length)} ${unit}`;
+}
+
 export function age(stamp, now) {
   if (!stamp) return "–";
   const seconds = Math.max(0, (now - new Date(stamp)) / 1000);

@@ -1,10 +1,12 @@
 // Holds the lists on the page of a destination, tenant or queue.
-import { news, useCall } from "./api.js";
-import * as changes from "./changes.js";
-import { changeButton } from "./confirmation.js";
-import { Ask, Message, Paged, Section, badge, facts, href, link, loaded, table } from "./parts.js";
-import { html } from "./ui.js";
-import { age, bytes, lastWord, name, number, time, visible } from "./words.js";
+import { filling, refresh, useCall } from "../api.js";
+import * as changes from "../changes/deliveries.js";
+import { changeButton } from "../changes/dialog.js";
+import { textsOf } from "../changes/settings.js";
+import { Ask, Folded, Message, Paged, Section, badge, facts, href, link, loaded, table } from "../parts.js";
+import { attemptsTable } from "../requests.js";
+import { html } from "../ui.js";
+import { age, bytes, number, time, visible } from "../words.js";
 
 const TENANTS = 20;
 
@@ -64,17 +66,24 @@ export function Queues({ subject }) {
 }
 
 export function Attempts({ subject }) {
-  const outcome = (one) => (one.failed ? lastWord(one.outcome) : "delivered");
-  const id = (one) => one.message_id || `${one.shard}-${one.sequence}`;
-  const show = ({ attempts }) => table(attempts, (one) => `${one.start_unix_ms} ${id(one)}`, "There was no HTTP request lately.", {
-    Time: (one) => html`<time>${time(Number(one.start_unix_ms))}</time>`,
-    Status: (one) => badge(one.failed ? "bad" : "good", `${one.status || "no response"}, ${outcome(one)}`),
-    Message: (one) => (one.messages > 1 ? `a batch of ${one.messages}` : name(id(one))),
-    Answer: (one) => visible(one.answer),
-    "Took#": (one) => `${number(one.duration_ms)} ms`,
-    Action: (one) => !one.failed && one.messages === 1 && changeButton(changes.replay({ ...subject, key: one.key }, id(one))),
+  const answer = useCall("ListAttempts", { ...subject, all_tenants: subject.tenant === undefined || undefined });
+  const show = ({ attempts }) => attemptsTable(attempts, "There was no HTTP request lately.", subject);
+  return html`<${Section} title="Last requests">${loaded(answer, show)}<//>`;
+}
+
+const filledPage = filling("tenants");
+
+/** Is read only on request, as the audit log notes that. */
+export function Configured({ subject }) {
+  const show = ({ tenants }) => table(tenants, (one) => one.name, "No tenant has settings here.", {
+    Tenant: (one) => link({ ...subject, tenant: one.name }),
+    URL: (one) => visible(textsOf(one)["http.url"] ?? ""),
+    State: (one) => one.disabled && badge("warn", "disabled"),
   });
-  return html`<${Section} title="Last requests">${loaded(useCall("ListAttempts", subject), show)}<//>`;
+  return html`
+    <${Folded} title="Tenants with settings">
+      <${Paged} method="ListTenants" request=${subject} live=${false} fetcher=${filledPage} show=${show} />
+    <//>`;
 }
 
 /** Is not live, because the audit log has a line for each look at payloads. */
@@ -95,6 +104,6 @@ export function Head({ subject }) {
   return html`
     <${Section} title="First messages">
       ${loaded(useCall("PeekMessages", subject, { live: false }), show)}
-      <button onClick=${() => news.dispatchEvent(new Event("change"))}>Refresh</button>
+      <button onClick=${refresh}>Refresh</button>
     <//>`;
 }

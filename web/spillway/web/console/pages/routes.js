@@ -1,7 +1,7 @@
 // Draws routes as trees, from their sources to the destinations. They are nested lists, so screen readers can follow them, too.
-import { Heading, Paged, link } from "./parts.js";
-import { html } from "./ui.js";
-import { name, plural, visible } from "./words.js";
+import { Heading, Paged, link } from "../parts.js";
+import { html } from "../ui.js";
+import { name, plural, visible } from "../words.js";
 
 const ROUTES = 200; // on a page
 const OFFERED_MAX = 8; // targets by subscription that get a branch each; more share one

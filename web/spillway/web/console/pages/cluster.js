@@ -1,10 +1,10 @@
 // Shows the machines of the cluster, its shards, and which of them move.
-import { useCall } from "./api.js";
-import { drain, undrain } from "./changes.js";
-import { changeButton } from "./confirmation.js";
-import { Heading, Section, badge, loaded, table } from "./parts.js";
-import { html } from "./ui.js";
-import { bytes, lastWord, number, sentence } from "./words.js";
+import { useCall } from "../api.js";
+import { drain, undrain } from "../changes/machines.js";
+import { changeButton } from "../changes/dialog.js";
+import { Heading, Section, badge, loaded, table } from "../parts.js";
+import { html } from "../ui.js";
+import { bytes, lastWord, number, sentence } from "../words.js";
 
 const without = (some, others) => some.filter((one) => !others.includes(one)).join(", ");
 
@@ -23,7 +23,7 @@ function machines(nodes, groups, access) {
     "Replicas#": (one) => number(one.replicas),
     "Leads#": (one) => number(one.leads),
     "Free disk#": up((one) => bytes(one.disk_free_bytes)),
-    ...(access.administers({}) && nodes.length > 1 && { Action: action }),
+    ...(access.may("admin") && nodes.length > 1 && { Action: action }),
   });
 }
 

@@ -1,0 +1,105 @@
+"""Drives the console and the customers' page in Chromium. Screenshots go to build/screenshots."""
+from __future__ import annotations
+
+import re
+import shutil
+from contextlib import contextmanager
+from pathlib import Path
+from urllib.parse import urlencode
+
+import pytest
+from axe_playwright_python.sync_playwright import Axe
+from playwright.sync_api import expect, sync_playwright
+
+from tests.web.server import SECONDS_MAX
+
+CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+NEEDS_CHROMIUM = pytest.mark.skipif(not CHROMIUM, reason="chromium is not installed: apt-get install chromium")
+ROOT = Path(__file__).resolve().parents[2]
+MARKUP = "<img src=x onerror=alert(1)>\"'&amp;#?/%"
+SCRIPT = "</pre><script>alert(1)</script>\u202egpj.exe"
+SCREENS = {"desk": (1280, "light"), "dark": (1280, "dark"), "phone": (360, "light")}
+
+
+@contextmanager
+def chromium():
+    expect.set_options(timeout=SECONDS_MAX * 1000)
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(executable_path=CHROMIUM, args=["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"])
+
+
+@contextmanager
+def tab(browser, server):
+    """Provides a tab, in which no script may fail, no policy be violated, and nothing be fetched from elsewhere."""
+    made, wrong = browser.new_page(viewport={"width": 1280, "height": 800}), []
+    made.on("pageerror", lambda error: wrong.append(error))
+    made.on("console", lambda said: said.text.startswith("Failed to load resource") or said.type != "error" or wrong.append(said.text))
+    made.on("request", lambda request: request.url.startswith(("http://127.0.0.1:", "data:")) or wrong.append(request.url))
+
+    def visit(name="", token=server.token, **scope):
+        made.goto(f"http://{server.address}/#/{name}?{urlencode({**scope, 'token': token})}")
+        expect(made).not_to_have_url(re.compile("token"))
+        settled(made)
+
+    made.visit = visit
+    yield made
+    made.close()
+    assert not wrong
+
+
+def settled(page):
+    expect(page.locator("h1")).to_be_visible()
+    expect(page.locator('.loading, .searching, [aria-busy="true"]')).to_have_count(0)
+
+
+def shows(page, text):
+    expect(page.locator("main")).to_contain_text(text)
+
+
+def button(within, name):
+    return within.get_by_role("button", name=name, exact=True)
+
+
+def change(page, label, says, did, within=None, verb=None, **typed):
+    """Makes a change, after it has said what it will do. `typed` maps the labels of fields to texts."""
+    button(within or page.locator("main"), label).first.click()
+    dialog = page.get_by_role("dialog")
+    for name, text in typed.items():
+        dialog.get_by_label(name, exact=True).fill(text)
+    expect(dialog).to_contain_text(says)
+    button(dialog, verb or label).click()
+    expect(dialog).to_contain_text(did)
+    button(dialog, "Close").click()
+
+
+def tab_to(page, text):
+    """Presses Tab until the control with this text or name has the focus."""
+    for _ in range(100):
+        page.keyboard.press("Tab")
+        if text in page.evaluate("[document.activeElement.textContent.trim(), document.activeElement.name]"):
+            return
+    raise AssertionError(f"Tab does not reach {text}")
+
+
+def photograph(page, name):
+    page.screenshot(path=ROOT / "build" / "screenshots" / f"{name}.png", full_page=not page.get_by_role("dialog").count())
+
+
+def inspect(page, name):
+    """Photographs a page on each screen. It must fit, and axe-core must find nothing serious; for phones only the layout differs."""
+    for screen, (width, scheme) in SCREENS.items():
+        page.set_viewport_size({"width": width, "height": 800})
+        page.emulate_media(color_scheme=scheme)
+        page.wait_for_function("() => [...document.querySelectorAll('html, section, dialog')].every(e => e.scrollWidth <= e.clientWidth)")
+        photograph(page, f"{name}-{screen}")
+        if screen != "phone":
+            rules = {"runOnly": ["color-contrast", "link-in-text-block"]} if scheme == "dark" else {}
+            found = Axe().run(page, options={"resultTypes": ["violations"], **rules}).response["violations"]
+            assert not [(name, screen, one["id"], one["nodes"][0]["html"]) for one in found if one["impact"] in ("serious", "critical")]
+    page.set_viewport_size({"width": 1280, "height": 800})
+
+
+def stays_text(page, text):
+    expect(page.locator("body")).to_contain_text(text)
+    settled(page)
+    expect(page.locator("main, dialog").locator("img, script, b")).to_have_count(0)

@@ -1,0 +1,359 @@
+"""Does support's everyday tasks in Chromium, each in at most four clicks from the first page, and sets things up."""
+from __future__ import annotations
+
+import base64
+import json
+import re
+from contextlib import contextmanager
+
+import pytest
+from playwright.sync_api import expect
+from standardwebhooks import Webhook
+
+from tests.web.browser import MARKUP, NEEDS_CHROMIUM, button, change, chromium, inspect, settled, shows, stays_text, tab, tab_to
+from tests.web.company import company, customer, shell, track
+from tests.web.server import until
+
+pytestmark = [pytest.mark.xdist_group("web-tasks"), NEEDS_CHROMIUM]
+
+CLICKS_MAX = 4
+# Enter in a text field makes a click on the form's button, so it counts, too.
+COUNT_CLICKS = "window.clicks = 0; addEventListener('click', () => clicks++, true); " \
+               "addEventListener('change', (event) => clicks += event.target.matches('select'), true)"
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with company(tmp_path_factory.mktemp("tasks")) as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def browser():
+    with chromium() as made:
+        yield made
+
+
+@pytest.fixture
+def page(browser, server):
+    with tab(browser, server) as made:
+        made.add_init_script(COUNT_CLICKS)
+        yield made
+
+
+@contextmanager
+def task(page):
+    """Begins on the first page, and counts the clicks."""
+    page.visit()
+    page.evaluate("clicks = 0")
+    yield page.get_by_role("dialog")
+    assert 0 < page.evaluate("clicks") <= CLICKS_MAX
+
+
+def search(page, text):
+    page.get_by_role("search").get_by_role("searchbox").fill(text)
+    page.keyboard.press("Enter")
+    expect(page.locator("h1")).to_have_text(f"Search {text}")
+
+
+def follow(page, name):
+    page.locator("main").get_by_role("link", name=name, exact=True).first.click()
+
+
+def row(page, text):
+    return page.get_by_role("row").filter(has=page.get_by_role("link", name=text, exact=True))
+
+
+def command_in(dialog, says):
+    expect(dialog.get_by_role("status")).to_contain_text(says)
+    expect(dialog.locator('[aria-busy="true"]')).to_have_count(0)
+    return dialog.locator(".command").inner_text()
+
+
+def test_why_are_a_customers_events_late(page):
+    with task(page):
+        expect(row(page, "analytics")).to_contain_text("rejects some")
+        inspect(page, "first")
+        search(page, "acme")
+        expect(row(page, "crm")).to_contain_text(re.compile("parked.*HTTP 401.*this API key was revoked"))
+        expect(row(page, "warehouse")).to_contain_text("No consumer subscribes")
+        expect(row(page, "hooks")).to_contain_text("up to date")
+        expect(row(page, "analytics").locator('[data-head="Dead letters"]')).to_have_text("3")
+        follow(page, "acme")
+        expect(page.locator("h1")).to_have_text("Customer acme")
+    expect(page.get_by_role("img", name=re.compile("Per 5 minutes: Delivered 15, Failed attempts [1-9]"))).to_be_visible()
+    inspect(page, "customer")
+    button(page, "Last day").click()
+    expect(page.get_by_role("img", name=re.compile("Per hour: Delivered 15,"))).to_be_visible()
+
+    search(page, "glob")
+    follow(page, "globex")
+    expect(row(page, "crm")).to_contain_text("up to date")
+    page.visit("customer", tenant="acne")
+    shows(page, "No destination knows this customer")
+
+
+def test_what_did_the_receiver_answer(page, server):
+    with task(page):
+        search(page, "acme")
+        follow(page, "analytics")
+        shows(page, "Nothing waits, but 3 messages could not be delivered")
+        expect(row(page, "acme-8")).to_contain_text(re.compile("400, reject.*user is missing"))
+        inspect(page, "tenant")
+        follow(page, "acme-8")
+        shows(page, '"order": 8')
+        analytics = page.locator("section").filter(has=page.get_by_role("heading", name="analytics"))
+        expect(analytics).to_contain_text(re.compile("dead letter.*400, reject.*user is missing"))
+        analytics.get_by_text("The request, as it is mapped").click()
+        expect(analytics.locator("pre")).to_contain_text('{"key":"HIDDEN-api_key","name":"Order Completed","user":""}')
+    assert "key-of-acme" not in page.content()
+    inspect(page, "event")
+    button(analytics, "Use and show the stored secrets").click()
+    expect(analytics.locator("pre")).to_contain_text(next(
+        one.body.decode() for one in server.requests if one.path == "/analytics" and one.headers["spillway-message-id"] == "acme-8"))
+
+    page.visit("show", destination="analytics")
+    expect(row(page, "globex-0")).to_contain_text('200, delivered {"accepted": true}', use_inner_text=True)
+    shows(page, "/analytics")
+    inspect(page, "destination")
+    page.get_by_text("Tenants with settings").click()
+    expect(page.locator("details").get_by_role("link", name="globex")).to_be_visible()
+
+
+def test_find_the_event_with_an_id(page):
+    with task(page):
+        search(page, "acme-4")
+        settled(page)
+        expect(page.locator('[data-head="Destination"]')).to_have_text(["analytics", "crm", "hooks", "warehouse"])
+        inspect(page, "search")
+        follow(page, "acme-4")
+        shows(page, '"order": 4')
+        expect(page.locator("section h2")).to_have_text(
+            ["Payload", "analytics delivered", re.compile("crm (waiting|being delivered)"), "hooks delivered", "warehouse waiting"])
+    search(page, "nowhere")
+    shows(page, "No waiting, dead or kept message has this id")
+
+
+def test_send_these_again(page, server):
+    def copies(tool, tenant):
+        return sum(one.path.startswith(f"/{tool}") and one.headers["spillway-tenant"] == tenant for one in server.requests)
+
+    customer(server, "hooli")
+    track(server, "hooli", 5, anonymous=2)
+    with task(page) as dialog:
+        search(page, "hooli")
+        follow(page, "2")
+        expect(page.locator(".groups tbody tr")).to_have_text([re.compile("HTTP 400.*user is missing.*2$")])
+        button(page, "Put back all").click()
+        assert command_in(dialog, "queues 2 dead letters") == "spillway dead-letter redrive analytics hooli --rate 1000"
+        button(dialog, "Put back all").click()
+        until(lambda: copies("analytics", "hooli") == 7)
+
+    with task(page) as dialog:
+        search(page, "hooli")
+        follow(page, "hooks")
+        button(page, "Replay").click()
+        dialog.get_by_label("Accepted before").fill("2001-01-01T00:00")
+        expect(dialog.get_by_label("Accepted before")).to_have_accessible_description(re.compile("Must be after the start"))
+        dialog.get_by_label("Accepted before").fill("")
+        assert "5 messages" in shell(server, command_in(dialog, "sends 5 delivered messages") + " --dry-run")
+        button(dialog, "Replay").click()
+        until(lambda: copies("hooks", "hooli") == 10)
+
+    page.visit("event", id="hooli-0", tenant="hooli")
+    change(page, "Send again", "adds 1 message", "Queued 1 message")
+    until(lambda: copies("analytics", "hooli") == 8)
+
+
+def test_dead_letters_are_grouped_by_reason_and_the_newest_come_first(page, server):
+    for n, reason in enumerate(["HTTP 400: no user 17", "HTTP 422: too old", "HTTP 400: no user 99", "HTTP 400: no user 23"]):
+        server.call("send", records=[{"destination": "letters", "tenant": f"t{9 - n}", "message": {"id": f"letter-{n}"}}])
+        server.take("letters", 1, "reject", reason=reason)
+    page.visit("dead-letters", destination="letters")
+    expect(page.locator('.groups [data-head="Count"]')).to_have_text(["3", "1"])
+    expect(page.locator('[data-head="Event"]')).to_have_text([f"letter-{n}" for n in (3, 2, 1, 0)])
+    inspect(page, "dead-letters")
+    page.get_by_role("button", name="HTTP 400").click()
+    expect(page.locator('[data-head="Event"]')).to_have_text([f"letter-{n}" for n in (3, 2, 0)])
+    expect(page.get_by_role("button", name="HTTP 400")).to_be_focused()
+
+    for label, letter, more in (("Remove", "letter-3", " --yes"), ("Put back", "letter-2", "")):
+        button(row(page, letter), label).click()
+        shell(server, command_in(page.get_by_role("dialog"), "1 dead letter") + more)
+        page.keyboard.press("Escape")
+    assert [server.stats("letters")[name] for name in ("messages", "dead_letters")] == ["1", "2"]
+
+
+def test_create_a_destination_with_a_url(page, server):
+    with task(page) as dialog:
+        button(page, "New destination").click()
+        page.keyboard.type("crm")
+        expect(dialog.get_by_label("Name")).to_have_accessible_description(re.compile("exists"))
+        dialog.get_by_label("Name").fill("-it's new")
+        dialog.get_by_label("http.url", exact=True).fill("ftp://billing.example")
+        expect(dialog.get_by_label("http.url", exact=True)).to_have_attribute("aria-invalid", "true")
+        inspect(page, "create-wrong")
+        dialog.get_by_label("http.url", exact=True).fill(f"{server.tools}/billing")
+        dialog.get_by_label("http.allow_private_addresses").check()
+        dialog.get_by_label("keep_delivered", exact=True).fill("2h")
+        command = command_in(dialog, "This creates the destination")
+        inspect(page, "create")
+        button(dialog, "Create").click()
+        expect(dialog).to_contain_text("Created -it's new")
+    by_form = server.call("GetDestination", name="-it's new")["destination"]
+    assert (by_form["http"]["url"], by_form["policy"]["keep_delivered"]) == (f"{server.tools}/billing", "7200s")
+    server.call("DeleteDestination", name="-it's new")
+    shell(server, command)
+    assert server.call("GetDestination", name="-it's new")["destination"] | {"etag": ""} == by_form | {"etag": ""}
+
+
+def test_a_destination_is_made_from_a_recipe_and_edited_and_its_mapping_is_tried(page, server):
+    def http():
+        return server.call("GetDestination", name="chat")["destination"]["http"]
+
+    with task(page) as dialog:
+        button(page, "New destination").click()
+        page.keyboard.type("chat")
+        dialog.get_by_label("Recipe").select_option("slack")
+        for blank, text in (("token", "xoxb-hush"), ("channel", "C1"), ("event_names", "Order Completed")):
+            dialog.get_by_label(blank, exact=True).fill(text)
+        assert "--recipe slack --set token=xoxb-hush" in command_in(dialog, "This creates")
+        button(dialog, "Create").click()
+        dialog.get_by_role("link", name="chat").click()
+
+    button(page, "Try the mapping").click()
+    expect(dialog).to_contain_text(re.compile("the filter skips it.*Placeholders stand in"))
+    assert "hush" not in page.content()
+    dialog.get_by_label("Use and show the stored secrets").check()
+    assert "Order Completed by user-1" in shell(server, command_in(dialog, "Order Completed by user-1"))
+    dialog.get_by_label("http.mapping.body").fill('{"text": event.')
+    expect(dialog.get_by_label("http.mapping.body")).to_have_attribute("aria-invalid", "true")
+    dialog.get_by_label("http.mapping.body").fill('{"text": event.userId}')
+    command_in(dialog, '{"text":"user-1"}')
+    assert "mrkdwn" in http()["mapping"]["body"]
+    inspect(page, "mapping")
+    button(dialog, "Save the mapping").click()
+    expect(dialog).to_contain_text("Saved")
+    page.keyboard.press("Escape")
+
+    button(page, "Edit").click()
+    dialog.get_by_text("Requests", exact=True).click()
+    dialog.get_by_label("http.headers").fill("X-Team: support")
+    dialog.get_by_label("http.timeout").fill("3 weeks")
+    expect(dialog.get_by_label("http.timeout")).to_have_attribute("aria-invalid", "true")
+    dialog.get_by_label("http.timeout").fill("3s")
+    command_in(dialog, "timeout")
+    button(dialog, "Save").click()
+    expect(dialog).to_contain_text("Saved")
+    assert [http()[name] for name in ("timeout", "headers")] == ["3s", {"X-Team": "support"}]
+    assert (http()["values"]["token"], http()["mapping"]["body"]) == ("xoxb-hush", '{"text": event.userId}')
+
+
+def test_an_edit_does_not_overwrite_what_somebody_else_has_changed(page, server):
+    server.call("CreateDestination", destination={"name": "shared"})
+    page.visit("show", destination="shared")
+    button(page, "Edit").click()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_label("keep_delivered", exact=True).fill("1h")
+    command_in(dialog, "This changes")
+    server.call("UpdateDestination", destination={"name": "shared", "policy": {"keep_delivered": "5h"}})
+    button(dialog, "Save").click()
+    expect(dialog.locator(".notice.bad")).to_be_visible()
+    assert server.call("GetDestination", name="shared")["destination"]["policy"]["keep_delivered"] == "18000s"
+
+
+def test_change_a_customers_url_and_rotate_its_secret_and_send_a_test_event(page, server):
+    customer(server, "initech")
+    with task(page) as dialog:
+        search(page, "initech")
+        follow(page, "hooks")
+        button(page, "New signing secret").click()
+        assert command_in(dialog, "signed with a new secret") == "spillway secret rotate hooks initech --overlap 24h"
+        button(dialog, "Make the secret").click()
+        secret = dialog.get_by_label("The new secret").input_value()
+    assert len(base64.b64decode(secret.removeprefix("whsec_"))) >= 24
+
+    with task(page) as dialog:
+        search(page, "initech")
+        follow(page, "hooks")
+        button(page, "Edit").click()
+        expect(dialog.get_by_label("http.url")).to_be_focused()
+        dialog.get_by_label("http.url").fill(f"{server.tools}/hooks/moved")
+        assert "http.url" in shell(server, command_in(dialog, "This changes tenant “initech”") + " --dry-run")
+        button(dialog, "Save").click()
+        expect(dialog).to_contain_text("Saved")
+
+    with task(page) as dialog:
+        search(page, "initech")
+        follow(page, "hooks")
+        button(page, "Send a test event").click()
+        dialog.get_by_label("Payload").fill('{"hello": 1}')
+        command = command_in(dialog, "one real request")
+        button(dialog, "Send").click()
+        expect(dialog).to_contain_text(re.compile('200, delivered.*{"accepted": true}'))
+    inspect(page, "test-event")
+    assert "accepted" in shell(server, command)
+    moved = [one for one in server.requests if one.path == "/hooks/moved"]
+    assert [Webhook(secret).verify(one.body, one.headers) for one in moved] == [{"hello": 1}] * 2
+
+
+def test_give_a_customer_its_own_page(page, server):
+    with task(page) as dialog:
+        search(page, "acme")
+        follow(page, "acme")
+        button(page, "Link to its own page").click()
+        assert f"http://{server.address}/portal#tenant=acme&token=" in shell(server, command_in(dialog, "Whoever has the link"))
+        button(dialog, "Make the link").click()
+        link = dialog.get_by_label("The link").input_value()
+    page.goto(link)
+    expect(page.locator('[data-head="Integration"]')).to_have_text(["analytics", "crm", "hooks"])
+
+
+def test_a_new_customer_gets_a_tool_by_keyboard_and_is_erased(page, server):
+    def subscriptions():
+        return list(server.call("GetTenant", destination="events", tenant=MARKUP).get("tenant", {}).get("subscriptions", ()))
+
+    def press(text):
+        tab_to(page, text)
+        page.keyboard.press("Enter")
+
+    page.visit()
+    dialog = page.get_by_role("dialog")
+    page.keyboard.press("Shift+Tab")
+    tab_to(page, "text")
+    page.keyboard.type(f"{MARKUP}\n")
+    shows(page, "No customer or destination has this name")
+    press("Set up such a customer")
+    shows(page, "No destination knows")
+    press("Switch on a tool")
+    expect(dialog.get_by_label("Tool")).to_be_focused()
+    page.keyboard.type("anal")
+    expect(dialog.get_by_label("api_key")).to_be_visible()
+    page.keyboard.press("Tab")
+    page.keyboard.type("its key")
+    command = command_in(dialog, "“analytics” gets a copy")
+    stays_text(page, MARKUP)
+    inspect(page, "switch-on")
+    page.keyboard.press("Enter")
+    expect(dialog).to_contain_text("It is switched on")
+    page.keyboard.press("Escape")
+    assert subscriptions() == ["analytics"]
+
+    button(page, "Switch off").click()
+    shell(server, command_in(dialog, "gets no new events") + " --dry-run")
+    button(dialog, "Switch off").click()
+    until(lambda: not subscriptions())
+    page.keyboard.press("Escape")
+    shell(server, command)
+    server.send("events", *[json.dumps({"event": "Signed Up", "userId": "u"})] * 2, tenant=MARKUP, key="u")
+    until(lambda: len(server.call("ListAttempts", destination="analytics", tenant=MARKUP)["attempts"]) == 2)
+    assert json.loads([one for one in server.requests if one.path == "/analytics"][-1].body)["key"] == "its key"
+
+    button(page, "Erase").click()
+    expect(button(dialog, "Erase")).to_be_disabled()
+    page.keyboard.type("u")
+    shell(server, command_in(dialog, "2 waiting messages, 0 dead letters, 2 kept messages and 2 attempts") + " --dry-run")
+    button(dialog, "Erase").click()
+    expect(dialog).to_contain_text(re.compile("recorded|Erased"))
+    until(lambda: not server.call("ListAttempts", destination="analytics", tenant=MARKUP)["attempts"])
+    assert subscriptions() == ["analytics"]

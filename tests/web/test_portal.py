@@ -1,0 +1,235 @@
+"""Uses the customers' page in Chromium, by a link. tests/integration has what each call does with a link's token."""
+from __future__ import annotations
+
+import re
+import threading
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+from playwright.sync_api import expect
+
+from demo.ports import free_ports
+from tests.web.browser import MARKUP, NEEDS_CHROMIUM, button, change, chromium, inspect, settled, shows, stays_text, tab, tab_to
+from tests.web.company import company, customer, track
+from tests.web.server import until
+
+pytestmark = [pytest.mark.xdist_group("web-portal"), NEEDS_CHROMIUM]
+
+NAME = "Northwind <b>Data</b> & Co"
+LOGO = '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 24 24"><circle cx="12" cy="12" r="11"/></svg>'
+OPERATORS_WORDS = re.compile(
+    r"(?i)\b(shard|lease|probe|park|tenant|destination|dispatcher|dead.letter|queue|consumer|operator|spillway\b(?!-))")
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    directory, (own_site,) = tmp_path_factory.mktemp("portal"), free_ports(1)
+    (directory / "logo.svg").write_text(LOGO)
+    with company(directory, "--portal-name", NAME, "--portal-color", "#ffcc00", "--portal-logo", str(directory / "logo.svg"),
+                 "--portal-embed", f"http://127.0.0.1:{own_site}") as made:
+        made.own_site = own_site
+        yield made
+
+
+@pytest.fixture(scope="module")
+def browser():
+    with chromium() as made:
+        yield made
+
+
+@pytest.fixture
+def page(browser, server):
+    with tab(browser, server) as made:
+        yield made
+
+
+def link_for(server, tenant, **more):
+    return server.call("CreatePortalLink", tenant=tenant, base_url=f"http://{server.address}", **more)
+
+
+def enter(page, server, tenant, **more):
+    page.goto((link := link_for(server, tenant, **more))["url"])
+    expect(page).not_to_have_url(re.compile("token"))
+    settled(page)
+    return link
+
+
+def follow(page, name):
+    page.locator("main").get_by_role("link", name=name, exact=True).first.click()
+    expect(page.locator("h1")).to_contain_text(name)
+    settled(page)
+
+
+def in_its_words(page):
+    assert not OPERATORS_WORDS.findall(page.locator("body").inner_text())
+
+
+def test_a_customer_sees_its_own_in_its_words_and_in_the_companys_colours(page, server):
+    server.call("PauseDelivery", destination="hooks", tenant="acme", reason="unpaid invoice")
+    answers = []
+    page.on("requestfinished", lambda request: "/v1/" in request.url and answers.append(request.response()))
+    enter(page, server, "acme")
+    expect(page).to_have_title(f"Your integrations \N{EN DASH} {NAME}")
+    expect(page.locator("header")).to_have_text(NAME)
+    expect(page.locator("header")).to_have_css("background-color", "rgb(255, 204, 0)")
+    expect(page.locator("header img")).not_to_have_js_property("naturalWidth", 0)
+    expect(page.locator('[data-head="State"]')).to_have_text(
+        [re.compile("failed"), re.compile("failing.*this API key was revoked"), re.compile("paused")])
+    in_its_words(page)
+    inspect(page, "portal")
+
+    for name in ("crm", "hooks", "analytics"):
+        follow(page, name)
+        in_its_words(page)
+        for one in page.locator("main").get_by_role("button", name=re.compile("^(?!Last |HTTP)")).all():
+            one.click()
+            settled(page)
+            in_its_words(page)
+            page.keyboard.press("Escape")
+        if name != "analytics":
+            follow(page, "Your integrations")
+    shows(page, "3 failed events")
+    inspect(page, "portal-integration")
+    follow(page, "acme-8")
+    shows(page, '"order": 8')
+    expect(page.locator("section h2")).to_have_text(["Content", "analytics failed", re.compile("crm (waiting|being)"), "hooks delivered"])
+    in_its_words(page)
+    inspect(page, "portal-event")
+
+    follow(page, "Your integrations")
+    page.get_by_label("Event id").fill("globex-1")
+    page.keyboard.press("Enter")
+    shows(page, "No event with this id")
+    assert all(one.ok for one in answers)
+    foreign = f"globex|warehouse|unpaid|key-of-acme|orValue|{server.tools}/(?:crm|analytics)"
+    assert not re.findall(foreign, "".join(one.text() for one in answers))
+    server.call("ResumeDelivery", destination="hooks", tenant="acme")
+
+
+def test_a_link_opens_nothing_of_another_customer_or_of_the_console(page, server):
+    link = link_for(server, "acme")["url"]
+    page.goto(link.replace("tenant=acme", "tenant=globex"))
+    follow(page, "analytics")
+    shows(page, "acme-8")
+    page.goto(f"http://{server.address}/portal#/show?destination=analytics&tenant=globex")
+    shows(page, "Not available")
+    assert "user is missing" not in page.content()
+    token = link.partition("token=")[2]
+    for name, subject in (("customer", {"tenant": "globex"}), ("show", {"destination": "analytics", "tenant": "globex"}),
+                          ("dead-letters", {"destination": "analytics", "tenant": "globex"}), ("event", {"id": "globex-5"}),
+                          ("search", {"q": "glob"}), ("show", {"destination": "warehouse", "tenant": "acme"})):
+        page.visit(name, token, **subject)
+        expect(page.locator("main td")).to_have_count(0)
+        assert not re.search("user is missing|Order Completed|Did you mean|9 messages", page.locator("main").inner_text())
+
+    page.visit()  # an operator's token in this tab is not the portal's
+    page.goto(f"http://{server.address}/portal#tenant=acme")
+    expect(page.locator("h1")).to_have_text("This link has ended")
+
+
+def test_a_customer_sets_up_and_mends_its_integrations(page, server):
+    def settings(destination):
+        return server.call("GetTenant", destination=destination, tenant=MARKUP)["tenant"]
+
+    enter(page, server, MARKUP)
+    shows(page, "You have no integration yet")
+    dialog = page.get_by_role("dialog")
+    tab_to(page, "Add an integration")
+    page.keyboard.press("Enter")
+    expect(dialog.get_by_label("Integration")).to_be_focused()
+    expect(dialog.locator("option")).to_have_text(["\N{EN DASH}", "analytics", "crm", "hooks"])
+    page.keyboard.type("hooks")
+    dialog.get_by_label("URL").fill(f"{server.tools}/inside")
+    expect(dialog.get_by_label("URL")).to_have_accessible_description(re.compile("must be public"))
+    inspect(page, "portal-connect")
+    dialog.get_by_label("URL").fill("https://hooks.example/in")
+    button(dialog, "Connect").click()
+    expect(dialog).to_contain_text("It is connected")
+    page.keyboard.press("Escape")
+    follow(page, "hooks")
+    change(page, "New signing secret", "signed with a new secret", "Copy it now", verb="Make the secret")
+    change(page, "Edit", "applies to waiting events", "Saved", verb="Save", URL="https://hooks.example/moved", Headers=f"X-Note={MARKUP}")
+    shows(page, "https://hooks.example/moved")
+    assert (len(settings("hooks")["http"]["signing_secrets"]), settings("hooks")["http"]["headers"]) == (1, {"X-Note": MARKUP})
+    change(page, "Disconnect", "gets no new events", "disconnected")  # before any event, so that nothing goes to that URL
+    assert not settings("events")["subscriptions"]
+
+    follow(page, "Your integrations")
+    button(page, "Add an integration").click()
+    dialog.get_by_label("Integration").select_option("crm")
+    dialog.get_by_label("Headers").fill("X-Api-Key=stale-key-1")
+    button(dialog, "Connect").click()
+    expect(dialog).to_contain_text("It is connected")
+    page.keyboard.press("Escape")
+    follow(page, "crm")
+    change(page, "Send a test event", "one sample event", "this API key was revoked", verb="Send")
+    change(page, "Edit", "applies to waiting events", "Saved", verb="Save", Headers="X-Api-Key=valid")
+    server.call("RetryStuckQueues", destination="crm", tenant=MARKUP)
+    shows(page, "200, delivered")
+    stays_text(page, "Up to date")
+
+
+def test_a_customer_sends_failed_and_delivered_events_again(page, server):
+    def requests():
+        return sum(one.path == "/analytics" and one.headers["spillway-tenant"] == "hooli" for one in server.requests)
+
+    customer(server, "hooli")
+    track(server, "hooli", 4, anonymous=1)
+    enter(page, server, "hooli")
+    follow(page, "analytics")
+    change(page, "Send all again", "sends 1 failed event again", "1 event will be sent again")
+    until(lambda: requests() == 5)
+    change(page, "Replay", "sends 3 delivered events again", "3 events will be sent again")
+    until(lambda: requests() == 8)
+
+    enter(page, server, "hooli", read_only=True)
+    follow(page, "analytics")
+    assert all(re.match("Last |HTTP", text) for text in page.locator("main").get_by_role("button").all_inner_texts())
+    follow(page, "hooli-3")
+    shows(page, "user is missing")
+    assert "Order Completed" not in page.content()
+
+
+def test_a_link_ends_when_it_expires_or_is_revoked(page, server):
+    link = enter(page, server, "globex")
+    page.reload()
+    shows(page, "This link ends at")
+    server.call("RevokeToken", token_id=link["token_id"])
+    expect(page.locator("h1")).to_have_text("This link has ended")
+    assert "analytics" not in page.content()
+
+    link = link_for(server, "globex", ttl="2s")
+    page.goto(link["url"])
+    expect(page.locator("h1")).to_have_text("This link has ended")
+    until(lambda: server.request("/v1/admin/DescribeTenant", {"tenant": "globex"}, {"Cache-Control": "max-stale"},
+                                 link["url"].partition("token=")[2])[0] == 401)
+    expect(page.locator("h1")).to_have_text("This link has ended")
+
+
+@contextmanager
+def site(port, framed):
+    class Page(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response(200)
+            self.send_header("Content-Type", "text/html")
+            self.end_headers()
+            self.wfile.write("".join(f'<iframe src="{url}"></iframe>' for url in framed).encode())
+
+        def log_message(self, *_):
+            pass
+
+    with ThreadingHTTPServer(("127.0.0.1", port), Page) as made:
+        threading.Thread(target=made.serve_forever, args=(0.05,), daemon=True).start()
+        yield f"http://127.0.0.1:{made.server_port}/"
+        made.shutdown()
+
+
+def test_only_the_allowed_site_embeds_it_and_none_embeds_the_console(browser, server):
+    framed = link_for(server, "globex")["url"], f"http://{server.address}/"
+    for port, shown in ((server.own_site, [True, False]), (0, [False, False])):
+        with site(port, framed) as url, browser.new_page() as page:
+            page.goto(url)
+            assert [server.address in frame.url for frame in page.main_frame.child_frames] == shown
+            if shown[0]:
+                expect(page.frame_locator("iframe").first.get_by_role("link", name="analytics")).to_be_visible()

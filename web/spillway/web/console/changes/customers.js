@@ -1,0 +1,68 @@
+// Describes what concerns a customer in all its tools: a link to its own page, and erasure; see dialog.js.
+import { viewer } from "../access.js";
+import { useCall } from "../api.js";
+import { Copyable, loaded } from "../parts.js";
+import { html } from "../ui.js";
+import { name, plural, time, visible } from "../words.js";
+import { command } from "./command.js";
+import { dryRun } from "./dialog.js";
+import { fieldError } from "./form.js";
+import { differences } from "./settings.js";
+
+const linesOf = (text) => text.split("\n").filter(Boolean);
+const here = () => new URL(".", location.href).href.replace(/\/$/, "");
+
+/** `uses` are the customer's entries of DescribeTenant. A link covers those that are not offered to customers only by their names. */
+export const makeLink = (tenant, uses) => ({
+  label: "Link to its own page", verb: "Make the link", allowed: viewer.access.maySomewhere("admin"), method: "CreatePortalLink",
+  fields: () => [
+    { key: "ttl", label: "Valid for", initial: "1h", required: true, help: "Up to 7 days" },
+    { key: "destinations", label: "Destinations", lines: 3,
+      initial: uses.some((one) => one.source || one.url_per_tenant) ? "" : [...new Set(uses.map((one) => one.destination))].join("\n"),
+      help: "Names or patterns, one on each line. If empty, all that have a URL for each tenant or are targets by subscription" },
+    { key: "read_only", label: "Read only", kind: "switch", help: "It sees no payloads, and changes nothing" }],
+  request: ({ values }) => ({
+    tenant, ttl: values.ttl.trim(), destinations: linesOf(values.destinations), read_only: values.read_only === "true", base_url: here(),
+  }),
+  command: ({ values }) => command("token link", [tenant], {
+    "--destination": linesOf(values.destinations), "--expires": values.ttl.trim(), "--read-only": values.read_only === "true",
+    "--web-url": here(),
+  }),
+  says: ({ values }) => `Whoever has the link sees the deliveries of “${name(tenant)}”${values.read_only === "true" ? "."
+    : " with their payloads. They can send events again, switch tools on and off, and change its URLs, keys and secrets."}`,
+  did: (answer) => differences(html`
+    <${Copyable} label="The link" text=${answer.url} />
+    <p>${answer.expire_time && `It ends at ${time(answer.expire_time)}. `}<a href=${answer.url} target="_blank">Open it</a></p>`, answer),
+});
+
+function erased(tenant, { keys, whole_tenant: whole }) {
+  if (whole === "true" && keys) throw fieldError("keys", "Leave this empty to erase the whole customer.");
+  return { tenant, keys: linesOf(keys), whole_tenant: whole === "true" };
+}
+
+function removed(erasures) {
+  const sum = (field) => erasures.reduce((total, one) => total + Number(one[field]), 0);
+  return `${plural(sum("messages"), "waiting message")}, ${plural(sum("dead_letters"), "dead letter")}, `
+    + `${plural(sum("kept_messages"), "kept message")} and ${plural(sum("attempts"), "attempt")}`;
+}
+
+const Progress = ({ request }) => loaded(useCall("GetErasures", request), ({ erasures }) =>
+  erasures.every((one) => one.state === "ERASURE_STATE_ERASED") ? `Erased: ${removed(erasures)}.`
+  : "The erasure is recorded, and under way. It is completed even if you close this.");
+
+export const erase = (tenant) => ({
+  label: "Erase", allowed: viewer.access.may("admin"), final: true, method: "Erase",
+  fields: (typed) => [
+    { key: "keys", label: "Users", lines: 3, required: typed.whole_tenant !== "true", help: "Their keys, one on each line" },
+    { key: "whole_tenant", label: "The whole customer", kind: "switch", help: "With its settings and subscriptions" },
+    { key: "suppress", label: "Suppress", kind: "switch", help: "Also drop all their future messages" }],
+  request: ({ values }) => ({ ...erased(tenant, values), suppress: values.suppress === "true" }),
+  check: dryRun,
+  command: ({ values }) => command("erase", [tenant, ...erased(tenant, values).keys], { "--suppress": values.suppress === "true" }),
+  says({ values }, { erasures }) {
+    const { keys } = erased(tenant, values);
+    const who = keys.length === 1 ? `the user “${visible(keys[0])}” of` : keys.length ? `${plural(keys.length, "user")} of` : "all of";
+    return `This erases ${who} “${name(tenant)}” in all destinations: ${removed(erasures)}. It cannot be undone.`;
+  },
+  did: (_, { values }) => html`<${Progress} request=${erased(tenant, values)} />`,
+});

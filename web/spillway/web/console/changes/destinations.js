@@ -1,0 +1,89 @@
+// Describes how destinations are created and edited, and how their mappings are tried; see dialog.js.
+import { viewer } from "../access.js";
+import { call } from "../api.js";
+import { FIELDS, RECIPES } from "../fields.js";
+import { link } from "../parts.js";
+import { Mapped } from "../requests.js";
+import { html } from "../ui.js";
+import { name, sentence } from "../words.js";
+import { command, pairs } from "./command.js";
+import { dryRun } from "./dialog.js";
+import { differences, formOf } from "./settings.js";
+
+const FIRST = ["http.url", "http.url_per_tenant", "http.allow_private_addresses", "keep_delivered"];
+const SAMPLE = '{"type": "track", "event": "Order Completed", "userId": "user-1", "properties": {"total": 12.5}}';
+
+const APPLY = "apply-destination";
+const KEYS = new Set(FIELDS.map((one) => one.key.split(".")[0]));
+const settingsIn = (form) => Object.fromEntries(Object.entries(form.changed()).filter(([key]) => KEYS.has(key.split(".")[0])));
+
+/** Is the request that only reads the settings of a destination. */
+export const reading = (destination) => [APPLY, { name: destination, validate_only: true }];
+
+const blanksOf = (recipe) => Object.entries(RECIPES.find((one) => one.name === recipe)?.blanks ?? {});
+const filledBlanks = ({ values }) => Object.fromEntries(blanksOf(values.recipe).map(([blank]) => [blank, values[`set.${blank}`].trim()]));
+
+export const create = () => ({
+  label: "New destination", verb: "Create", allowed: viewer.access.maySomewhere("admin"), wide: true, method: APPLY, check: dryRun,
+  fields: ({ recipe }) => [
+    { key: "name", label: "Name", required: true, help: "What producers and routes send to" },
+    { key: "recipe", label: "Recipe", choices: RECIPES.map((one) => one.name),
+      help: RECIPES.find((one) => one.name === recipe)?.summary ?? "Settings for a well-known API, or none" },
+    ...blanksOf(recipe).map(([blank, meaning]) => ({ key: `set.${blank}`, label: blank, help: sentence(meaning) })),
+    ...formOf(FIELDS, {}, recipe ? [] : FIRST)],
+  request: (form) => ({
+    name: form.values.name.trim(), create: true, fields: settingsIn(form),
+    ...(form.values.recipe && { recipe: form.values.recipe, set: filledBlanks(form) }),
+  }),
+  command: (form) => command("destination apply", [form.values.name.trim()], {
+    "--create": true, "--recipe": form.values.recipe || undefined, "--set": pairs(filledBlanks(form)), "--with": pairs(settingsIn(form)),
+  }),
+  says: ({ values }, answer) => differences(`This creates the destination “${name(values.name.trim())}”.`, answer),
+  did: ({ warnings }, { values }) => differences(html`Created ${link({ destination: values.name.trim() })}.`, { warnings }),
+});
+
+const editing = (destination) => ({
+  verb: "Save", allowed: viewer.access.may("admin", { destination }), wide: true, method: APPLY,
+  load: (_, options) => call(...reading(destination), options),
+  request: (form) => ({ name: destination, etag: form.known.etag, fields: settingsIn(form) }),
+  did: ({ warnings }) => differences("Saved. It applies to waiting messages, too.", { warnings }),
+});
+
+const applying = (destination, form) =>
+  Object.keys(settingsIn(form)).length > 0 && command("destination apply", [destination], { "--with": pairs(settingsIn(form)) });
+
+export const edit = ({ destination }) => ({
+  ...editing(destination), label: "Edit", check: dryRun,
+  fields: (_, known) => formOf(FIELDS, known.fields, FIRST),
+  command: (form) => applying(destination, form),
+  ready: (_, answer) => answer.differences.length > 0,
+  says: (_, answer) =>
+    differences(answer.differences.length ? `This changes “${name(destination)}”:` : "Nothing is changed yet.", answer),
+});
+
+/** Shows the request for a sample while the expressions are edited, and saves them. */
+export const tryMapping = ({ destination, tenant = "" }, sample = SAMPLE) => ({
+  ...editing(destination), label: "Try the mapping", verb: "Save the mapping",
+  fields: (_, known) => [
+    { key: "message.text", label: "Sample event", lines: 4, initial: sample, required: true },
+    ...formOf(FIELDS.filter((one) => one.group === "HttpMapping"), known.fields, ["http.mapping.body", "http.mapping.filter"])
+      .filter((one) => one.kind !== "switch").map((one) => ({ ...one, folded: one.folded && "More expressions" })),
+    { key: "tenant", label: "Tenant", initial: tenant, help: "Whose URL, expressions and values apply, too",
+      required: known.fields["http.url_per_tenant"] === "true" },
+    { key: "secrets", label: "Use and show the stored secrets", kind: "switch", help: "Otherwise expressions see placeholders as values" },
+    { key: "status", label: "Status", folded: "A response to judge" },
+    { key: "response", label: "Body", lines: 3, folded: "A response to judge" }],
+  check: (form, options) => call("map", {
+    destination, tenant: form.values.tenant, fields: settingsIn(form), message: { text: form.values["message.text"] },
+    secrets: form.values.secrets === "true",
+    status: form.values.status ? Number(form.values.status) || form.values.status : undefined, response: form.values.response || undefined,
+  }, options),
+  ready: (form) => Object.keys(settingsIn(form)).length > 0,
+  says: ({ values }, answer) => html`<${Mapped} answer=${answer} secrets=${values.secrets === "true"} />`,
+  command: (form) => [
+    command("map", [destination, form.values.tenant || undefined], {
+      "--event": form.values["message.text"], "--with": pairs(settingsIn(form)), "--status": form.values.status || undefined,
+      "--response": form.values.response || undefined, "--secrets": form.values.secrets === "true",
+    }),
+    applying(destination, form)].filter(Boolean).join("\n\n"),
+});

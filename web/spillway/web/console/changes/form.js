@@ -1,0 +1,103 @@
+// Shows the fields of a form, and reads them. A field is an entry of `fields.js`, or like one. It may also have a `label`, an `initial`
+// text, `required`, `lines` if its text is long, `folded` for the title of the section that hides it, and `off` for what a switch then
+// says. All values are texts.
+import { html, useState } from "../ui.js";
+import { failure, name } from "../words.js";
+
+const isTable = (field) => ["table", "statuses"].includes(field.kind);
+const initialOf = (field) => field.initial ?? (field.kind === "switch" ? field.default ?? "false" : "");
+const labelOf = (field) => field.label ?? field.key;
+
+export const fieldError = (field, message) => Object.assign(new Error(message), { field });
+
+/** Returns a field with the value that it has in `values`, where a table has a key for each entry. */
+export function filled(field, values) {
+  if (!isTable(field)) return { ...field, initial: values[field.key] };
+  const own = Object.entries(values).filter(([key]) => key.startsWith(`${field.key}.`));
+  return { ...field, initial: own.map(([key, text]) => `${key.slice(field.key.length + 1)}=${text}`).join("\n") };
+}
+
+function entries(field, text) {
+  return new Map(text.split("\n").filter((line) => line.trim()).map((line, i) => {
+    const [, entry, value] = line.match(/^\s*([^=:]*?)\s*[=:]\s*(.*?)\s*$/) ?? [];
+    if (!entry) throw fieldError(field.key, `Line ${i + 1} must be NAME=VALUE.`);
+    return [`${field.key}.${entry}`, value];
+  }));
+}
+
+/** Returns all `values`, the `missing` required fields, and a function that gives what has `changed`, with "" for what is removed. */
+export function read(fields, typed) {
+  const values = Object.fromEntries(fields.map((field) => [field.key, typed[field.key] ?? initialOf(field)]));
+  function changes(field) {
+    const [before, now] = [initialOf(field), values[field.key]];
+    if (before === now) return [];
+    if (field.kind === "switch") return [[field.key, now === "false" ? field.off ?? now : now]];
+    if (!isTable(field)) return [[field.key, field.lines ? now : now.trim()]];
+    const [old, next] = [entries(field, before), entries(field, now)];
+    const removed = [...old.keys()].filter((key) => !next.has(key)).map((key) => [key, ""]);
+    return [...removed, ...[...next].filter(([key, text]) => old.get(key) !== text)];
+  }
+  return {
+    values,
+    missing: fields.filter((field) => field.required && !values[field.key]).map(labelOf),
+    changed: (prefix = "") => Object.fromEntries(fields.filter((field) => field.key.startsWith(prefix)).flatMap(changes)),
+  };
+}
+
+/** Returns the field that an error is about, and the error without that path. Nodes name it within their request, or in the message. */
+export function blame(fields, error) {
+  const named = error.field || (error.message.match(/^(\S+): /)?.[1] ?? "");
+  const path = `.${named.replace(/\[["'`]?(.*?)["'`]?\]/g, ".$1")}.`;
+  const exact = fields.filter((field) => path.includes(`.${field.key}.`)).sort((a, b) => b.key.length - a.key.length)[0];
+  return exact && { key: exact.key, text: failure({ message: error.message, field: named }) };
+}
+
+function control(field, text, set, more) {
+  const onInput = ({ currentTarget: box }) => set(field.key, field.kind === "switch" ? String(box.checked) : box.value);
+  const all = { ...more, name: field.key, onInput, "aria-required": field.required };
+  if (field.kind === "switch") return html`<input type="checkbox" checked=${text === "true"} ...${all} />`;
+  if (field.choices && !["choices", "statuses"].includes(field.kind)) {
+    return html`
+      <select value=${text} ...${all}>
+        ${(!field.required || !initialOf(field)) && html`<option value="">${field.default ? `default (${field.default})` : "–"}</option>`}
+        ${field.choices.map((one) => html`<option value=${one}>${name(one)}</option>`)}
+      </select>`;
+  }
+  const typing = { ...all, value: text, autocomplete: "off", autocapitalize: "off", spellcheck: false };
+  if (isTable(field)) return html`<textarea rows="2" placeholder="NAME=VALUE" ...${typing} />`;
+  if (field.lines) return html`<textarea rows=${field.lines} ...${typing} />`;
+  if (field.kind === "time") return html`<input type="datetime-local" step="1" ...${typing} />`;
+  return html`<input type="text" placeholder=${field.default} ...${typing} />`;
+}
+
+function Field({ field, text, set, wrong }) {
+  const id = `field-${encodeURIComponent(field.key)}`;
+  const error = wrong?.key === field.key && wrong.text;
+  const help = `${field.help ?? ""}${field.range && field.kind !== "choice" ? ` (${field.range})` : ""}`;
+  const more = { id, "aria-invalid": Boolean(error), "aria-describedby": `${id}-error ${id}-help` };
+  return html`
+    <div class="field ${field.kind === "switch" ? "switch" : ""}">
+      <label for=${id}>${labelOf(field)}</label>
+      ${control(field, text, set, more)}
+      <div id="${id}-error" class="error" aria-live="polite">${error}</div>
+      <div id="${id}-help" class="muted">${help.split("`").map((part, i) => (i % 2 ? html`<code>${part}</code>` : part))}</div>
+    </div>`;
+}
+
+function Group({ title, faulty, children }) {
+  const [open, setOpen] = useState(false);
+  return html`
+    <details open=${open || faulty} onToggle=${(event) => setOpen(event.currentTarget.open)}>
+      <summary>${title}</summary>${(open || faulty) && children}
+    </details>`;
+}
+
+/** `wrong` is a result of `blame`. */
+export function Fields({ fields, values, set, wrong }) {
+  const within = (title) => fields.filter((field) => field.folded === title);
+  const show = (field) => html`<${Field} key=${field.key} field=${field} text=${values[field.key]} set=${set} wrong=${wrong} />`;
+  const group = (title) => html`
+    <${Group} key=${title} title=${title} faulty=${within(title).some((one) => one.key === wrong?.key)}>${within(title).map(show)}<//>`;
+  return html`
+    <div class="fields">${within(undefined).map(show)}${[...new Set(fields.map((one) => one.folded))].filter(Boolean).map(group)}</div>`;
+}

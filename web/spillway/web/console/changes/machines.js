@@ -1,0 +1,20 @@
+// Describes the changes of the cluster's machines; see dialog.js.
+import { plural } from "../words.js";
+import { command } from "./command.js";
+
+/** `others` counts the machines that could take its replicas, and `needed` the replicas of each shard. */
+export const drain = ({ node, replicas }, others, needed) => ({
+  label: "Drain", allowed: true, method: "DrainNode", request: () => ({ node_id: node.id }), ready: () => others >= needed,
+  command: () => others >= needed && command("cluster drain", [node.id]),
+  says: () => others < needed
+    ? `Each shard has ${plural(needed, "replica")}, and ${plural(others, "machine")} would be left for them. Add a machine first.`
+    : `This moves ${plural(replicas, "replica")} from ${node.id} to other machines. Deliveries continue, and it stays in the cluster.`,
+  did: () => "The replicas are moving.",
+});
+
+export const undrain = ({ node }) => ({
+  label: "Undrain", allowed: true, method: "UndrainNode", request: () => ({ node_id: node.id }),
+  command: () => command("cluster undrain", [node.id]),
+  says: () => `${node.id} gets its share of the replicas again. Deliveries continue.`,
+  did: () => "The replicas are moving back.",
+});

@@ -1,0 +1,75 @@
+// Turns the table of fields into forms, and the settings of a tenant into their texts and back.
+import { FIELDS, PARTS } from "../fields.js";
+import { html } from "../ui.js";
+import { sentence, visible } from "../words.js";
+import { fieldError, filled } from "./form.js";
+
+const HIDDEN = "…";
+const TITLES = {
+  HttpTarget: "Requests", Batch: "Batches", HttpMapping: "Mapping", OAuth2: "OAuth 2", Certificates: "Certificates", AwsLogin: "AWS",
+};
+
+const isLong = ({ key, kind, group }) =>
+  kind === "text" && (["HttpMapping", "Certificates"].includes(group) || /\.(private_key|wrapper|failed|failed_item)$/.test(key));
+
+/** Says which limit a field is of. A part of the HTTP target that is set gets a switch that removes it, and batches one that adds them. */
+function withParts(fields, values) {
+  return fields.flatMap((field) => {
+    const part = PARTS.find((one) => field.key.startsWith(`${one.key}.`));
+    const within = (key) => `${key}.`.startsWith(`${part.key}.`);
+    if (part && !part.key.startsWith("http.")) return [{ ...field, help: `${part.help}. ${field.help}` }];
+    const set = part && Object.keys(values).some(within);
+    const first = (set || part?.key === "http.batch") && field === fields.find((one) => within(one.key));
+    return first ? [{ ...part, kind: "switch", group: field.group, default: String(set), off: "" }, field] : [field];
+  });
+}
+
+/** Returns fields of the table with their `values`. Those with the keys in `first` come first, and the others are folded. */
+export function formOf(fields, values, first) {
+  const all = withParts(fields, values).map((field) => filled({
+    ...field, required: false, lines: isLong(field) ? 3 : undefined,
+    folded: first.includes(field.key) ? undefined : TITLES[field.group] ?? sentence(field.group),
+  }, values));
+  const http = (field) => field.key.startsWith("http.");
+  return [...first.flatMap((key) => all.filter((one) => one.key === key)), ...all.filter((one) => one.folded && http(one)),
+    ...all.filter((one) => one.folded && !http(one))];
+}
+
+const tableEntry = (key) => FIELDS.find((field) => field.kind === "table" && key.startsWith(`${field.key}.`));
+const fieldAt = (key) => FIELDS.find((field) => field.key === key) ?? tableEntry(key);
+
+function hidden(field, text) {
+  if (field?.secret !== "url") return field?.secret ? HIDDEN : text;
+  return text.replace(/\/\/[^/?#]*@/, `//${HIDDEN}@`).replace(/\?.+/, `?${HIDDEN}`).replace(/\/sealed:.+/, `/${HIDDEN}`);
+}
+
+/** Returns `{key: text}` for what is set in a tenant of the protocol, without secrets. */
+export function textsOf(value, key = "") {
+  if (value && typeof value === "object" && !Array.isArray(value)) {
+    return Object.assign({}, ...Object.entries(value).map(([part, one]) => textsOf(one, key ? `${key}.${part}` : part)));
+  }
+  const unset = !value || value.length === 0 || (value === "0" && !fieldAt(key));
+  if (unset || ["name", "etag"].includes(key) || key.startsWith("http.secrets.(")) return {};
+  return { [key]: hidden(fieldAt(key), Array.isArray(value) ? value.join(", ") : String(value)) };
+}
+
+/** Returns a tenant of the protocol that has the changed texts. With their keys as the mask, the empty ones are removed. */
+export function tenantOf(changed) {
+  const tenant = {};
+  for (const [key, text] of Object.entries(changed)) {
+    const [field, table] = [fieldAt(key), tableEntry(key)];
+    if (field?.secret && text.includes(HIDDEN)) throw fieldError(key, `“${HIDDEN}” stands for a hidden part; type the whole value.`);
+    if (!text) continue;
+    const path = table ? [...table.key.split("."), key.slice(table.key.length + 1)] : key.split(".");
+    const owner = path.slice(0, -1).reduce((outer, part) => (outer[part] ??= Object.create(null)), tenant);
+    owner[path.at(-1)] = field?.kind === "switch" || key === "disabled" ? text === "true"
+      : field?.kind === "texts" ? text.split(",").map((one) => one.trim()) : text;
+  }
+  return tenant;
+}
+
+/** Shows what the nodes say that a change does. */
+export const differences = (lead, { differences: lines = [], warnings = [] }) => html`
+  ${lead}
+  ${lines.length > 0 && html`<ul>${lines.map((line) => html`<li><code>${visible(line)}</code></li>`)}</ul>`}
+  ${warnings.map((one) => html`<p class="notice warn">${sentence(visible(one))}</p>`)}`;

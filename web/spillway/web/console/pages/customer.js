@@ -1,0 +1,66 @@
+// Shows one customer in all its tools.
+import { ownerOf } from "../access.js";
+import { useCall } from "../api.js";
+import { erase, makeLink } from "../changes/customers.js";
+import { changeButton } from "../changes/dialog.js";
+import { subscribe, unsubscribe } from "../changes/tenants.js";
+import { History, historyOf } from "../history.js";
+import { Ask, Heading, Section, customerLink, eventLink, facts, href, loaded, table } from "../parts.js";
+import { idOf, statusOf } from "../requests.js";
+import { html } from "../ui.js";
+import { age, name, number, visible } from "../words.js";
+import { lettersLink, state, stateOfUse } from "./states.js";
+
+const POLL_MS = 5000;
+
+export const useCustomer = (tenant) => useCall("DescribeTenant", { tenant }, { ms: POLL_MS });
+
+/** Shows an answer of DescribeTenant. With `switches`, tools can be switched off and on. */
+export function Tools({ tenant, answer, switches }) {
+  const subjectOf = (use) => ({ destination: use.destination, tenant: use.tenant });
+  const last = ({ last_attempt: one, tenant }) => one && html`
+    ${statusOf(one)} ${visible(one.answer)} <span class="muted">(${eventLink(idOf(one), { tenant, key: one.key })},${" "}
+    <time>${age(Number(one.start_unix_ms), answer.at)} ago</time>)</span>`;
+  const action = (use) =>
+    use.source && changeButton(use.subscribed ? unsubscribe(tenant, use) : use.tenant === tenant && subscribe(tenant, use.destination));
+  return html`
+    ${table(answer.destinations, (use) => JSON.stringify(subjectOf(use)), "", {
+      Tool: (use) => html`<a href=${href("show", subjectOf(use))}>${name(use.destination + use.tenant.slice(tenant.length))}</a>`,
+      State: (use) => state(stateOfUse(use)),
+      "Last request": last,
+      "Waiting#": (use) => number(use.messages),
+      "Dead letters#": (use) =>
+        lettersLink(subjectOf(use), use.dead_letters, number(use.dead_letters) + (use.dead_letters_incomplete ? "+" : "")),
+      ...(switches && answer.destinations.some((use) => use.source) && { Action: action }),
+    })}
+    ${answer.truncated && html`<p class="notice warn">There are more destinations than one look covers.</p>`}`;
+}
+
+export const similar = (names) => names.length > 0 && html`<p>Did you mean: ${names.map((one) => html`${customerLink(one)} `)}</p>`;
+
+function Known({ tenant, answer }) {
+  const sum = (field) => number(answer.destinations.reduce((total, use) => total + Number(use[field]), 0));
+  return html`
+    ${facts({ Tools: number(answer.destinations.length), Waiting: sum("messages"), "Dead letters": sum("dead_letters") }, "tiles")}
+    <${Section} title="Tools">
+      <${Tools} tenant=${tenant} answer=${answer} switches />
+      ${ownerOf(tenant) !== tenant && html`<p class="muted">This may be a further endpoint of ${customerLink(ownerOf(tenant))}.</p>`}
+      <${Ask} label="Event id" button="Find" then=${(id) => id && (location.hash = href("event", { id: id.trim(), tenant }))} />
+    <//>
+    <${History} request=${historyOf(tenant, answer.destinations)} />`;
+}
+
+export function Customer({ query }) {
+  const tenant = query.get("tenant") ?? "";
+  const described = useCustomer(tenant);
+  const show = (answer) => (answer.destinations.length ? html`<${Known} tenant=${tenant} answer=${answer} />` : html`
+    <div class="notice warn">
+      <strong>No destination knows this customer.</strong> It has no messages, requests, settings or subscriptions.
+      ${similar(answer.similar)}
+    </div>`);
+  return html`
+    <${Heading} kind="Customer" title=${name(tenant)}>
+      ${described.data && [subscribe(tenant), makeLink(tenant, described.data.destinations), erase(tenant)].map(changeButton)}
+    <//>
+    ${loaded(described, show)}`;
+}

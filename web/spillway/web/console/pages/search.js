@@ -1,0 +1,57 @@
+// Shows what has the name or id that was typed into the search box: a customer, destinations, or an event.
+import { useCall } from "../api.js";
+import { Finding, copyId } from "../finding.js";
+import { Heading, Section, customerLink, eventLink, href, loaded, table } from "../parts.js";
+import { html, useState } from "../ui.js";
+import { name, number, time } from "../words.js";
+import { Tools, similar, useCustomer } from "./customer.js";
+import { DestinationTable } from "./destinations.js";
+import { NOWHERE, fateBadge, whyOfCopy } from "./event.js";
+
+const DESTINATIONS = 20;
+
+function Events({ id }) {
+  const show = (copies) => table(copies, copyId, "", {
+    Event: (copy) => eventLink(id, copy),
+    Customer: (copy) => customerLink(copy.tenant),
+    Destination: (copy) => name(copy.destination),
+    State: (copy) => html`${fateBadge(copy)} <span class="muted">${whyOfCopy(copy)}</span>`,
+    Accepted: (copy) => copy.enqueue_time && html`<time>${time(copy.enqueue_time)}</time>`,
+  });
+  return html`<${Section} title="Events"><${Finding} request=${{ message_id: id }} show=${show} nothing=${NOWHERE} /><//>`;
+}
+
+export function Search({ query }) {
+  const text = query.get("q") ?? "";
+  const [insists, setInsists] = useState(false);
+  const customer = useCustomer(text);
+  const pattern = `*${text.replace(/[[?]/g, "[$&]")}*`;
+  const destinations = useCall("ListDestinationStats", { pattern, order: "messages", page_size: DESTINATIONS, quick: true });
+  const isCustomer = customer.data?.destinations.length > 0;
+  const named = destinations.data?.destinations ?? [];
+  // Only the search for an event reads the backlog, so it waits until the others have found nothing.
+  const settled = [customer, destinations].every((one) => one.data || one.error);
+  const unnamed = settled && !isCustomer && !named.length;
+  const events = insists || unnamed;
+  const more = (answer) => answer.totals.destinations - named.length;
+  const foreign = customer.error?.code === "PERMISSION_DENIED";
+  return html`
+    <${Heading} kind="Search" title=${name(text)} />
+    ${!foreign && loaded(customer, (answer) => (isCustomer ? html`
+      <section>
+        <h2>Customer ${customerLink(text)}</h2>
+        <${Tools} tenant=${text} answer=${answer} />
+      </section>` : answer.similar.length > 0 && html`<${Section} title="Customers">${similar(answer.similar)}<//>`))}
+    ${loaded(destinations, (answer) => named.length > 0 && html`
+      <${Section} title="Destinations">
+        <${DestinationTable} answer=${answer} />
+        ${more(answer) > 0 && html`<p class="muted">And ${number(more(answer))} more.</p>`}
+      <//>`)}
+    ${events && html`<${Events} id=${text} />`}
+    ${settled && !events && html`<button onClick=${() => setInsists(true)}>Find an event with this id</button>`}
+    ${unnamed && html`
+      <p class="muted">
+        No customer or destination has this name.${" "}
+        ${!foreign && html`<a href=${href("customer", { tenant: text })}>Set up such a customer</a>`}
+      </p>`}`;
+}

@@ -1,0 +1,47 @@
+// Says in a few words how a destination is doing, or a customer in one. A state is [tone, word, reason].
+import { badge, href } from "../parts.js";
+import { html } from "../ui.js";
+import { lastWord, number, plural, visible, whyOf } from "../words.js";
+
+const RECENT_MS = 600_000; // for which a rejected message marks its destination
+const CAUSES = {
+  none: ["good", "moving"], leased: ["good", "moving"], parked: ["bad", "parked"], backoff: ["bad", "failing"],
+  quorum: ["bad", "no leader"], paused: ["warn", "paused"], consumer: ["warn", "no consumer"], limit: ["warn", "at its limit"],
+  credit: ["warn", "busy"], delayed: ["", "delayed"],
+};
+
+export const state = ([tone, word, reason = ""]) => html`${badge(tone, word)} <span class="muted">${visible(reason)}</span>`;
+export const toneOf = (told) => CAUSES[lastWord(told.cause)]?.[0] ?? "";
+
+export const lettersLink = (subject, count, text = number(count)) =>
+  count > 0 ? html`<a href=${href("dead-letters", subject)}>${text}</a>` : text;
+
+/** Uses the counts alone. Asking Explain for each row would cost the nodes twenty times as much. */
+export function stateOfDestination({ stats, http }, { at, shards_missing: missing }) {
+  const last = stats.last_failure;
+  const failure = last?.reason ?? "";
+  const rejects = last?.outcome === "OUTCOME_REJECT" && at - Date.parse(last.fail_time) < RECENT_MS && ["warn", "rejects some", failure];
+  if (stats.paused) return ["warn", "paused", "by an operator"];
+  if (stats.parked_until_time) return ["bad", "parked", failure];
+  if (stats.messages === "0") return missing.length ? ["warn", "unknown", "some shards did not respond"] : rejects || ["", "empty"];
+  if (stats.queues_stuck > 0) return ["bad", `${plural(stats.queues_stuck, "queue")} failing`, failure];
+  if (!stats.consumers && stats.leased === "0") return ["warn", http ? "no dispatcher" : "no consumer"];
+  if (stats.parked_tenants > 0) return ["warn", `${plural(stats.parked_tenants, "tenant")} stopped`, failure];
+  if (stats.queues_waiting === stats.queues) return ["", "delayed", "its messages are not due yet"];
+  if (stats.acked_per_second > 0) return rejects || ["good", "moving"];
+  return stats.leased > 0 ? ["", "leased", "nothing was delivered lately"] : ["warn", "waiting", "for a limit, consumer or tenant"];
+}
+
+/** Takes an entry of DescribeTenant. */
+export function stateOfUse(use) {
+  if (use.messages > 0 && use.explanation) {
+    const [tone, word] = CAUSES[lastWord(use.explanation.cause)] ?? ["", "waiting"];
+    return [tone, word, tone === "good" ? "" : whyOf(use.explanation)];
+  }
+  if (use.paused || use.destination_paused) return ["warn", "paused", use.paused ? "by an operator" : "with the whole destination"];
+  if (use.disabled) return ["warn", "disabled", use.disabled_reason];
+  if (use.url_per_tenant && !use.has_own_url) return ["warn", "no URL"];
+  if (use.source && !use.subscribed) return ["", "switched off"];
+  if (use.last_attempt?.failed) return ["warn", "last request failed"];
+  return use.dead_letters > 0 ? ["warn", "gave up some"] : ["good", "up to date"];
+}

@@ -1,0 +1,143 @@
+// Shows one destination, tenant or queue: why it stands still, what has happened, and what can be done about it.
+import { useCall } from "../api.js";
+import * as changes from "../changes/deliveries.js";
+import * as destinations from "../changes/destinations.js";
+import { changeButton } from "../changes/dialog.js";
+import * as tenants from "../changes/tenants.js";
+import { sendTest } from "../changes/trial.js";
+import { History } from "../history.js";
+import { Heading, badge, customerLink, facts, href, link, loaded } from "../parts.js";
+import { html } from "../ui.js";
+import { age, bytes, name, number, plural, time, visible, whyOf } from "../words.js";
+import { Attempts, Configured, Failing, Gates, Head, Queues, Tenants } from "./lists.js";
+import { Settings, settingsIn } from "./settings.js";
+import { lettersLink, toneOf } from "./states.js";
+
+const GATES = 1000; // among which a tenant's pause is looked for
+const DESCRIBE_MS = 5000;
+
+/** Asks the gates, because Explain names no pause while nothing waits, and its "paused" may be the destination's, or a disabled tenant. */
+function Pausing({ subject, cause }) {
+  const size = subject.tenant === undefined ? 3 : GATES; // the destination's own come first
+  const request = { destination: subject.destination, page_size: size };
+  const { data, error } = useCall("ListGates", request, { live: false, after: cause === "STALL_CAUSE_PAUSED" });
+  if (!data && !error) return html`<span class="muted loading">Loading …</span>`;
+  const paused = data?.gates.some((gate) => gate.cause === "GATE_CAUSE_PAUSED" && gate.tenant === subject.tenant);
+  const unknown = !data || (subject.tenant !== undefined && data.next_page_token !== "");
+  return html`
+    ${paused && badge("warn", "Its deliveries are paused")}
+    ${changeButton((paused ? changes.resume : changes.pause)(subject))}
+    ${!paused && unknown && changeButton(changes.resume(subject))}`;
+}
+
+function lastFailure({ last_failure: last, why, at }) {
+  const when = `${age(last.fail_time, at)} ago`;
+  return why.includes(last.reason) ? when : `${visible(last.reason)} (${when})`;
+}
+
+function headline(told, letters) {
+  if (told.cause === "STALL_CAUSE_LEASED" && told.queues_stuck === "0" && /^all /.test(told.why)) return "It is moving";
+  if (told.cause !== "STALL_CAUSE_EMPTY" || !/no messages|is empty/.test(told.why)) return whyOf(told);
+  return letters > 0 ? `Nothing waits, but ${plural(letters, "message")} could not be delivered` : "Nothing waits";
+}
+
+/** `letters` counts the dead letters, if that is known. `more` has further facts. */
+function State({ subject, access, letters, more, children }) {
+  const owner = { ...subject, key: undefined };
+  const show = (told) => html`
+    <div class="notice ${toneOf(told) || (letters > 0 ? "warn" : "")}">
+      <strong>${headline(told, letters)}</strong>
+      ${facts({
+        Waiting: told.messages > 0 && plural(told.messages, "message"),
+        "Empty at about": toneOf(told) !== "good" && time(told.drain_time),
+        "Dead letters": letters > 0 && lettersLink(owner, letters, plural(letters, "dead letter")),
+        "Last failure": told.last_failure && lastFailure(told),
+        "What to do": access.someDestination && visible(told.remedy),
+        Also: told.problems.map((one) => one.what).join("; "),
+        ...more,
+      })}
+    </div>
+    <div class="row">
+      ${subject.key === undefined && html`<${Pausing} subject=${subject} cause=${told.cause} />`}
+      ${told.messages > 0 && [changes.retry, changes.giveUp].map((change) => changeButton(change(subject)))}
+      ${children}
+      ${told.messages > 0 && changeButton(changes.purge(subject))}
+      ${letters === undefined && html`<a href=${href("dead-letters", owner)}>Dead letters</a>`}
+    </div>`;
+  return loaded(useCall("Explain", subject), show);
+}
+
+const NOT_KEPT = "Not kept. To replay them, or to find them by id, set keep_delivered.";
+
+function Destination({ subject, access }) {
+  const { destination } = subject;
+  const stats = useCall("GetDestinationStats", { name: destination, quick: true }).data;
+  const counts = stats?.stats ?? {};
+  const stopped = counts.paused || counts.parked_until_time || counts.parked_tenants > 0;
+  const known = useCall(...destinations.reading(destination), { live: false }).data;
+  const values = settingsIn(known);
+  const http = Boolean(values["http.url"] || values["http.url_per_tenant"]);
+  const more = {
+    Size: counts.messages > 0 && bytes(counts.message_bytes),
+    Oldest: counts.oldest_enqueue_time && age(counts.oldest_enqueue_time, stats.at),
+    URL: http && (visible(values["http.url"] ?? "") || "each tenant has its own"),
+    Consumers: stats && !http && number(counts.consumers),
+    "After delivery": known && (values.keep_delivered ? `Kept for ${values.keep_delivered}` : NOT_KEPT),
+  };
+  return html`
+    <${Heading} kind="Destination" title=${name(destination)}>
+      ${[destinations.edit, ...(http ? [sendTest, destinations.tryMapping, tenants.rotate] : [])].map((one) => changeButton(one(subject)))}
+    <//>
+    <${State} subject=${subject} access=${access} letters=${counts.dead_letters} more=${more}>
+      ${values.keep_delivered && changeButton(changes.replay(subject))}
+    <//>
+    <${History} request=${{ destinations: [destination] }} />
+    ${[stopped && Gates, counts.queues_stuck > 0 && Failing, http && Attempts, Tenants, Configured]
+      .map((Part) => Part && html`<${Part} subject=${subject} access=${access} />`)}
+    ${known && html`<${Settings} values=${values} otherwise="All have their defaults." />`}`;
+}
+
+/** Is for a token that covers only some of its tenants. */
+const PartOfDestination = ({ subject, access }) => html`
+  <${Heading} kind="Destination" title=${name(subject.destination)} />
+  <${Failing} subject=${subject} />
+  <${Tenants} subject=${subject} access=${access} />`;
+
+function Tenant({ subject, access }) {
+  const { destination, tenant } = subject;
+  const described = useCall("DescribeTenant", { tenant, destinations: [destination] }, { ms: DESCRIBE_MS });
+  const use = described.data?.destinations.find((one) => one.tenant === tenant);
+  const values = settingsIn(useCall("GetTenant", subject, { live: false }).data);
+  const unknown = use && use.messages === "0" && use.dead_letters === "0"
+    && !(use.has_settings || use.last_attempt || use.source || use.paused);
+  const more = {
+    URL: use?.http && (visible(values["http.url"] ?? "") || (use.url_per_tenant ? "none yet" : "the destination's")),
+    "In all tools": customerLink(tenant),
+    Note: unknown && "It has no settings, requests or subscription here. If you expected some, check how its name is spelled.",
+  };
+  return html`
+    <${Heading} kind="Tenant" title=${name(tenant)} above=${[link({ destination })]}>
+      ${[tenants.edit, ...(use?.http ? [sendTest, destinations.tryMapping, tenants.rotate] : [])].map((one) => changeButton(one(subject)))}
+    <//>
+    <${State} subject=${subject} access=${access} letters=${use?.dead_letters} more=${more}>
+      ${use?.disabled && changeButton(tenants.enable(subject, true))}
+      ${use?.keeps_delivered && changeButton(changes.replay(subject))}
+    <//>
+    ${use?.http !== false && html`<${Attempts} subject=${subject} />`}
+    <${History} request=${{ destinations: [destination], tenant }} />
+    ${use?.messages !== "0" && html`<${Failing} subject=${subject} />`}
+    <${Queues} subject=${subject} />
+    <${Settings} values=${values} otherwise="It follows the settings of its destination." />`;
+}
+
+const Queue = ({ subject, access }) => html`
+  <${Heading} kind="Queue" title=${name(subject.key)}
+    above=${[link({ destination: subject.destination }), link({ ...subject, key: undefined })]} />
+  <${State} subject=${subject} access=${access} />
+  ${access.may("resend", subject) && html`<${Head} subject=${subject} />`}`;
+
+export function Subject({ subject, access }) {
+  const Page = subject.key !== undefined ? Queue : subject.tenant !== undefined ? Tenant
+    : access.whole(subject.destination) ? Destination : PartOfDestination;
+  return html`<${Page} subject=${subject} access=${access} />`;
+}

@@ -1,0 +1,59 @@
+// Takes the customer and the token from a link, and shows the page that the address names for as long as the link lasts.
+import { accessOf, viewer } from "../access.js";
+import { news, remembered, token, useCall } from "../api.js";
+import { Dialogs } from "../changes/dialog.js";
+import { Heading, address, loaded } from "../parts.js";
+import { Troubles } from "../trouble.js";
+import { html, render } from "../ui.js";
+import { time } from "../words.js";
+import { Event } from "./event.js";
+import { Integration } from "./integration.js";
+import { Overview } from "./overview.js";
+
+const PAGES = new Map([["show", Integration], ["event", Event]]);
+const CHECK_MS = 5000; // a page that makes no other call must end, too
+
+const customer = remembered("customer");
+let visit = 0; // changes with the link, so that nothing that the last one saw stays on the page
+
+const Ended = () => html`
+  <${Heading} title="This link has ended" />
+  <p>Go back to where you got it, and open this page again.</p>`;
+
+function App({ name, query }) {
+  const caller = useCall("GetCaller", {}, { ms: CHECK_MS });
+  if (caller.error?.code === "UNAUTHENTICATED" || !customer.get()) return html`<main><${Ended} /></main>`;
+  // The nodes list only the destinations that the link covers, so its actions are all that matters here.
+  const scopes = caller.data?.scopes.map((one) => ({ ...one, destinations: "*" }));
+  const own = caller.data?.link_tenant || JSON.parse(customer.get());
+  const ofOwn = [{ action: "manage", destinations: "*", tenants: own }, { action: "resend", destinations: "*", tenants: own }];
+  viewer.access = scopes && accessOf({ scopes: scopes.length ? scopes : ofOwn });
+  return html`
+    <main>
+      <${Troubles} />
+      ${loaded(caller, ({ expire_time: end }) => html`
+        <${PAGES.get(name) ?? Overview} key=${`${name}?${query}`} customer=${own} query=${query} />
+        <p class="muted">Times are UTC. ${end && `This link ends at ${time(end)}.`}</p>`)}
+    </main>
+    <${Dialogs} />`;
+}
+
+function draw() {
+  const link = new URLSearchParams(location.hash.slice(1));
+  if (!location.hash.startsWith("#/") && link.has("tenant")) {
+    customer.set(JSON.stringify(link.get("tenant")));
+    token.set(link.get("token") ?? "");
+    history.replaceState(null, "", "#/");
+    visit += 1;
+  }
+  const [name, query] = address();
+  render(html`<${App} key=${visit} name=${name} query=${query} />`, document.getElementById("app"));
+}
+
+viewer.customer = true;
+addEventListener("hashchange", draw);
+news.addEventListener("refused", () => {
+  visit += 1;
+  draw();
+});
+draw();

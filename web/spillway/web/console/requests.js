@@ -1,0 +1,54 @@
+// Shows HTTP requests: those that were made, with their answers, and those that a mapping makes.
+import { viewer } from "./access.js";
+import { badge, eventLink, link, table } from "./parts.js";
+import { html } from "./ui.js";
+import { lastWord, number, time, visible } from "./words.js";
+
+const FOR_CUSTOMERS = { reject: "refused", throttled: "slowed down" };
+const OF_THE_ATTEMPT = /^Spillway-(Shard|Fencing-Token|Sequence|Attempt)$/; // a preview makes these up
+
+export const idOf = (one) => one.message_id || `${one.shard}-${one.sequence}`;
+
+export function statusOf(attempt) {
+  const word = lastWord(attempt.outcome);
+  const outcome = !attempt.failed ? "delivered" : viewer.customer ? FOR_CUSTOMERS[word] ?? "failed" : word;
+  return badge(attempt.failed ? "bad" : "good", `${attempt.status || "no response"}, ${outcome}`);
+}
+
+export const answerOf = (attempt) => html`
+  <p>${statusOf(attempt)} after ${number(attempt.duration_ms)} ms</p>
+  ${attempt.answer && html`<pre>${visible(attempt.answer)}</pre>`}`;
+
+/** With a `subject`, each names its event, and its tenant if the subject has none. */
+export function attemptsTable(attempts, empty, subject) {
+  const tenantOf = (one) => subject.tenant ?? one.tenant;
+  const event = (one) => html`
+    ${eventLink(idOf(one), { tenant: tenantOf(one), key: one.key })}${one.messages > 1 && ` and ${one.messages - 1} more`}`;
+  return table(attempts, (one) => `${one.start_unix_ms} ${idOf(one)}`, empty, {
+    Time: (one) => html`<time>${time(Number(one.start_unix_ms))}</time>`,
+    ...(subject && subject.tenant === undefined && { Tenant: (one) => link({ ...subject, tenant: one.tenant }) }),
+    ...(subject && { Event: event }),
+    Status: statusOf,
+    Answer: (one) => visible(one.answer),
+    "Took#": (one) => `${number(one.duration_ms)} ms`,
+  });
+}
+
+function requestText({ method, url, headers, body, body_base64: binary }) {
+  const lines = Object.entries(headers).map(([header, value]) => `${header}: ${OF_THE_ATTEMPT.test(header) ? "…" : value}`);
+  const head = [`${method} ${url}`, ...lines].join("\n");
+  return visible(`${head}\n\n${body ?? `(base64) ${binary}`}`.trimEnd());
+}
+
+/** Shows an answer of /v1/map. `secrets` is that of its request. */
+export function Mapped({ answer: { requests, events: [event], not_shown: hidden }, secrets }) {
+  const outcome = event.outcome === "skipped" ? "the filter skips it"
+    : `${event.outcome}${event.reason ? ` (${visible(event.reason)})` : ""}`;
+  return html`
+    ${requests.map((one) => html`<pre>${requestText(one)}</pre>`)}
+    ${!event.sent ? html`<p class="notice warn">It is not sent: ${outcome}</p>` : event.outcome && html`<p>The outcome: ${outcome}</p>`}
+    <p class="muted">
+      ${!secrets && "Placeholders stand in for secrets and values, so an expression that tests one may decide otherwise. "}
+      ${requests.length > 0 && hidden.length > 0 && `Not shown: ${hidden.join(", ")}.`}
+    </p>`;
+}
