@@ -350,6 +350,8 @@ const (
 	MessageFate_MESSAGE_FATE_NO_QUORUM MessageFate = 9
 	// The search took too long. Give the tenant and key to make it shorter.
 	MessageFate_MESSAGE_FATE_NOT_FOUND_IN_TIME MessageFate = 10
+	// SearchMessages: it was delivered, as it is kept or an attempt says so.
+	MessageFate_MESSAGE_FATE_DELIVERED MessageFate = 11
 )
 
 // Enum value maps for MessageFate.
@@ -366,6 +368,7 @@ var (
 		8:  "MESSAGE_FATE_REPETITION",
 		9:  "MESSAGE_FATE_NO_QUORUM",
 		10: "MESSAGE_FATE_NOT_FOUND_IN_TIME",
+		11: "MESSAGE_FATE_DELIVERED",
 	}
 	MessageFate_value = map[string]int32{
 		"MESSAGE_FATE_UNSPECIFIED":       0,
@@ -379,6 +382,7 @@ var (
 		"MESSAGE_FATE_REPETITION":        8,
 		"MESSAGE_FATE_NO_QUORUM":         9,
 		"MESSAGE_FATE_NOT_FOUND_IN_TIME": 10,
+		"MESSAGE_FATE_DELIVERED":         11,
 	}
 )
 
@@ -2316,7 +2320,10 @@ func (x *ListDestinationsResponse) GetNextPageToken() string {
 type GetDestinationStatsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The destination's name.
-	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Does not wait for the search for the oldest message, which takes seconds with very many queues.
+	// The search goes on, for later calls. Nodes before 0.5.0 wait.
+	Quick         bool `protobuf:"varint,2,opt,name=quick,proto3" json:"quick,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2356,6 +2363,13 @@ func (x *GetDestinationStatsRequest) GetName() string {
 		return x.Name
 	}
 	return ""
+}
+
+func (x *GetDestinationStatsRequest) GetQuick() bool {
+	if x != nil {
+		return x.Quick
+	}
+	return false
 }
 
 // Response of GetDestinationStats.
@@ -2802,7 +2816,9 @@ type ListDestinationStatsRequest struct {
 	PageToken string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	// Lists exactly these destinations, whatever the other fields say; at most 1000. Those that do
 	// not exist are left out.
-	Names         []string `protobuf:"bytes,5,rep,name=names,proto3" json:"names,omitempty"`
+	Names []string `protobuf:"bytes,5,rep,name=names,proto3" json:"names,omitempty"`
+	// As in GetDestinationStatsRequest.
+	Quick         bool `protobuf:"varint,6,opt,name=quick,proto3" json:"quick,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2870,6 +2886,13 @@ func (x *ListDestinationStatsRequest) GetNames() []string {
 		return x.Names
 	}
 	return nil
+}
+
+func (x *ListDestinationStatsRequest) GetQuick() bool {
+	if x != nil {
+		return x.Quick
+	}
+	return false
 }
 
 // Response of ListDestinationStats.
@@ -3364,6 +3387,281 @@ func (x *DeadLetter) GetMessage() *Message {
 	return nil
 }
 
+// Request of SummarizeDeadLetters.
+type SummarizeDeadLettersRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The destination's name.
+	Destination string `protobuf:"bytes,1,opt,name=destination,proto3" json:"destination,omitempty"`
+	// Selects only this tenant's, if set. A further endpoint is a tenant of its own here.
+	Tenant *string `protobuf:"bytes,2,opt,name=tenant,proto3,oneof" json:"tenant,omitempty"`
+	// The reason of a group. If set, `newest` has only the dead letters of that group.
+	Reason *string `protobuf:"bytes,3,opt,name=reason,proto3,oneof" json:"reason,omitempty"`
+	// Maximum number of entries in `newest`; up to 1000, default 100.
+	PageSize int32 `protobuf:"varint,4,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	// The `next_page_token` of the previous page; empty for the first.
+	PageToken string `protobuf:"bytes,5,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// Examines all dead letters, for up to 10 s. Otherwise a few thousand are examined.
+	Thorough      bool `protobuf:"varint,6,opt,name=thorough,proto3" json:"thorough,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SummarizeDeadLettersRequest) Reset() {
+	*x = SummarizeDeadLettersRequest{}
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SummarizeDeadLettersRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SummarizeDeadLettersRequest) ProtoMessage() {}
+
+func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SummarizeDeadLettersRequest.ProtoReflect.Descriptor instead.
+func (*SummarizeDeadLettersRequest) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *SummarizeDeadLettersRequest) GetDestination() string {
+	if x != nil {
+		return x.Destination
+	}
+	return ""
+}
+
+func (x *SummarizeDeadLettersRequest) GetTenant() string {
+	if x != nil && x.Tenant != nil {
+		return *x.Tenant
+	}
+	return ""
+}
+
+func (x *SummarizeDeadLettersRequest) GetReason() string {
+	if x != nil && x.Reason != nil {
+		return *x.Reason
+	}
+	return ""
+}
+
+func (x *SummarizeDeadLettersRequest) GetPageSize() int32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *SummarizeDeadLettersRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+func (x *SummarizeDeadLettersRequest) GetThorough() bool {
+	if x != nil {
+		return x.Thorough
+	}
+	return false
+}
+
+// Response of SummarizeDeadLetters.
+type SummarizeDeadLettersResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Number of dead letters.
+	DeadLetters uint64 `protobuf:"varint,1,opt,name=dead_letters,json=deadLetters,proto3" json:"dead_letters,omitempty"`
+	// How many of them were examined. `groups` and `newest` cover only these.
+	Examined uint64 `protobuf:"varint,2,opt,name=examined,proto3" json:"examined,omitempty"`
+	// Up to 20 groups, the largest first, and then one for the rest. The request's `reason` does not
+	// change them.
+	Groups []*DeadLetterGroup `protobuf:"bytes,3,rep,name=groups,proto3" json:"groups,omitempty"`
+	// One page of dead letters, by `dead_time`, the newest first. Each `message` has only its id.
+	Newest []*DeadLetter `protobuf:"bytes,4,rep,name=newest,proto3" json:"newest,omitempty"`
+	// Empty on the last page.
+	NextPageToken string `protobuf:"bytes,5,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// Shards that did not respond. Their dead letters are missing.
+	ShardsMissing []uint32 `protobuf:"varint,6,rep,packed,name=shards_missing,json=shardsMissing,proto3" json:"shards_missing,omitempty"`
+	// The tenant has more dead letters than were counted. A destination's are always counted in full.
+	DeadLettersIncomplete bool `protobuf:"varint,7,opt,name=dead_letters_incomplete,json=deadLettersIncomplete,proto3" json:"dead_letters_incomplete,omitempty"`
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
+}
+
+func (x *SummarizeDeadLettersResponse) Reset() {
+	*x = SummarizeDeadLettersResponse{}
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SummarizeDeadLettersResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SummarizeDeadLettersResponse) ProtoMessage() {}
+
+func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SummarizeDeadLettersResponse.ProtoReflect.Descriptor instead.
+func (*SummarizeDeadLettersResponse) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *SummarizeDeadLettersResponse) GetDeadLetters() uint64 {
+	if x != nil {
+		return x.DeadLetters
+	}
+	return 0
+}
+
+func (x *SummarizeDeadLettersResponse) GetExamined() uint64 {
+	if x != nil {
+		return x.Examined
+	}
+	return 0
+}
+
+func (x *SummarizeDeadLettersResponse) GetGroups() []*DeadLetterGroup {
+	if x != nil {
+		return x.Groups
+	}
+	return nil
+}
+
+func (x *SummarizeDeadLettersResponse) GetNewest() []*DeadLetter {
+	if x != nil {
+		return x.Newest
+	}
+	return nil
+}
+
+func (x *SummarizeDeadLettersResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+func (x *SummarizeDeadLettersResponse) GetShardsMissing() []uint32 {
+	if x != nil {
+		return x.ShardsMissing
+	}
+	return nil
+}
+
+func (x *SummarizeDeadLettersResponse) GetDeadLettersIncomplete() bool {
+	if x != nil {
+		return x.DeadLettersIncomplete
+	}
+	return false
+}
+
+// Counts the dead letters whose reasons differ only in ids, addresses, numbers or times. HTTP
+// statuses are told apart.
+type DeadLetterGroup struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Their reason if all have the same. Otherwise its beginning, with "…" for all that may vary.
+	Reason string `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"`
+	// Number of dead letters.
+	DeadLetters uint64 `protobuf:"varint,2,opt,name=dead_letters,json=deadLetters,proto3" json:"dead_letters,omitempty"`
+	// When the first of them became a dead letter.
+	FirstTime *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=first_time,json=firstTime,proto3" json:"first_time,omitempty"`
+	// When the last one did.
+	LastTime *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=last_time,json=lastTime,proto3" json:"last_time,omitempty"`
+	// This group has the dead letters of all reasons that are not listed.
+	Rest          bool `protobuf:"varint,5,opt,name=rest,proto3" json:"rest,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeadLetterGroup) Reset() {
+	*x = DeadLetterGroup{}
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeadLetterGroup) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeadLetterGroup) ProtoMessage() {}
+
+func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeadLetterGroup.ProtoReflect.Descriptor instead.
+func (*DeadLetterGroup) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *DeadLetterGroup) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *DeadLetterGroup) GetDeadLetters() uint64 {
+	if x != nil {
+		return x.DeadLetters
+	}
+	return 0
+}
+
+func (x *DeadLetterGroup) GetFirstTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.FirstTime
+	}
+	return nil
+}
+
+func (x *DeadLetterGroup) GetLastTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.LastTime
+	}
+	return nil
+}
+
+func (x *DeadLetterGroup) GetRest() bool {
+	if x != nil {
+		return x.Rest
+	}
+	return false
+}
+
 // Request of PurgeDeadLetters.
 type PurgeDeadLettersRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3381,7 +3679,7 @@ type PurgeDeadLettersRequest struct {
 
 func (x *PurgeDeadLettersRequest) Reset() {
 	*x = PurgeDeadLettersRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[32]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3393,7 +3691,7 @@ func (x *PurgeDeadLettersRequest) String() string {
 func (*PurgeDeadLettersRequest) ProtoMessage() {}
 
 func (x *PurgeDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[32]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3406,7 +3704,7 @@ func (x *PurgeDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*PurgeDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{32}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *PurgeDeadLettersRequest) GetDestination() string {
@@ -3450,7 +3748,7 @@ type DeadLetterId struct {
 
 func (x *DeadLetterId) Reset() {
 	*x = DeadLetterId{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[33]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3462,7 +3760,7 @@ func (x *DeadLetterId) String() string {
 func (*DeadLetterId) ProtoMessage() {}
 
 func (x *DeadLetterId) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[33]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3475,7 +3773,7 @@ func (x *DeadLetterId) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetterId.ProtoReflect.Descriptor instead.
 func (*DeadLetterId) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{33}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *DeadLetterId) GetShard() uint32 {
@@ -3503,7 +3801,7 @@ type PurgeDeadLettersResponse struct {
 
 func (x *PurgeDeadLettersResponse) Reset() {
 	*x = PurgeDeadLettersResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[34]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3515,7 +3813,7 @@ func (x *PurgeDeadLettersResponse) String() string {
 func (*PurgeDeadLettersResponse) ProtoMessage() {}
 
 func (x *PurgeDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[34]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3528,7 +3826,7 @@ func (x *PurgeDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*PurgeDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{34}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *PurgeDeadLettersResponse) GetDeadLetters() uint64 {
@@ -3559,7 +3857,7 @@ type RedriveDeadLettersRequest struct {
 
 func (x *RedriveDeadLettersRequest) Reset() {
 	*x = RedriveDeadLettersRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[35]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3571,7 +3869,7 @@ func (x *RedriveDeadLettersRequest) String() string {
 func (*RedriveDeadLettersRequest) ProtoMessage() {}
 
 func (x *RedriveDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[35]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3584,7 +3882,7 @@ func (x *RedriveDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*RedriveDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{35}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *RedriveDeadLettersRequest) GetDestination() string {
@@ -3642,7 +3940,7 @@ type RedriveDeadLettersResponse struct {
 
 func (x *RedriveDeadLettersResponse) Reset() {
 	*x = RedriveDeadLettersResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[36]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3654,7 +3952,7 @@ func (x *RedriveDeadLettersResponse) String() string {
 func (*RedriveDeadLettersResponse) ProtoMessage() {}
 
 func (x *RedriveDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[36]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3667,7 +3965,7 @@ func (x *RedriveDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*RedriveDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{36}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RedriveDeadLettersResponse) GetRedriven() uint64 {
@@ -3704,7 +4002,7 @@ type ListQueuesRequest struct {
 
 func (x *ListQueuesRequest) Reset() {
 	*x = ListQueuesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[37]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3716,7 +4014,7 @@ func (x *ListQueuesRequest) String() string {
 func (*ListQueuesRequest) ProtoMessage() {}
 
 func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[37]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3729,7 +4027,7 @@ func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesRequest.ProtoReflect.Descriptor instead.
 func (*ListQueuesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{37}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ListQueuesRequest) GetDestination() string {
@@ -3782,7 +4080,7 @@ type ListQueuesResponse struct {
 
 func (x *ListQueuesResponse) Reset() {
 	*x = ListQueuesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[38]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3794,7 +4092,7 @@ func (x *ListQueuesResponse) String() string {
 func (*ListQueuesResponse) ProtoMessage() {}
 
 func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[38]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3807,7 +4105,7 @@ func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesResponse.ProtoReflect.Descriptor instead.
 func (*ListQueuesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{38}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ListQueuesResponse) GetQueues() []*WaitingQueue {
@@ -3850,7 +4148,7 @@ type WaitingQueue struct {
 
 func (x *WaitingQueue) Reset() {
 	*x = WaitingQueue{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[39]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3862,7 +4160,7 @@ func (x *WaitingQueue) String() string {
 func (*WaitingQueue) ProtoMessage() {}
 
 func (x *WaitingQueue) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[39]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3875,7 +4173,7 @@ func (x *WaitingQueue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WaitingQueue.ProtoReflect.Descriptor instead.
 func (*WaitingQueue) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{39}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *WaitingQueue) GetTenant() string {
@@ -3930,7 +4228,7 @@ type ListStuckQueuesRequest struct {
 
 func (x *ListStuckQueuesRequest) Reset() {
 	*x = ListStuckQueuesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[40]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3942,7 +4240,7 @@ func (x *ListStuckQueuesRequest) String() string {
 func (*ListStuckQueuesRequest) ProtoMessage() {}
 
 func (x *ListStuckQueuesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[40]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3955,7 +4253,7 @@ func (x *ListStuckQueuesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListStuckQueuesRequest.ProtoReflect.Descriptor instead.
 func (*ListStuckQueuesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{40}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ListStuckQueuesRequest) GetDestination() string {
@@ -4001,7 +4299,7 @@ type ListStuckQueuesResponse struct {
 
 func (x *ListStuckQueuesResponse) Reset() {
 	*x = ListStuckQueuesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[41]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4013,7 +4311,7 @@ func (x *ListStuckQueuesResponse) String() string {
 func (*ListStuckQueuesResponse) ProtoMessage() {}
 
 func (x *ListStuckQueuesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[41]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4026,7 +4324,7 @@ func (x *ListStuckQueuesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListStuckQueuesResponse.ProtoReflect.Descriptor instead.
 func (*ListStuckQueuesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{41}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ListStuckQueuesResponse) GetQueues() []*StuckQueue {
@@ -4078,7 +4376,7 @@ type StuckQueue struct {
 
 func (x *StuckQueue) Reset() {
 	*x = StuckQueue{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[42]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4090,7 +4388,7 @@ func (x *StuckQueue) String() string {
 func (*StuckQueue) ProtoMessage() {}
 
 func (x *StuckQueue) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[42]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4103,7 +4401,7 @@ func (x *StuckQueue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StuckQueue.ProtoReflect.Descriptor instead.
 func (*StuckQueue) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{42}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *StuckQueue) GetTenant() string {
@@ -4184,7 +4482,7 @@ type RetryStuckQueuesRequest struct {
 
 func (x *RetryStuckQueuesRequest) Reset() {
 	*x = RetryStuckQueuesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[43]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4196,7 +4494,7 @@ func (x *RetryStuckQueuesRequest) String() string {
 func (*RetryStuckQueuesRequest) ProtoMessage() {}
 
 func (x *RetryStuckQueuesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[43]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4209,7 +4507,7 @@ func (x *RetryStuckQueuesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryStuckQueuesRequest.ProtoReflect.Descriptor instead.
 func (*RetryStuckQueuesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{43}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *RetryStuckQueuesRequest) GetDestination() string {
@@ -4246,7 +4544,7 @@ type RetryStuckQueuesResponse struct {
 
 func (x *RetryStuckQueuesResponse) Reset() {
 	*x = RetryStuckQueuesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[44]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4258,7 +4556,7 @@ func (x *RetryStuckQueuesResponse) String() string {
 func (*RetryStuckQueuesResponse) ProtoMessage() {}
 
 func (x *RetryStuckQueuesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[44]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4271,7 +4569,7 @@ func (x *RetryStuckQueuesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryStuckQueuesResponse.ProtoReflect.Descriptor instead.
 func (*RetryStuckQueuesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{44}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *RetryStuckQueuesResponse) GetQueues() uint64 {
@@ -4311,7 +4609,7 @@ type DeadLetterStuckQueuesRequest struct {
 
 func (x *DeadLetterStuckQueuesRequest) Reset() {
 	*x = DeadLetterStuckQueuesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[45]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4323,7 +4621,7 @@ func (x *DeadLetterStuckQueuesRequest) String() string {
 func (*DeadLetterStuckQueuesRequest) ProtoMessage() {}
 
 func (x *DeadLetterStuckQueuesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[45]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4336,7 +4634,7 @@ func (x *DeadLetterStuckQueuesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetterStuckQueuesRequest.ProtoReflect.Descriptor instead.
 func (*DeadLetterStuckQueuesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{45}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *DeadLetterStuckQueuesRequest) GetDestination() string {
@@ -4401,7 +4699,7 @@ type DeadLetterStuckQueuesResponse struct {
 
 func (x *DeadLetterStuckQueuesResponse) Reset() {
 	*x = DeadLetterStuckQueuesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[46]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4413,7 +4711,7 @@ func (x *DeadLetterStuckQueuesResponse) String() string {
 func (*DeadLetterStuckQueuesResponse) ProtoMessage() {}
 
 func (x *DeadLetterStuckQueuesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[46]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4426,7 +4724,7 @@ func (x *DeadLetterStuckQueuesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetterStuckQueuesResponse.ProtoReflect.Descriptor instead.
 func (*DeadLetterStuckQueuesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{46}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *DeadLetterStuckQueuesResponse) GetDeadLetters() uint64 {
@@ -4460,7 +4758,7 @@ type PeekMessagesRequest struct {
 
 func (x *PeekMessagesRequest) Reset() {
 	*x = PeekMessagesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[47]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4472,7 +4770,7 @@ func (x *PeekMessagesRequest) String() string {
 func (*PeekMessagesRequest) ProtoMessage() {}
 
 func (x *PeekMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[47]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4485,7 +4783,7 @@ func (x *PeekMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekMessagesRequest.ProtoReflect.Descriptor instead.
 func (*PeekMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{47}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *PeekMessagesRequest) GetDestination() string {
@@ -4529,7 +4827,7 @@ type PeekMessagesResponse struct {
 
 func (x *PeekMessagesResponse) Reset() {
 	*x = PeekMessagesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[48]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4541,7 +4839,7 @@ func (x *PeekMessagesResponse) String() string {
 func (*PeekMessagesResponse) ProtoMessage() {}
 
 func (x *PeekMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[48]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4554,7 +4852,7 @@ func (x *PeekMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekMessagesResponse.ProtoReflect.Descriptor instead.
 func (*PeekMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{48}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *PeekMessagesResponse) GetMessages() []*PeekedMessage {
@@ -4596,7 +4894,7 @@ type PeekedMessage struct {
 
 func (x *PeekedMessage) Reset() {
 	*x = PeekedMessage{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[49]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4608,7 +4906,7 @@ func (x *PeekedMessage) String() string {
 func (*PeekedMessage) ProtoMessage() {}
 
 func (x *PeekedMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[49]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4621,7 +4919,7 @@ func (x *PeekedMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekedMessage.ProtoReflect.Descriptor instead.
 func (*PeekedMessage) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{49}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *PeekedMessage) GetSequence() uint64 {
@@ -4702,7 +5000,7 @@ type FindMessageRequest struct {
 
 func (x *FindMessageRequest) Reset() {
 	*x = FindMessageRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[50]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4714,7 +5012,7 @@ func (x *FindMessageRequest) String() string {
 func (*FindMessageRequest) ProtoMessage() {}
 
 func (x *FindMessageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[50]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4727,7 +5025,7 @@ func (x *FindMessageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindMessageRequest.ProtoReflect.Descriptor instead.
 func (*FindMessageRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{50}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *FindMessageRequest) GetDestination() string {
@@ -4822,7 +5120,7 @@ type FindMessageResponse struct {
 
 func (x *FindMessageResponse) Reset() {
 	*x = FindMessageResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[51]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4834,7 +5132,7 @@ func (x *FindMessageResponse) String() string {
 func (*FindMessageResponse) ProtoMessage() {}
 
 func (x *FindMessageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[51]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4847,7 +5145,7 @@ func (x *FindMessageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindMessageResponse.ProtoReflect.Descriptor instead.
 func (*FindMessageResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{51}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *FindMessageResponse) GetSentence() string {
@@ -4983,6 +5281,393 @@ func (x *FindMessageResponse) GetDeliverTime() *timestamppb.Timestamp {
 	return nil
 }
 
+// Request of SearchMessages.
+type SearchMessagesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The id that the producer gave the message, or "shard-sequence".
+	MessageId string `protobuf:"bytes,1,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
+	// Where to search; empty: everywhere that the token covers. The source of a route stands for the
+	// destinations that it leads to.
+	Destination string `protobuf:"bytes,2,opt,name=destination,proto3" json:"destination,omitempty"`
+	// The message's tenant, if you know it; this makes the search far shorter. It includes its further
+	// endpoints.
+	Tenant *string `protobuf:"bytes,3,opt,name=tenant,proto3,oneof" json:"tenant,omitempty"`
+	// With a tenant: the message's key, if you know it.
+	Key *string `protobuf:"bytes,4,opt,name=key,proto3,oneof" json:"key,omitempty"`
+	// Sets `message` in the copies for which the token has the action resend. That is audited.
+	Payloads bool `protobuf:"varint,5,opt,name=payloads,proto3" json:"payloads,omitempty"`
+	// From the previous response to the same request; empty for the first page.
+	PageToken     string `protobuf:"bytes,6,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SearchMessagesRequest) Reset() {
+	*x = SearchMessagesRequest{}
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[55]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SearchMessagesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SearchMessagesRequest) ProtoMessage() {}
+
+func (x *SearchMessagesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[55]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SearchMessagesRequest.ProtoReflect.Descriptor instead.
+func (*SearchMessagesRequest) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{55}
+}
+
+func (x *SearchMessagesRequest) GetMessageId() string {
+	if x != nil {
+		return x.MessageId
+	}
+	return ""
+}
+
+func (x *SearchMessagesRequest) GetDestination() string {
+	if x != nil {
+		return x.Destination
+	}
+	return ""
+}
+
+func (x *SearchMessagesRequest) GetTenant() string {
+	if x != nil && x.Tenant != nil {
+		return *x.Tenant
+	}
+	return ""
+}
+
+func (x *SearchMessagesRequest) GetKey() string {
+	if x != nil && x.Key != nil {
+		return *x.Key
+	}
+	return ""
+}
+
+func (x *SearchMessagesRequest) GetPayloads() bool {
+	if x != nil {
+		return x.Payloads
+	}
+	return false
+}
+
+func (x *SearchMessagesRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+// Response of SearchMessages.
+type SearchMessagesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// At most 64 copies. One may come again on a later page; then the later entry counts.
+	Messages []*FoundMessage `protobuf:"bytes,1,rep,name=messages,proto3" json:"messages,omitempty"`
+	// Empty on the last page.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// Number of rows that were looked at for this page.
+	Searched uint64 `protobuf:"varint,3,opt,name=searched,proto3" json:"searched,omitempty"`
+	// Shards that did not respond, so copies or attempts may be missing. Later pages do not repeat
+	// them.
+	ShardsMissing []uint32 `protobuf:"varint,4,rep,packed,name=shards_missing,json=shardsMissing,proto3" json:"shards_missing,omitempty"`
+	// The next page goes on with the tenant and key of a copy that was found. If an id belongs to one
+	// event, stop once you have a copy and this is false.
+	CopiesFollow  bool `protobuf:"varint,5,opt,name=copies_follow,json=copiesFollow,proto3" json:"copies_follow,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SearchMessagesResponse) Reset() {
+	*x = SearchMessagesResponse{}
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[56]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SearchMessagesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SearchMessagesResponse) ProtoMessage() {}
+
+func (x *SearchMessagesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[56]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SearchMessagesResponse.ProtoReflect.Descriptor instead.
+func (*SearchMessagesResponse) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{56}
+}
+
+func (x *SearchMessagesResponse) GetMessages() []*FoundMessage {
+	if x != nil {
+		return x.Messages
+	}
+	return nil
+}
+
+func (x *SearchMessagesResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+func (x *SearchMessagesResponse) GetSearched() uint64 {
+	if x != nil {
+		return x.Searched
+	}
+	return 0
+}
+
+func (x *SearchMessagesResponse) GetShardsMissing() []uint32 {
+	if x != nil {
+		return x.ShardsMissing
+	}
+	return nil
+}
+
+func (x *SearchMessagesResponse) GetCopiesFollow() bool {
+	if x != nil {
+		return x.CopiesFollow
+	}
+	return false
+}
+
+// Describes one copy of a message. Its destination, shard and sequence name it.
+type FoundMessage struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The destination of its queue.
+	Destination string `protobuf:"bytes,1,opt,name=destination,proto3" json:"destination,omitempty"`
+	// The tenant of its queue.
+	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// The key of its queue.
+	Key string `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
+	// Its shard. With COPYING, that of the message to the route's source.
+	Shard uint32 `protobuf:"varint,4,opt,name=shard,proto3" json:"shard,omitempty"`
+	// Its sequence in that shard.
+	Sequence uint64 `protobuf:"fixed64,5,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// WAITING, LEASED, DEAD_LETTER, COPYING or DELIVERED. If only failed attempts are left, GONE; or
+	// NO_QUORUM if its shard does not respond.
+	Fate MessageFate `protobuf:"varint,6,opt,name=fate,proto3,enum=spillway.v1.MessageFate" json:"fate,omitempty"`
+	// What became of it, as human-readable text. The token of a link gets neither this nor `remedy`.
+	Sentence string `protobuf:"bytes,7,opt,name=sentence,proto3" json:"sentence,omitempty"`
+	// What to do or where to look next, with commands to type. May be empty.
+	Remedy string `protobuf:"bytes,8,opt,name=remedy,proto3" json:"remedy,omitempty"`
+	// WAITING: why its queue does not move, as Explain says.
+	Explanation *ExplainResponse `protobuf:"bytes,9,opt,name=explanation,proto3" json:"explanation,omitempty"`
+	// When the broker accepted it; unset if only attempts are left.
+	EnqueueTime *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=enqueue_time,json=enqueueTime,proto3" json:"enqueue_time,omitempty"`
+	// DEAD_LETTER: when it became one.
+	DeadTime *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=dead_time,json=deadTime,proto3" json:"dead_time,omitempty"`
+	// DEAD_LETTER: why it became one. LEASED: why the last attempt failed, if one has.
+	Reason string `protobuf:"bytes,12,opt,name=reason,proto3" json:"reason,omitempty"`
+	// How many attempts have failed. With DELIVERED and GONE, how many of `attempts`.
+	FailedAttempts uint32 `protobuf:"varint,13,opt,name=failed_attempts,json=failedAttempts,proto3" json:"failed_attempts,omitempty"`
+	// WAITING and LEASED: number of messages before it in its queue.
+	Ahead uint64 `protobuf:"varint,14,opt,name=ahead,proto3" json:"ahead,omitempty"`
+	// There may be more messages before it than `ahead` says.
+	AheadIncomplete bool `protobuf:"varint,15,opt,name=ahead_incomplete,json=aheadIncomplete,proto3" json:"ahead_incomplete,omitempty"`
+	// It is kept, so ReplayMessages can send it again.
+	Kept bool `protobuf:"varint,16,opt,name=kept,proto3" json:"kept,omitempty"`
+	// ReplayMessages made it. That is not known if only attempts are left.
+	Replayed bool `protobuf:"varint,17,opt,name=replayed,proto3" json:"replayed,omitempty"`
+	// With `payloads`: the message, if the broker still has it and the token may see it.
+	Message *Message `protobuf:"bytes,18,opt,name=message,proto3" json:"message,omitempty"`
+	// Those of its tenant's last attempts that name it, newest first. An attempt of a batch names only
+	// one message.
+	Attempts      []*Attempt `protobuf:"bytes,19,rep,name=attempts,proto3" json:"attempts,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FoundMessage) Reset() {
+	*x = FoundMessage{}
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[57]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FoundMessage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FoundMessage) ProtoMessage() {}
+
+func (x *FoundMessage) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[57]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FoundMessage.ProtoReflect.Descriptor instead.
+func (*FoundMessage) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{57}
+}
+
+func (x *FoundMessage) GetDestination() string {
+	if x != nil {
+		return x.Destination
+	}
+	return ""
+}
+
+func (x *FoundMessage) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *FoundMessage) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *FoundMessage) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *FoundMessage) GetSequence() uint64 {
+	if x != nil {
+		return x.Sequence
+	}
+	return 0
+}
+
+func (x *FoundMessage) GetFate() MessageFate {
+	if x != nil {
+		return x.Fate
+	}
+	return MessageFate_MESSAGE_FATE_UNSPECIFIED
+}
+
+func (x *FoundMessage) GetSentence() string {
+	if x != nil {
+		return x.Sentence
+	}
+	return ""
+}
+
+func (x *FoundMessage) GetRemedy() string {
+	if x != nil {
+		return x.Remedy
+	}
+	return ""
+}
+
+func (x *FoundMessage) GetExplanation() *ExplainResponse {
+	if x != nil {
+		return x.Explanation
+	}
+	return nil
+}
+
+func (x *FoundMessage) GetEnqueueTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.EnqueueTime
+	}
+	return nil
+}
+
+func (x *FoundMessage) GetDeadTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.DeadTime
+	}
+	return nil
+}
+
+func (x *FoundMessage) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *FoundMessage) GetFailedAttempts() uint32 {
+	if x != nil {
+		return x.FailedAttempts
+	}
+	return 0
+}
+
+func (x *FoundMessage) GetAhead() uint64 {
+	if x != nil {
+		return x.Ahead
+	}
+	return 0
+}
+
+func (x *FoundMessage) GetAheadIncomplete() bool {
+	if x != nil {
+		return x.AheadIncomplete
+	}
+	return false
+}
+
+func (x *FoundMessage) GetKept() bool {
+	if x != nil {
+		return x.Kept
+	}
+	return false
+}
+
+func (x *FoundMessage) GetReplayed() bool {
+	if x != nil {
+		return x.Replayed
+	}
+	return false
+}
+
+func (x *FoundMessage) GetMessage() *Message {
+	if x != nil {
+		return x.Message
+	}
+	return nil
+}
+
+func (x *FoundMessage) GetAttempts() []*Attempt {
+	if x != nil {
+		return x.Attempts
+	}
+	return nil
+}
+
 // Describes one way in which messages leave a destination.
 type WayOut struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4996,7 +5681,7 @@ type WayOut struct {
 
 func (x *WayOut) Reset() {
 	*x = WayOut{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[52]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5008,7 +5693,7 @@ func (x *WayOut) String() string {
 func (*WayOut) ProtoMessage() {}
 
 func (x *WayOut) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[52]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5021,7 +5706,7 @@ func (x *WayOut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WayOut.ProtoReflect.Descriptor instead.
 func (*WayOut) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{52}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *WayOut) GetKind() WayOutKind {
@@ -5055,7 +5740,7 @@ type PurgeMessagesRequest struct {
 
 func (x *PurgeMessagesRequest) Reset() {
 	*x = PurgeMessagesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[53]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5067,7 +5752,7 @@ func (x *PurgeMessagesRequest) String() string {
 func (*PurgeMessagesRequest) ProtoMessage() {}
 
 func (x *PurgeMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[53]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5080,7 +5765,7 @@ func (x *PurgeMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeMessagesRequest.ProtoReflect.Descriptor instead.
 func (*PurgeMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{53}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *PurgeMessagesRequest) GetDestination() string {
@@ -5124,7 +5809,7 @@ type PurgeMessagesResponse struct {
 
 func (x *PurgeMessagesResponse) Reset() {
 	*x = PurgeMessagesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[54]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5136,7 +5821,7 @@ func (x *PurgeMessagesResponse) String() string {
 func (*PurgeMessagesResponse) ProtoMessage() {}
 
 func (x *PurgeMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[54]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5149,7 +5834,7 @@ func (x *PurgeMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeMessagesResponse.ProtoReflect.Descriptor instead.
 func (*PurgeMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{54}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *PurgeMessagesResponse) GetMessages() uint64 {
@@ -5181,7 +5866,7 @@ type PauseDeliveryRequest struct {
 
 func (x *PauseDeliveryRequest) Reset() {
 	*x = PauseDeliveryRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[55]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5193,7 +5878,7 @@ func (x *PauseDeliveryRequest) String() string {
 func (*PauseDeliveryRequest) ProtoMessage() {}
 
 func (x *PauseDeliveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[55]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5206,7 +5891,7 @@ func (x *PauseDeliveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseDeliveryRequest.ProtoReflect.Descriptor instead.
 func (*PauseDeliveryRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{55}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *PauseDeliveryRequest) GetDestination() string {
@@ -5239,7 +5924,7 @@ type PauseDeliveryResponse struct {
 
 func (x *PauseDeliveryResponse) Reset() {
 	*x = PauseDeliveryResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[56]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5251,7 +5936,7 @@ func (x *PauseDeliveryResponse) String() string {
 func (*PauseDeliveryResponse) ProtoMessage() {}
 
 func (x *PauseDeliveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[56]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5264,7 +5949,7 @@ func (x *PauseDeliveryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseDeliveryResponse.ProtoReflect.Descriptor instead.
 func (*PauseDeliveryResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{56}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{62}
 }
 
 // Request of ResumeDelivery.
@@ -5280,7 +5965,7 @@ type ResumeDeliveryRequest struct {
 
 func (x *ResumeDeliveryRequest) Reset() {
 	*x = ResumeDeliveryRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[57]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5292,7 +5977,7 @@ func (x *ResumeDeliveryRequest) String() string {
 func (*ResumeDeliveryRequest) ProtoMessage() {}
 
 func (x *ResumeDeliveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[57]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5305,7 +5990,7 @@ func (x *ResumeDeliveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeDeliveryRequest.ProtoReflect.Descriptor instead.
 func (*ResumeDeliveryRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{57}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *ResumeDeliveryRequest) GetDestination() string {
@@ -5331,7 +6016,7 @@ type ResumeDeliveryResponse struct {
 
 func (x *ResumeDeliveryResponse) Reset() {
 	*x = ResumeDeliveryResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[58]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5343,7 +6028,7 @@ func (x *ResumeDeliveryResponse) String() string {
 func (*ResumeDeliveryResponse) ProtoMessage() {}
 
 func (x *ResumeDeliveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[58]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5356,7 +6041,7 @@ func (x *ResumeDeliveryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeDeliveryResponse.ProtoReflect.Descriptor instead.
 func (*ResumeDeliveryResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{58}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{64}
 }
 
 // Request of ParkDelivery.
@@ -5376,7 +6061,7 @@ type ParkDeliveryRequest struct {
 
 func (x *ParkDeliveryRequest) Reset() {
 	*x = ParkDeliveryRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[59]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5388,7 +6073,7 @@ func (x *ParkDeliveryRequest) String() string {
 func (*ParkDeliveryRequest) ProtoMessage() {}
 
 func (x *ParkDeliveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[59]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5401,7 +6086,7 @@ func (x *ParkDeliveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParkDeliveryRequest.ProtoReflect.Descriptor instead.
 func (*ParkDeliveryRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{59}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *ParkDeliveryRequest) GetDestination() string {
@@ -5441,7 +6126,7 @@ type ParkDeliveryResponse struct {
 
 func (x *ParkDeliveryResponse) Reset() {
 	*x = ParkDeliveryResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[60]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5453,7 +6138,7 @@ func (x *ParkDeliveryResponse) String() string {
 func (*ParkDeliveryResponse) ProtoMessage() {}
 
 func (x *ParkDeliveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[60]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5466,7 +6151,7 @@ func (x *ParkDeliveryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParkDeliveryResponse.ProtoReflect.Descriptor instead.
 func (*ParkDeliveryResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{60}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{66}
 }
 
 // Request of UnparkDelivery.
@@ -5482,7 +6167,7 @@ type UnparkDeliveryRequest struct {
 
 func (x *UnparkDeliveryRequest) Reset() {
 	*x = UnparkDeliveryRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[61]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5494,7 +6179,7 @@ func (x *UnparkDeliveryRequest) String() string {
 func (*UnparkDeliveryRequest) ProtoMessage() {}
 
 func (x *UnparkDeliveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[61]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5507,7 +6192,7 @@ func (x *UnparkDeliveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnparkDeliveryRequest.ProtoReflect.Descriptor instead.
 func (*UnparkDeliveryRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{61}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *UnparkDeliveryRequest) GetDestination() string {
@@ -5533,7 +6218,7 @@ type UnparkDeliveryResponse struct {
 
 func (x *UnparkDeliveryResponse) Reset() {
 	*x = UnparkDeliveryResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[62]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5545,7 +6230,7 @@ func (x *UnparkDeliveryResponse) String() string {
 func (*UnparkDeliveryResponse) ProtoMessage() {}
 
 func (x *UnparkDeliveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[62]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5558,7 +6243,7 @@ func (x *UnparkDeliveryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnparkDeliveryResponse.ProtoReflect.Descriptor instead.
 func (*UnparkDeliveryResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{62}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{68}
 }
 
 // Request of ListGates.
@@ -5576,7 +6261,7 @@ type ListGatesRequest struct {
 
 func (x *ListGatesRequest) Reset() {
 	*x = ListGatesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[63]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5588,7 +6273,7 @@ func (x *ListGatesRequest) String() string {
 func (*ListGatesRequest) ProtoMessage() {}
 
 func (x *ListGatesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[63]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5601,7 +6286,7 @@ func (x *ListGatesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGatesRequest.ProtoReflect.Descriptor instead.
 func (*ListGatesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{63}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *ListGatesRequest) GetDestination() string {
@@ -5638,7 +6323,7 @@ type ListGatesResponse struct {
 
 func (x *ListGatesResponse) Reset() {
 	*x = ListGatesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[64]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5650,7 +6335,7 @@ func (x *ListGatesResponse) String() string {
 func (*ListGatesResponse) ProtoMessage() {}
 
 func (x *ListGatesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[64]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5663,7 +6348,7 @@ func (x *ListGatesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGatesResponse.ProtoReflect.Descriptor instead.
 func (*ListGatesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{64}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *ListGatesResponse) GetGates() []*Gate {
@@ -5701,7 +6386,7 @@ type Gate struct {
 
 func (x *Gate) Reset() {
 	*x = Gate{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[65]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5713,7 +6398,7 @@ func (x *Gate) String() string {
 func (*Gate) ProtoMessage() {}
 
 func (x *Gate) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[65]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5726,7 +6411,7 @@ func (x *Gate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gate.ProtoReflect.Descriptor instead.
 func (*Gate) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{65}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *Gate) GetTenant() string {
@@ -5786,7 +6471,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[66]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5798,7 +6483,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[66]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5811,7 +6496,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{66}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *ExplainRequest) GetDestination() string {
@@ -5868,7 +6553,7 @@ type ExplainResponse struct {
 
 func (x *ExplainResponse) Reset() {
 	*x = ExplainResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[67]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5880,7 +6565,7 @@ func (x *ExplainResponse) String() string {
 func (*ExplainResponse) ProtoMessage() {}
 
 func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[67]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5893,7 +6578,7 @@ func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainResponse.ProtoReflect.Descriptor instead.
 func (*ExplainResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{67}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *ExplainResponse) GetSentence() string {
@@ -5973,6 +6658,347 @@ func (x *ExplainResponse) GetSlotsFull() bool {
 	return false
 }
 
+// Request of DescribeTenant.
+type DescribeTenantRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The tenant's name. Its further endpoints are included.
+	Tenant string `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// Shows only these destinations, also if they do not know the tenant; up to 100. That is much
+	// cheaper than to search all of them. Those that do not exist are left out.
+	Destinations  []string `protobuf:"bytes,2,rep,name=destinations,proto3" json:"destinations,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DescribeTenantRequest) Reset() {
+	*x = DescribeTenantRequest{}
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[74]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DescribeTenantRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DescribeTenantRequest) ProtoMessage() {}
+
+func (x *DescribeTenantRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[74]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DescribeTenantRequest.ProtoReflect.Descriptor instead.
+func (*DescribeTenantRequest) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{74}
+}
+
+func (x *DescribeTenantRequest) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *DescribeTenantRequest) GetDestinations() []string {
+	if x != nil {
+		return x.Destinations
+	}
+	return nil
+}
+
+// Response of DescribeTenant.
+type DescribeTenantResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The destinations in which the tenant has messages, dead letters, settings, attempts, a closed
+	// gate or a subscription, or had deliveries lately; by name. Empty if the tenant is not known.
+	Destinations []*TenantDestination `protobuf:"bytes,1,rep,name=destinations,proto3" json:"destinations,omitempty"`
+	// If the tenant is not known: up to 10 tenants whose names begin with its name, as far as a short
+	// search finds them.
+	Similar []string `protobuf:"bytes,2,rep,name=similar,proto3" json:"similar,omitempty"`
+	// Shards that did not respond. What they have is missing.
+	ShardsMissing []uint32 `protobuf:"varint,3,rep,packed,name=shards_missing,json=shardsMissing,proto3" json:"shards_missing,omitempty"`
+	// Some destinations were not searched, or did not fit into the response. Name them in
+	// `destinations`.
+	Truncated     bool `protobuf:"varint,4,opt,name=truncated,proto3" json:"truncated,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DescribeTenantResponse) Reset() {
+	*x = DescribeTenantResponse{}
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[75]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DescribeTenantResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DescribeTenantResponse) ProtoMessage() {}
+
+func (x *DescribeTenantResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[75]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DescribeTenantResponse.ProtoReflect.Descriptor instead.
+func (*DescribeTenantResponse) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{75}
+}
+
+func (x *DescribeTenantResponse) GetDestinations() []*TenantDestination {
+	if x != nil {
+		return x.Destinations
+	}
+	return nil
+}
+
+func (x *DescribeTenantResponse) GetSimilar() []string {
+	if x != nil {
+		return x.Similar
+	}
+	return nil
+}
+
+func (x *DescribeTenantResponse) GetShardsMissing() []uint32 {
+	if x != nil {
+		return x.ShardsMissing
+	}
+	return nil
+}
+
+func (x *DescribeTenantResponse) GetTruncated() bool {
+	if x != nil {
+		return x.Truncated
+	}
+	return false
+}
+
+// Says how a tenant, or one of its further endpoints, stands in one destination.
+type TenantDestination struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The destination's name.
+	Destination string `protobuf:"bytes,1,opt,name=destination,proto3" json:"destination,omitempty"`
+	// The tenant's name, or that of a further endpoint, such as "acme#2".
+	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// Number of messages that wait or are leased.
+	Messages uint64 `protobuf:"varint,3,opt,name=messages,proto3" json:"messages,omitempty"`
+	// Number of dead letters.
+	DeadLetters uint64 `protobuf:"varint,4,opt,name=dead_letters,json=deadLetters,proto3" json:"dead_letters,omitempty"`
+	// There may be more dead letters than were counted.
+	DeadLettersIncomplete bool `protobuf:"varint,5,opt,name=dead_letters_incomplete,json=deadLettersIncomplete,proto3" json:"dead_letters_incomplete,omitempty"`
+	// What Explain says, without the problems of nodes. Set if there are messages.
+	Explanation *ExplainResponse `protobuf:"bytes,6,opt,name=explanation,proto3" json:"explanation,omitempty"`
+	// An operator has paused this tenant.
+	Paused bool `protobuf:"varint,7,opt,name=paused,proto3" json:"paused,omitempty"`
+	// An operator has paused the whole destination.
+	DestinationPaused bool `protobuf:"varint,8,opt,name=destination_paused,json=destinationPaused,proto3" json:"destination_paused,omitempty"`
+	// The newest attempt, if one is kept.
+	LastAttempt *Attempt `protobuf:"bytes,9,opt,name=last_attempt,json=lastAttempt,proto3" json:"last_attempt,omitempty"`
+	// The tenant has settings in the destination.
+	HasSettings bool `protobuf:"varint,10,opt,name=has_settings,json=hasSettings,proto3" json:"has_settings,omitempty"`
+	// Its settings disable it.
+	Disabled bool `protobuf:"varint,11,opt,name=disabled,proto3" json:"disabled,omitempty"`
+	// Why, if the destination's `disable_after` has disabled it.
+	DisabledReason string `protobuf:"bytes,12,opt,name=disabled_reason,json=disabledReason,proto3" json:"disabled_reason,omitempty"`
+	// The source of the route on which it has a subscription to the destination; empty if none.
+	Source string `protobuf:"bytes,13,opt,name=source,proto3" json:"source,omitempty"`
+	// That subscription is switched on.
+	Subscribed bool `protobuf:"varint,14,opt,name=subscribed,proto3" json:"subscribed,omitempty"`
+	// The destination has an HTTP target.
+	Http bool `protobuf:"varint,15,opt,name=http,proto3" json:"http,omitempty"`
+	// That target needs a URL from each tenant.
+	UrlPerTenant bool `protobuf:"varint,16,opt,name=url_per_tenant,json=urlPerTenant,proto3" json:"url_per_tenant,omitempty"`
+	// The tenant's settings have a URL.
+	HasOwnUrl bool `protobuf:"varint,17,opt,name=has_own_url,json=hasOwnUrl,proto3" json:"has_own_url,omitempty"`
+	// The destination keeps delivered messages, so that they can be replayed.
+	KeepsDelivered bool `protobuf:"varint,18,opt,name=keeps_delivered,json=keepsDelivered,proto3" json:"keeps_delivered,omitempty"`
+	// The entries of `values` that the destination's mapping or wrapper reads, and that the
+	// destination does not set. Each tenant has to give them.
+	ValueNames    []string `protobuf:"bytes,19,rep,name=value_names,json=valueNames,proto3" json:"value_names,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TenantDestination) Reset() {
+	*x = TenantDestination{}
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[76]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TenantDestination) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TenantDestination) ProtoMessage() {}
+
+func (x *TenantDestination) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[76]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TenantDestination.ProtoReflect.Descriptor instead.
+func (*TenantDestination) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{76}
+}
+
+func (x *TenantDestination) GetDestination() string {
+	if x != nil {
+		return x.Destination
+	}
+	return ""
+}
+
+func (x *TenantDestination) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *TenantDestination) GetMessages() uint64 {
+	if x != nil {
+		return x.Messages
+	}
+	return 0
+}
+
+func (x *TenantDestination) GetDeadLetters() uint64 {
+	if x != nil {
+		return x.DeadLetters
+	}
+	return 0
+}
+
+func (x *TenantDestination) GetDeadLettersIncomplete() bool {
+	if x != nil {
+		return x.DeadLettersIncomplete
+	}
+	return false
+}
+
+func (x *TenantDestination) GetExplanation() *ExplainResponse {
+	if x != nil {
+		return x.Explanation
+	}
+	return nil
+}
+
+func (x *TenantDestination) GetPaused() bool {
+	if x != nil {
+		return x.Paused
+	}
+	return false
+}
+
+func (x *TenantDestination) GetDestinationPaused() bool {
+	if x != nil {
+		return x.DestinationPaused
+	}
+	return false
+}
+
+func (x *TenantDestination) GetLastAttempt() *Attempt {
+	if x != nil {
+		return x.LastAttempt
+	}
+	return nil
+}
+
+func (x *TenantDestination) GetHasSettings() bool {
+	if x != nil {
+		return x.HasSettings
+	}
+	return false
+}
+
+func (x *TenantDestination) GetDisabled() bool {
+	if x != nil {
+		return x.Disabled
+	}
+	return false
+}
+
+func (x *TenantDestination) GetDisabledReason() string {
+	if x != nil {
+		return x.DisabledReason
+	}
+	return ""
+}
+
+func (x *TenantDestination) GetSource() string {
+	if x != nil {
+		return x.Source
+	}
+	return ""
+}
+
+func (x *TenantDestination) GetSubscribed() bool {
+	if x != nil {
+		return x.Subscribed
+	}
+	return false
+}
+
+func (x *TenantDestination) GetHttp() bool {
+	if x != nil {
+		return x.Http
+	}
+	return false
+}
+
+func (x *TenantDestination) GetUrlPerTenant() bool {
+	if x != nil {
+		return x.UrlPerTenant
+	}
+	return false
+}
+
+func (x *TenantDestination) GetHasOwnUrl() bool {
+	if x != nil {
+		return x.HasOwnUrl
+	}
+	return false
+}
+
+func (x *TenantDestination) GetKeepsDelivered() bool {
+	if x != nil {
+		return x.KeepsDelivered
+	}
+	return false
+}
+
+func (x *TenantDestination) GetValueNames() []string {
+	if x != nil {
+		return x.ValueNames
+	}
+	return nil
+}
+
 // Request of ListTopTenants.
 type ListTopTenantsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -5988,7 +7014,7 @@ type ListTopTenantsRequest struct {
 
 func (x *ListTopTenantsRequest) Reset() {
 	*x = ListTopTenantsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[68]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6000,7 +7026,7 @@ func (x *ListTopTenantsRequest) String() string {
 func (*ListTopTenantsRequest) ProtoMessage() {}
 
 func (x *ListTopTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[68]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6013,7 +7039,7 @@ func (x *ListTopTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{68}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *ListTopTenantsRequest) GetDestination() string {
@@ -6050,7 +7076,7 @@ type ListTopTenantsResponse struct {
 
 func (x *ListTopTenantsResponse) Reset() {
 	*x = ListTopTenantsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[69]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6062,7 +7088,7 @@ func (x *ListTopTenantsResponse) String() string {
 func (*ListTopTenantsResponse) ProtoMessage() {}
 
 func (x *ListTopTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[69]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6075,7 +7101,7 @@ func (x *ListTopTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{69}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *ListTopTenantsResponse) GetTenants() []*TenantStats {
@@ -6107,7 +7133,7 @@ type TenantStats struct {
 
 func (x *TenantStats) Reset() {
 	*x = TenantStats{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[70]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6119,7 +7145,7 @@ func (x *TenantStats) String() string {
 func (*TenantStats) ProtoMessage() {}
 
 func (x *TenantStats) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[70]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6132,7 +7158,7 @@ func (x *TenantStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantStats.ProtoReflect.Descriptor instead.
 func (*TenantStats) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{70}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *TenantStats) GetTenant() string {
@@ -6188,7 +7214,7 @@ type Tenant struct {
 
 func (x *Tenant) Reset() {
 	*x = Tenant{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[71]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6200,7 +7226,7 @@ func (x *Tenant) String() string {
 func (*Tenant) ProtoMessage() {}
 
 func (x *Tenant) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[71]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6213,7 +7239,7 @@ func (x *Tenant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Tenant.ProtoReflect.Descriptor instead.
 func (*Tenant) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{71}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *Tenant) GetName() string {
@@ -6295,7 +7321,7 @@ type Subscription struct {
 
 func (x *Subscription) Reset() {
 	*x = Subscription{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[72]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6307,7 +7333,7 @@ func (x *Subscription) String() string {
 func (*Subscription) ProtoMessage() {}
 
 func (x *Subscription) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[72]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6320,7 +7346,7 @@ func (x *Subscription) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Subscription.ProtoReflect.Descriptor instead.
 func (*Subscription) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{72}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *Subscription) GetFilter() string {
@@ -6365,6 +7391,9 @@ type PatchTenantsRequest struct {
 	// NOT_FOUND for a tenant that has no settings yet. Always set for a token that manages the tenant
 	// only by a pattern.
 	ExistingOnly bool `protobuf:"varint,6,opt,name=existing_only,json=existingOnly,proto3" json:"existing_only,omitempty"`
+	// Refuses a URL for a tenant that has none yet, if its destination has one. Always so for the
+	// token of a link.
+	KeepSharedUrl bool `protobuf:"varint,7,opt,name=keep_shared_url,json=keepSharedUrl,proto3" json:"keep_shared_url,omitempty"`
 	// Used between nodes, in place of `destination`: one for each tenant.
 	Places        []*TenantPlace `protobuf:"bytes,15,rep,name=places,proto3" json:"places,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -6373,7 +7402,7 @@ type PatchTenantsRequest struct {
 
 func (x *PatchTenantsRequest) Reset() {
 	*x = PatchTenantsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[73]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6385,7 +7414,7 @@ func (x *PatchTenantsRequest) String() string {
 func (*PatchTenantsRequest) ProtoMessage() {}
 
 func (x *PatchTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[73]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6398,7 +7427,7 @@ func (x *PatchTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PatchTenantsRequest.ProtoReflect.Descriptor instead.
 func (*PatchTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{73}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *PatchTenantsRequest) GetDestination() string {
@@ -6443,6 +7472,13 @@ func (x *PatchTenantsRequest) GetExistingOnly() bool {
 	return false
 }
 
+func (x *PatchTenantsRequest) GetKeepSharedUrl() bool {
+	if x != nil {
+		return x.KeepSharedUrl
+	}
+	return false
+}
+
 func (x *PatchTenantsRequest) GetPlaces() []*TenantPlace {
 	if x != nil {
 		return x.Places
@@ -6467,7 +7503,7 @@ type TenantPlace struct {
 
 func (x *TenantPlace) Reset() {
 	*x = TenantPlace{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[74]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6479,7 +7515,7 @@ func (x *TenantPlace) String() string {
 func (*TenantPlace) ProtoMessage() {}
 
 func (x *TenantPlace) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[74]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6492,7 +7528,7 @@ func (x *TenantPlace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantPlace.ProtoReflect.Descriptor instead.
 func (*TenantPlace) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{74}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *TenantPlace) GetDestination() string {
@@ -6534,7 +7570,7 @@ type PatchTenantsResponse struct {
 
 func (x *PatchTenantsResponse) Reset() {
 	*x = PatchTenantsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[75]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6546,7 +7582,7 @@ func (x *PatchTenantsResponse) String() string {
 func (*PatchTenantsResponse) ProtoMessage() {}
 
 func (x *PatchTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[75]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6559,7 +7595,7 @@ func (x *PatchTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PatchTenantsResponse.ProtoReflect.Descriptor instead.
 func (*PatchTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{75}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *PatchTenantsResponse) GetChanges() []*TenantChange {
@@ -6584,7 +7620,7 @@ type UpdateTenantsRequest struct {
 
 func (x *UpdateTenantsRequest) Reset() {
 	*x = UpdateTenantsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[76]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6596,7 +7632,7 @@ func (x *UpdateTenantsRequest) String() string {
 func (*UpdateTenantsRequest) ProtoMessage() {}
 
 func (x *UpdateTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[76]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6609,7 +7645,7 @@ func (x *UpdateTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTenantsRequest.ProtoReflect.Descriptor instead.
 func (*UpdateTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{76}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *UpdateTenantsRequest) GetDestination() string {
@@ -6644,7 +7680,7 @@ type UpdateTenantsResponse struct {
 
 func (x *UpdateTenantsResponse) Reset() {
 	*x = UpdateTenantsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[77]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6656,7 +7692,7 @@ func (x *UpdateTenantsResponse) String() string {
 func (*UpdateTenantsResponse) ProtoMessage() {}
 
 func (x *UpdateTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[77]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6669,7 +7705,7 @@ func (x *UpdateTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTenantsResponse.ProtoReflect.Descriptor instead.
 func (*UpdateTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{77}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *UpdateTenantsResponse) GetChanges() []*TenantChange {
@@ -6697,7 +7733,7 @@ type TenantChange struct {
 
 func (x *TenantChange) Reset() {
 	*x = TenantChange{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[78]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6709,7 +7745,7 @@ func (x *TenantChange) String() string {
 func (*TenantChange) ProtoMessage() {}
 
 func (x *TenantChange) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[78]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6722,7 +7758,7 @@ func (x *TenantChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantChange.ProtoReflect.Descriptor instead.
 func (*TenantChange) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{78}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *TenantChange) GetCreated() bool {
@@ -6766,7 +7802,7 @@ type DeleteTenantsRequest struct {
 
 func (x *DeleteTenantsRequest) Reset() {
 	*x = DeleteTenantsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[79]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6778,7 +7814,7 @@ func (x *DeleteTenantsRequest) String() string {
 func (*DeleteTenantsRequest) ProtoMessage() {}
 
 func (x *DeleteTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[79]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6791,7 +7827,7 @@ func (x *DeleteTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTenantsRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{79}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *DeleteTenantsRequest) GetDestination() string {
@@ -6819,7 +7855,7 @@ type DeleteTenantsResponse struct {
 
 func (x *DeleteTenantsResponse) Reset() {
 	*x = DeleteTenantsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[80]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6831,7 +7867,7 @@ func (x *DeleteTenantsResponse) String() string {
 func (*DeleteTenantsResponse) ProtoMessage() {}
 
 func (x *DeleteTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[80]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6844,7 +7880,7 @@ func (x *DeleteTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTenantsResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{80}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *DeleteTenantsResponse) GetTenants() uint32 {
@@ -6867,7 +7903,7 @@ type GetTenantRequest struct {
 
 func (x *GetTenantRequest) Reset() {
 	*x = GetTenantRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[81]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6879,7 +7915,7 @@ func (x *GetTenantRequest) String() string {
 func (*GetTenantRequest) ProtoMessage() {}
 
 func (x *GetTenantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[81]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6892,7 +7928,7 @@ func (x *GetTenantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTenantRequest.ProtoReflect.Descriptor instead.
 func (*GetTenantRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{81}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *GetTenantRequest) GetDestination() string {
@@ -6920,7 +7956,7 @@ type GetTenantResponse struct {
 
 func (x *GetTenantResponse) Reset() {
 	*x = GetTenantResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[82]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6932,7 +7968,7 @@ func (x *GetTenantResponse) String() string {
 func (*GetTenantResponse) ProtoMessage() {}
 
 func (x *GetTenantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[82]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6945,7 +7981,7 @@ func (x *GetTenantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTenantResponse.ProtoReflect.Descriptor instead.
 func (*GetTenantResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{82}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *GetTenantResponse) GetTenant() *Tenant {
@@ -6972,7 +8008,7 @@ type ListTenantsRequest struct {
 
 func (x *ListTenantsRequest) Reset() {
 	*x = ListTenantsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[83]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6984,7 +8020,7 @@ func (x *ListTenantsRequest) String() string {
 func (*ListTenantsRequest) ProtoMessage() {}
 
 func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[83]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6997,7 +8033,7 @@ func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{83}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *ListTenantsRequest) GetDestination() string {
@@ -7041,7 +8077,7 @@ type ListTenantsResponse struct {
 
 func (x *ListTenantsResponse) Reset() {
 	*x = ListTenantsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[84]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7053,7 +8089,7 @@ func (x *ListTenantsResponse) String() string {
 func (*ListTenantsResponse) ProtoMessage() {}
 
 func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[84]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7066,7 +8102,7 @@ func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{84}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *ListTenantsResponse) GetTenants() []*Tenant {
@@ -7103,7 +8139,7 @@ type Route struct {
 
 func (x *Route) Reset() {
 	*x = Route{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[85]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7115,7 +8151,7 @@ func (x *Route) String() string {
 func (*Route) ProtoMessage() {}
 
 func (x *Route) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[85]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7128,7 +8164,7 @@ func (x *Route) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Route.ProtoReflect.Descriptor instead.
 func (*Route) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{85}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *Route) GetSource() string {
@@ -7181,7 +8217,7 @@ type RouteTarget struct {
 
 func (x *RouteTarget) Reset() {
 	*x = RouteTarget{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[86]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7193,7 +8229,7 @@ func (x *RouteTarget) String() string {
 func (*RouteTarget) ProtoMessage() {}
 
 func (x *RouteTarget) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[86]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7206,7 +8242,7 @@ func (x *RouteTarget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RouteTarget.ProtoReflect.Descriptor instead.
 func (*RouteTarget) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{86}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *RouteTarget) GetDestination() string {
@@ -7248,7 +8284,7 @@ type CreateRouteRequest struct {
 
 func (x *CreateRouteRequest) Reset() {
 	*x = CreateRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[87]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7260,7 +8296,7 @@ func (x *CreateRouteRequest) String() string {
 func (*CreateRouteRequest) ProtoMessage() {}
 
 func (x *CreateRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[87]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7273,7 +8309,7 @@ func (x *CreateRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateRouteRequest.ProtoReflect.Descriptor instead.
 func (*CreateRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{87}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *CreateRouteRequest) GetRoute() *Route {
@@ -7294,7 +8330,7 @@ type CreateRouteResponse struct {
 
 func (x *CreateRouteResponse) Reset() {
 	*x = CreateRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[88]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7306,7 +8342,7 @@ func (x *CreateRouteResponse) String() string {
 func (*CreateRouteResponse) ProtoMessage() {}
 
 func (x *CreateRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[88]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7319,7 +8355,7 @@ func (x *CreateRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateRouteResponse.ProtoReflect.Descriptor instead.
 func (*CreateRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{88}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *CreateRouteResponse) GetRoute() *Route {
@@ -7342,7 +8378,7 @@ type UpdateRouteRequest struct {
 
 func (x *UpdateRouteRequest) Reset() {
 	*x = UpdateRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[89]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7354,7 +8390,7 @@ func (x *UpdateRouteRequest) String() string {
 func (*UpdateRouteRequest) ProtoMessage() {}
 
 func (x *UpdateRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[89]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7367,7 +8403,7 @@ func (x *UpdateRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateRouteRequest.ProtoReflect.Descriptor instead.
 func (*UpdateRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{89}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *UpdateRouteRequest) GetRoute() *Route {
@@ -7395,7 +8431,7 @@ type UpdateRouteResponse struct {
 
 func (x *UpdateRouteResponse) Reset() {
 	*x = UpdateRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[90]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7407,7 +8443,7 @@ func (x *UpdateRouteResponse) String() string {
 func (*UpdateRouteResponse) ProtoMessage() {}
 
 func (x *UpdateRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[90]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7420,7 +8456,7 @@ func (x *UpdateRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateRouteResponse.ProtoReflect.Descriptor instead.
 func (*UpdateRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{90}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *UpdateRouteResponse) GetRoute() *Route {
@@ -7443,7 +8479,7 @@ type ValidateDefinitionsRequest struct {
 
 func (x *ValidateDefinitionsRequest) Reset() {
 	*x = ValidateDefinitionsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[91]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7455,7 +8491,7 @@ func (x *ValidateDefinitionsRequest) String() string {
 func (*ValidateDefinitionsRequest) ProtoMessage() {}
 
 func (x *ValidateDefinitionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[91]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7468,7 +8504,7 @@ func (x *ValidateDefinitionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ValidateDefinitionsRequest.ProtoReflect.Descriptor instead.
 func (*ValidateDefinitionsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{91}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *ValidateDefinitionsRequest) GetDestinations() []*Destination {
@@ -7496,7 +8532,7 @@ type ValidateDefinitionsResponse struct {
 
 func (x *ValidateDefinitionsResponse) Reset() {
 	*x = ValidateDefinitionsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[92]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7508,7 +8544,7 @@ func (x *ValidateDefinitionsResponse) String() string {
 func (*ValidateDefinitionsResponse) ProtoMessage() {}
 
 func (x *ValidateDefinitionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[92]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7521,7 +8557,7 @@ func (x *ValidateDefinitionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ValidateDefinitionsResponse.ProtoReflect.Descriptor instead.
 func (*ValidateDefinitionsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{92}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *ValidateDefinitionsResponse) GetVerdicts() []*DefinitionVerdict {
@@ -7549,7 +8585,7 @@ type DefinitionVerdict struct {
 
 func (x *DefinitionVerdict) Reset() {
 	*x = DefinitionVerdict{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[93]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7561,7 +8597,7 @@ func (x *DefinitionVerdict) String() string {
 func (*DefinitionVerdict) ProtoMessage() {}
 
 func (x *DefinitionVerdict) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[93]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7574,7 +8610,7 @@ func (x *DefinitionVerdict) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DefinitionVerdict.ProtoReflect.Descriptor instead.
 func (*DefinitionVerdict) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{93}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *DefinitionVerdict) GetCode() int32 {
@@ -7616,7 +8652,7 @@ type GetRouteRequest struct {
 
 func (x *GetRouteRequest) Reset() {
 	*x = GetRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[94]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7628,7 +8664,7 @@ func (x *GetRouteRequest) String() string {
 func (*GetRouteRequest) ProtoMessage() {}
 
 func (x *GetRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[94]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7641,7 +8677,7 @@ func (x *GetRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRouteRequest.ProtoReflect.Descriptor instead.
 func (*GetRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{94}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *GetRouteRequest) GetSource() string {
@@ -7662,7 +8698,7 @@ type GetRouteResponse struct {
 
 func (x *GetRouteResponse) Reset() {
 	*x = GetRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[95]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7674,7 +8710,7 @@ func (x *GetRouteResponse) String() string {
 func (*GetRouteResponse) ProtoMessage() {}
 
 func (x *GetRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[95]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7687,7 +8723,7 @@ func (x *GetRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRouteResponse.ProtoReflect.Descriptor instead.
 func (*GetRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{95}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *GetRouteResponse) GetRoute() *Route {
@@ -7710,7 +8746,7 @@ type ListRoutesRequest struct {
 
 func (x *ListRoutesRequest) Reset() {
 	*x = ListRoutesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[96]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7722,7 +8758,7 @@ func (x *ListRoutesRequest) String() string {
 func (*ListRoutesRequest) ProtoMessage() {}
 
 func (x *ListRoutesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[96]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7735,7 +8771,7 @@ func (x *ListRoutesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRoutesRequest.ProtoReflect.Descriptor instead.
 func (*ListRoutesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{96}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *ListRoutesRequest) GetPageSize() int32 {
@@ -7765,7 +8801,7 @@ type ListRoutesResponse struct {
 
 func (x *ListRoutesResponse) Reset() {
 	*x = ListRoutesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[97]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7777,7 +8813,7 @@ func (x *ListRoutesResponse) String() string {
 func (*ListRoutesResponse) ProtoMessage() {}
 
 func (x *ListRoutesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[97]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7790,7 +8826,7 @@ func (x *ListRoutesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRoutesResponse.ProtoReflect.Descriptor instead.
 func (*ListRoutesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{97}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *ListRoutesResponse) GetRoutes() []*Route {
@@ -7820,7 +8856,7 @@ type DeleteRouteRequest struct {
 
 func (x *DeleteRouteRequest) Reset() {
 	*x = DeleteRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[98]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7832,7 +8868,7 @@ func (x *DeleteRouteRequest) String() string {
 func (*DeleteRouteRequest) ProtoMessage() {}
 
 func (x *DeleteRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[98]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7845,7 +8881,7 @@ func (x *DeleteRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRouteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{98}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *DeleteRouteRequest) GetSource() string {
@@ -7871,7 +8907,7 @@ type DeleteRouteResponse struct {
 
 func (x *DeleteRouteResponse) Reset() {
 	*x = DeleteRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[99]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7883,7 +8919,7 @@ func (x *DeleteRouteResponse) String() string {
 func (*DeleteRouteResponse) ProtoMessage() {}
 
 func (x *DeleteRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[99]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7896,14 +8932,14 @@ func (x *DeleteRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRouteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{99}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{108}
 }
 
 var File_spillway_v1_admin_service_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1fspillway/v1/admin_service.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a!spillway/v1/cluster_service.proto\x1a\x18spillway/v1/counts.proto\x1a\x19spillway/v1/erasure.proto\x1a\x19spillway/v1/history.proto\x1a\x16spillway/v1/http.proto\x1a\x18spillway/v1/logins.proto\x1a\x19spillway/v1/message.proto\x1a\x1fspillway/v1/queue_service.proto\x1a\x19spillway/v1/signing.proto\x1a\x17spillway/v1/token.proto\"\x97\x01\n" +
+	"\x1fspillway/v1/admin_service.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a!spillway/v1/cluster_service.proto\x1a\x18spillway/v1/counts.proto\x1a\x19spillway/v1/erasure.proto\x1a\x19spillway/v1/history.proto\x1a\x16spillway/v1/http.proto\x1a\x18spillway/v1/logins.proto\x1a\x19spillway/v1/message.proto\x1a\x18spillway/v1/portal.proto\x1a\x1fspillway/v1/queue_service.proto\x1a\x19spillway/v1/signing.proto\x1a\x17spillway/v1/token.proto\"\x97\x01\n" +
 	"\vDestination\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x123\n" +
 	"\x06policy\x18\x02 \x01(\v2\x1b.spillway.v1.DeliveryPolicyR\x06policy\x12+\n" +
@@ -8041,9 +9077,10 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"page_token\x18\x02 \x01(\tR\tpageToken\"\x80\x01\n" +
 	"\x18ListDestinationsResponse\x12<\n" +
 	"\fdestinations\x18\x01 \x03(\v2\x18.spillway.v1.DestinationR\fdestinations\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"0\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"F\n" +
 	"\x1aGetDestinationStatsRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"y\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05quick\x18\x02 \x01(\bR\x05quick\"y\n" +
 	"\x1bGetDestinationStatsResponse\x123\n" +
 	"\x05stats\x18\x01 \x01(\v2\x1d.spillway.v1.DestinationStatsR\x05stats\x12%\n" +
 	"\x0eshards_missing\x18\x02 \x03(\rR\rshardsMissing\"\xfa\t\n" +
@@ -8083,14 +9120,15 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\aFailure\x127\n" +
 	"\tfail_time\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\bfailTime\x12.\n" +
 	"\aoutcome\x18\x02 \x01(\x0e2\x14.spillway.v1.OutcomeR\aoutcome\x12\x16\n" +
-	"\x06reason\x18\x03 \x01(\tR\x06reason\"\xbe\x01\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\"\xd4\x01\n" +
 	"\x1bListDestinationStatsRequest\x12\x18\n" +
 	"\apattern\x18\x01 \x01(\tR\apattern\x123\n" +
 	"\x05order\x18\x02 \x01(\x0e2\x1d.spillway.v1.DestinationOrderR\x05order\x12\x1b\n" +
 	"\tpage_size\x18\x03 \x01(\x05R\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x04 \x01(\tR\tpageToken\x12\x14\n" +
-	"\x05names\x18\x05 \x03(\tR\x05names\"\xe9\x01\n" +
+	"\x05names\x18\x05 \x03(\tR\x05names\x12\x14\n" +
+	"\x05quick\x18\x06 \x01(\bR\x05quick\"\xe9\x01\n" +
 	"\x1cListDestinationStatsResponse\x12B\n" +
 	"\fdestinations\x18\x01 \x03(\v2\x1e.spillway.v1.DestinationReportR\fdestinations\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x126\n" +
@@ -8131,7 +9169,32 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\fenqueue_time\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\venqueueTime\x127\n" +
 	"\tdead_time\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\bdeadTime\x12.\n" +
 	"\amessage\x18\n" +
-	" \x01(\v2\x14.spillway.v1.MessageR\amessage\"\xb7\x01\n" +
+	" \x01(\v2\x14.spillway.v1.MessageR\amessage\"\xe7\x01\n" +
+	"\x1bSummarizeDeadLettersRequest\x12 \n" +
+	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x1b\n" +
+	"\x06tenant\x18\x02 \x01(\tH\x00R\x06tenant\x88\x01\x01\x12\x1b\n" +
+	"\x06reason\x18\x03 \x01(\tH\x01R\x06reason\x88\x01\x01\x12\x1b\n" +
+	"\tpage_size\x18\x04 \x01(\x05R\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x05 \x01(\tR\tpageToken\x12\x1a\n" +
+	"\bthorough\x18\x06 \x01(\bR\bthoroughB\t\n" +
+	"\a_tenantB\t\n" +
+	"\a_reason\"\xcb\x02\n" +
+	"\x1cSummarizeDeadLettersResponse\x12!\n" +
+	"\fdead_letters\x18\x01 \x01(\x04R\vdeadLetters\x12\x1a\n" +
+	"\bexamined\x18\x02 \x01(\x04R\bexamined\x124\n" +
+	"\x06groups\x18\x03 \x03(\v2\x1c.spillway.v1.DeadLetterGroupR\x06groups\x12/\n" +
+	"\x06newest\x18\x04 \x03(\v2\x17.spillway.v1.DeadLetterR\x06newest\x12&\n" +
+	"\x0fnext_page_token\x18\x05 \x01(\tR\rnextPageToken\x12%\n" +
+	"\x0eshards_missing\x18\x06 \x03(\rR\rshardsMissing\x126\n" +
+	"\x17dead_letters_incomplete\x18\a \x01(\bR\x15deadLettersIncomplete\"\xd4\x01\n" +
+	"\x0fDeadLetterGroup\x12\x16\n" +
+	"\x06reason\x18\x01 \x01(\tR\x06reason\x12!\n" +
+	"\fdead_letters\x18\x02 \x01(\x04R\vdeadLetters\x129\n" +
+	"\n" +
+	"first_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\tfirstTime\x127\n" +
+	"\tlast_time\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\blastTime\x12\x12\n" +
+	"\x04rest\x18\x05 \x01(\bR\x04rest\"\xb7\x01\n" +
 	"\x17PurgeDeadLettersRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x1b\n" +
 	"\x06tenant\x18\x02 \x01(\tH\x00R\x06tenant\x88\x01\x01\x12#\n" +
@@ -8269,7 +9332,45 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\bways_out\x18\x12 \x03(\v2\x13.spillway.v1.WayOutR\awaysOut\x12=\n" +
 	"\fdeliver_time\x18\x13 \x01(\v2\x1a.google.protobuf.TimestampR\vdeliverTimeB\t\n" +
 	"\a_tenantB\x06\n" +
-	"\x04_key\"Q\n" +
+	"\x04_key\"\xda\x01\n" +
+	"\x15SearchMessagesRequest\x12\x1d\n" +
+	"\n" +
+	"message_id\x18\x01 \x01(\tR\tmessageId\x12 \n" +
+	"\vdestination\x18\x02 \x01(\tR\vdestination\x12\x1b\n" +
+	"\x06tenant\x18\x03 \x01(\tH\x00R\x06tenant\x88\x01\x01\x12\x15\n" +
+	"\x03key\x18\x04 \x01(\tH\x01R\x03key\x88\x01\x01\x12\x1a\n" +
+	"\bpayloads\x18\x05 \x01(\bR\bpayloads\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x06 \x01(\tR\tpageTokenB\t\n" +
+	"\a_tenantB\x06\n" +
+	"\x04_key\"\xdf\x01\n" +
+	"\x16SearchMessagesResponse\x125\n" +
+	"\bmessages\x18\x01 \x03(\v2\x19.spillway.v1.FoundMessageR\bmessages\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x1a\n" +
+	"\bsearched\x18\x03 \x01(\x04R\bsearched\x12%\n" +
+	"\x0eshards_missing\x18\x04 \x03(\rR\rshardsMissing\x12#\n" +
+	"\rcopies_follow\x18\x05 \x01(\bR\fcopiesFollow\"\xba\x05\n" +
+	"\fFoundMessage\x12 \n" +
+	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
+	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x10\n" +
+	"\x03key\x18\x03 \x01(\tR\x03key\x12\x14\n" +
+	"\x05shard\x18\x04 \x01(\rR\x05shard\x12\x1a\n" +
+	"\bsequence\x18\x05 \x01(\x06R\bsequence\x12,\n" +
+	"\x04fate\x18\x06 \x01(\x0e2\x18.spillway.v1.MessageFateR\x04fate\x12\x1a\n" +
+	"\bsentence\x18\a \x01(\tR\bsentence\x12\x16\n" +
+	"\x06remedy\x18\b \x01(\tR\x06remedy\x12>\n" +
+	"\vexplanation\x18\t \x01(\v2\x1c.spillway.v1.ExplainResponseR\vexplanation\x12=\n" +
+	"\fenqueue_time\x18\n" +
+	" \x01(\v2\x1a.google.protobuf.TimestampR\venqueueTime\x127\n" +
+	"\tdead_time\x18\v \x01(\v2\x1a.google.protobuf.TimestampR\bdeadTime\x12\x16\n" +
+	"\x06reason\x18\f \x01(\tR\x06reason\x12'\n" +
+	"\x0ffailed_attempts\x18\r \x01(\rR\x0efailedAttempts\x12\x14\n" +
+	"\x05ahead\x18\x0e \x01(\x04R\x05ahead\x12)\n" +
+	"\x10ahead_incomplete\x18\x0f \x01(\bR\x0faheadIncomplete\x12\x12\n" +
+	"\x04kept\x18\x10 \x01(\bR\x04kept\x12\x1a\n" +
+	"\breplayed\x18\x11 \x01(\bR\breplayed\x12.\n" +
+	"\amessage\x18\x12 \x01(\v2\x14.spillway.v1.MessageR\amessage\x120\n" +
+	"\battempts\x18\x13 \x03(\v2\x14.spillway.v1.AttemptR\battempts\"Q\n" +
 	"\x06WayOut\x12+\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x17.spillway.v1.WayOutKindR\x04kind\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\"\xa4\x01\n" +
@@ -8344,7 +9445,39 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\fqueues_stuck\x18\n" +
 	" \x01(\x04R\vqueuesStuck\x12\x1d\n" +
 	"\n" +
-	"slots_full\x18\v \x01(\bR\tslotsFull\"w\n" +
+	"slots_full\x18\v \x01(\bR\tslotsFull\"S\n" +
+	"\x15DescribeTenantRequest\x12\x16\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\"\n" +
+	"\fdestinations\x18\x02 \x03(\tR\fdestinations\"\xbb\x01\n" +
+	"\x16DescribeTenantResponse\x12B\n" +
+	"\fdestinations\x18\x01 \x03(\v2\x1e.spillway.v1.TenantDestinationR\fdestinations\x12\x18\n" +
+	"\asimilar\x18\x02 \x03(\tR\asimilar\x12%\n" +
+	"\x0eshards_missing\x18\x03 \x03(\rR\rshardsMissing\x12\x1c\n" +
+	"\ttruncated\x18\x04 \x01(\bR\ttruncated\"\xc8\x05\n" +
+	"\x11TenantDestination\x12 \n" +
+	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
+	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x1a\n" +
+	"\bmessages\x18\x03 \x01(\x04R\bmessages\x12!\n" +
+	"\fdead_letters\x18\x04 \x01(\x04R\vdeadLetters\x126\n" +
+	"\x17dead_letters_incomplete\x18\x05 \x01(\bR\x15deadLettersIncomplete\x12>\n" +
+	"\vexplanation\x18\x06 \x01(\v2\x1c.spillway.v1.ExplainResponseR\vexplanation\x12\x16\n" +
+	"\x06paused\x18\a \x01(\bR\x06paused\x12-\n" +
+	"\x12destination_paused\x18\b \x01(\bR\x11destinationPaused\x127\n" +
+	"\flast_attempt\x18\t \x01(\v2\x14.spillway.v1.AttemptR\vlastAttempt\x12!\n" +
+	"\fhas_settings\x18\n" +
+	" \x01(\bR\vhasSettings\x12\x1a\n" +
+	"\bdisabled\x18\v \x01(\bR\bdisabled\x12'\n" +
+	"\x0fdisabled_reason\x18\f \x01(\tR\x0edisabledReason\x12\x16\n" +
+	"\x06source\x18\r \x01(\tR\x06source\x12\x1e\n" +
+	"\n" +
+	"subscribed\x18\x0e \x01(\bR\n" +
+	"subscribed\x12\x12\n" +
+	"\x04http\x18\x0f \x01(\bR\x04http\x12$\n" +
+	"\x0eurl_per_tenant\x18\x10 \x01(\bR\furlPerTenant\x12\x1e\n" +
+	"\vhas_own_url\x18\x11 \x01(\bR\thasOwnUrl\x12'\n" +
+	"\x0fkeeps_delivered\x18\x12 \x01(\bR\x0ekeepsDelivered\x12\x1f\n" +
+	"\vvalue_names\x18\x13 \x03(\tR\n" +
+	"valueNames\"w\n" +
 	"\x15ListTopTenantsRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12\x1b\n" +
@@ -8373,7 +9506,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\fSubscription\x12\x16\n" +
 	"\x06filter\x18\x01 \x01(\tR\x06filter\x12\x1a\n" +
 	"\bdisabled\x18\x02 \x01(\bR\bdisabled\x12)\n" +
-	"\x04http\x18\x03 \x01(\v2\x15.spillway.v1.EndpointR\x04http\"\xa4\x02\n" +
+	"\x04http\x18\x03 \x01(\v2\x15.spillway.v1.EndpointR\x04http\"\xcc\x02\n" +
 	"\x13PatchTenantsRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12-\n" +
 	"\atenants\x18\x02 \x03(\v2\x13.spillway.v1.TenantR\atenants\x12\x1f\n" +
@@ -8382,7 +9515,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\x12\x1f\n" +
 	"\vas_customer\x18\x05 \x01(\bR\n" +
 	"asCustomer\x12#\n" +
-	"\rexisting_only\x18\x06 \x01(\bR\fexistingOnly\x120\n" +
+	"\rexisting_only\x18\x06 \x01(\bR\fexistingOnly\x12&\n" +
+	"\x0fkeep_shared_url\x18\a \x01(\bR\rkeepSharedUrl\x120\n" +
 	"\x06places\x18\x0f \x03(\v2\x18.spillway.v1.TenantPlaceR\x06places\"\xe1\x01\n" +
 	"\vTenantPlace\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x14\n" +
@@ -8498,7 +9632,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x15DESTINATION_ORDER_AGE\x10\x03\x12\x1a\n" +
 	"\x16DESTINATION_ORDER_RATE\x10\x04\x12\"\n" +
 	"\x1eDESTINATION_ORDER_DEAD_LETTERS\x10\x05\x12\x1d\n" +
-	"\x19DESTINATION_ORDER_TROUBLE\x10\x06*\xc2\x02\n" +
+	"\x19DESTINATION_ORDER_TROUBLE\x10\x06*\xde\x02\n" +
 	"\vMessageFate\x12\x1c\n" +
 	"\x18MESSAGE_FATE_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14MESSAGE_FATE_WAITING\x10\x01\x12\x17\n" +
@@ -8511,7 +9645,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x17MESSAGE_FATE_REPETITION\x10\b\x12\x1a\n" +
 	"\x16MESSAGE_FATE_NO_QUORUM\x10\t\x12\"\n" +
 	"\x1eMESSAGE_FATE_NOT_FOUND_IN_TIME\x10\n" +
-	"*\xdc\x01\n" +
+	"\x12\x1a\n" +
+	"\x16MESSAGE_FATE_DELIVERED\x10\v*\xdc\x01\n" +
 	"\n" +
 	"WayOutKind\x12\x1c\n" +
 	"\x18WAY_OUT_KIND_UNSPECIFIED\x10\x00\x12\x1d\n" +
@@ -8545,7 +9680,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"OverBudget\x12\x1b\n" +
 	"\x17OVER_BUDGET_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12OVER_BUDGET_REFUSE\x10\x01\x12\x14\n" +
-	"\x10OVER_BUDGET_SKIP\x10\x022\x82#\n" +
+	"\x10OVER_BUDGET_SKIP\x10\x022\xad'\n" +
 	"\fAdminService\x12b\n" +
 	"\x11CreateDestination\x12%.spillway.v1.CreateDestinationRequest\x1a&.spillway.v1.CreateDestinationResponse\x12b\n" +
 	"\x11UpdateDestination\x12%.spillway.v1.UpdateDestinationRequest\x1a&.spillway.v1.UpdateDestinationResponse\x12e\n" +
@@ -8555,7 +9690,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x10ListDestinations\x12$.spillway.v1.ListDestinationsRequest\x1a%.spillway.v1.ListDestinationsResponse\x12h\n" +
 	"\x13GetDestinationStats\x12'.spillway.v1.GetDestinationStatsRequest\x1a(.spillway.v1.GetDestinationStatsResponse\x12k\n" +
 	"\x14ListDestinationStats\x12(.spillway.v1.ListDestinationStatsRequest\x1a).spillway.v1.ListDestinationStatsResponse\x12\\\n" +
-	"\x0fListDeadLetters\x12#.spillway.v1.ListDeadLettersRequest\x1a$.spillway.v1.ListDeadLettersResponse\x12_\n" +
+	"\x0fListDeadLetters\x12#.spillway.v1.ListDeadLettersRequest\x1a$.spillway.v1.ListDeadLettersResponse\x12k\n" +
+	"\x14SummarizeDeadLetters\x12(.spillway.v1.SummarizeDeadLettersRequest\x1a).spillway.v1.SummarizeDeadLettersResponse\x12_\n" +
 	"\x10PurgeDeadLetters\x12$.spillway.v1.PurgeDeadLettersRequest\x1a%.spillway.v1.PurgeDeadLettersResponse\x12g\n" +
 	"\x12RedriveDeadLetters\x12&.spillway.v1.RedriveDeadLettersRequest\x1a'.spillway.v1.RedriveDeadLettersResponse0\x01\x12M\n" +
 	"\n" +
@@ -8564,7 +9700,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x10RetryStuckQueues\x12$.spillway.v1.RetryStuckQueuesRequest\x1a%.spillway.v1.RetryStuckQueuesResponse\x12n\n" +
 	"\x15DeadLetterStuckQueues\x12).spillway.v1.DeadLetterStuckQueuesRequest\x1a*.spillway.v1.DeadLetterStuckQueuesResponse\x12S\n" +
 	"\fPeekMessages\x12 .spillway.v1.PeekMessagesRequest\x1a!.spillway.v1.PeekMessagesResponse\x12P\n" +
-	"\vFindMessage\x12\x1f.spillway.v1.FindMessageRequest\x1a .spillway.v1.FindMessageResponse\x12V\n" +
+	"\vFindMessage\x12\x1f.spillway.v1.FindMessageRequest\x1a .spillway.v1.FindMessageResponse\x12Y\n" +
+	"\x0eSearchMessages\x12\".spillway.v1.SearchMessagesRequest\x1a#.spillway.v1.SearchMessagesResponse\x12V\n" +
 	"\rPurgeMessages\x12!.spillway.v1.PurgeMessagesRequest\x1a\".spillway.v1.PurgeMessagesResponse\x12V\n" +
 	"\rPauseDelivery\x12!.spillway.v1.PauseDeliveryRequest\x1a\".spillway.v1.PauseDeliveryResponse\x12Y\n" +
 	"\x0eResumeDelivery\x12\".spillway.v1.ResumeDeliveryRequest\x1a#.spillway.v1.ResumeDeliveryResponse\x12S\n" +
@@ -8572,7 +9709,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x0eUnparkDelivery\x12\".spillway.v1.UnparkDeliveryRequest\x1a#.spillway.v1.UnparkDeliveryResponse\x12J\n" +
 	"\tListGates\x12\x1d.spillway.v1.ListGatesRequest\x1a\x1e.spillway.v1.ListGatesResponse\x12D\n" +
 	"\aExplain\x12\x1b.spillway.v1.ExplainRequest\x1a\x1c.spillway.v1.ExplainResponse\x12Y\n" +
-	"\x0eListTopTenants\x12\".spillway.v1.ListTopTenantsRequest\x1a#.spillway.v1.ListTopTenantsResponse\x12S\n" +
+	"\x0eListTopTenants\x12\".spillway.v1.ListTopTenantsRequest\x1a#.spillway.v1.ListTopTenantsResponse\x12Y\n" +
+	"\x0eDescribeTenant\x12\".spillway.v1.DescribeTenantRequest\x1a#.spillway.v1.DescribeTenantResponse\x12S\n" +
 	"\fPatchTenants\x12 .spillway.v1.PatchTenantsRequest\x1a!.spillway.v1.PatchTenantsResponse\x12V\n" +
 	"\rUpdateTenants\x12!.spillway.v1.UpdateTenantsRequest\x1a\".spillway.v1.UpdateTenantsResponse\x12V\n" +
 	"\rDeleteTenants\x12!.spillway.v1.DeleteTenantsRequest\x1a\".spillway.v1.DeleteTenantsResponse\x12J\n" +
@@ -8581,8 +9719,11 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x0eRecordAttempts\x12\".spillway.v1.RecordAttemptsRequest\x1a#.spillway.v1.RecordAttemptsResponse\x12Y\n" +
 	"\x0eSwapLoginState\x12\".spillway.v1.SwapLoginStateRequest\x1a#.spillway.v1.SwapLoginStateResponse\x12S\n" +
 	"\fListAttempts\x12 .spillway.v1.ListAttemptsRequest\x1a!.spillway.v1.ListAttemptsResponse\x12e\n" +
-	"\x12ListDeliveryCounts\x12&.spillway.v1.ListDeliveryCountsRequest\x1a'.spillway.v1.ListDeliveryCountsResponse\x12Y\n" +
-	"\x0eReplayMessages\x12\".spillway.v1.ReplayMessagesRequest\x1a#.spillway.v1.ReplayMessagesResponse\x12>\n" +
+	"\x12ListDeliveryCounts\x12&.spillway.v1.ListDeliveryCountsRequest\x1a'.spillway.v1.ListDeliveryCountsResponse\x12M\n" +
+	"\n" +
+	"GetHistory\x12\x1e.spillway.v1.GetHistoryRequest\x1a\x1f.spillway.v1.GetHistoryResponse\x12Y\n" +
+	"\x0eReplayMessages\x12\".spillway.v1.ReplayMessagesRequest\x1a#.spillway.v1.ReplayMessagesResponse\x12V\n" +
+	"\rSendTestEvent\x12!.spillway.v1.SendTestEventRequest\x1a\".spillway.v1.SendTestEventResponse\x12>\n" +
 	"\x05Erase\x12\x19.spillway.v1.EraseRequest\x1a\x1a.spillway.v1.EraseResponse\x12P\n" +
 	"\vGetErasures\x12\x1f.spillway.v1.GetErasuresRequest\x1a .spillway.v1.GetErasuresResponse\x12S\n" +
 	"\fListErasures\x12 .spillway.v1.ListErasuresRequest\x1a!.spillway.v1.ListErasuresResponse\x12_\n" +
@@ -8595,7 +9736,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\vDeleteRoute\x12\x1f.spillway.v1.DeleteRouteRequest\x1a .spillway.v1.DeleteRouteResponse\x12h\n" +
 	"\x13ValidateDefinitions\x12'.spillway.v1.ValidateDefinitionsRequest\x1a(.spillway.v1.ValidateDefinitionsResponse\x12h\n" +
 	"\x13RotateSigningSecret\x12'.spillway.v1.RotateSigningSecretRequest\x1a(.spillway.v1.RotateSigningSecretResponse\x12P\n" +
-	"\vCreateToken\x12\x1f.spillway.v1.CreateTokenRequest\x1a .spillway.v1.CreateTokenResponse\x12M\n" +
+	"\vCreateToken\x12\x1f.spillway.v1.CreateTokenRequest\x1a .spillway.v1.CreateTokenResponse\x12_\n" +
+	"\x10CreatePortalLink\x12$.spillway.v1.CreatePortalLinkRequest\x1a%.spillway.v1.CreatePortalLinkResponse\x12M\n" +
 	"\n" +
 	"ListTokens\x12\x1e.spillway.v1.ListTokensRequest\x1a\x1f.spillway.v1.ListTokensResponse\x12P\n" +
 	"\vRevokeToken\x12\x1f.spillway.v1.RevokeTokenRequest\x1a .spillway.v1.RevokeTokenResponse\x12J\n" +
@@ -8614,7 +9756,7 @@ func file_spillway_v1_admin_service_proto_rawDescGZIP() []byte {
 }
 
 var file_spillway_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
-var file_spillway_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 108)
+var file_spillway_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 117)
 var file_spillway_v1_admin_service_proto_goTypes = []any{
 	(Ordering)(0),                         // 0: spillway.v1.Ordering
 	(DeadLetterPolicy)(0),                 // 1: spillway.v1.DeadLetterPolicy
@@ -8658,158 +9800,174 @@ var file_spillway_v1_admin_service_proto_goTypes = []any{
 	(*ListDeadLettersRequest)(nil),        // 39: spillway.v1.ListDeadLettersRequest
 	(*ListDeadLettersResponse)(nil),       // 40: spillway.v1.ListDeadLettersResponse
 	(*DeadLetter)(nil),                    // 41: spillway.v1.DeadLetter
-	(*PurgeDeadLettersRequest)(nil),       // 42: spillway.v1.PurgeDeadLettersRequest
-	(*DeadLetterId)(nil),                  // 43: spillway.v1.DeadLetterId
-	(*PurgeDeadLettersResponse)(nil),      // 44: spillway.v1.PurgeDeadLettersResponse
-	(*RedriveDeadLettersRequest)(nil),     // 45: spillway.v1.RedriveDeadLettersRequest
-	(*RedriveDeadLettersResponse)(nil),    // 46: spillway.v1.RedriveDeadLettersResponse
-	(*ListQueuesRequest)(nil),             // 47: spillway.v1.ListQueuesRequest
-	(*ListQueuesResponse)(nil),            // 48: spillway.v1.ListQueuesResponse
-	(*WaitingQueue)(nil),                  // 49: spillway.v1.WaitingQueue
-	(*ListStuckQueuesRequest)(nil),        // 50: spillway.v1.ListStuckQueuesRequest
-	(*ListStuckQueuesResponse)(nil),       // 51: spillway.v1.ListStuckQueuesResponse
-	(*StuckQueue)(nil),                    // 52: spillway.v1.StuckQueue
-	(*RetryStuckQueuesRequest)(nil),       // 53: spillway.v1.RetryStuckQueuesRequest
-	(*RetryStuckQueuesResponse)(nil),      // 54: spillway.v1.RetryStuckQueuesResponse
-	(*DeadLetterStuckQueuesRequest)(nil),  // 55: spillway.v1.DeadLetterStuckQueuesRequest
-	(*DeadLetterStuckQueuesResponse)(nil), // 56: spillway.v1.DeadLetterStuckQueuesResponse
-	(*PeekMessagesRequest)(nil),           // 57: spillway.v1.PeekMessagesRequest
-	(*PeekMessagesResponse)(nil),          // 58: spillway.v1.PeekMessagesResponse
-	(*PeekedMessage)(nil),                 // 59: spillway.v1.PeekedMessage
-	(*FindMessageRequest)(nil),            // 60: spillway.v1.FindMessageRequest
-	(*FindMessageResponse)(nil),           // 61: spillway.v1.FindMessageResponse
-	(*WayOut)(nil),                        // 62: spillway.v1.WayOut
-	(*PurgeMessagesRequest)(nil),          // 63: spillway.v1.PurgeMessagesRequest
-	(*PurgeMessagesResponse)(nil),         // 64: spillway.v1.PurgeMessagesResponse
-	(*PauseDeliveryRequest)(nil),          // 65: spillway.v1.PauseDeliveryRequest
-	(*PauseDeliveryResponse)(nil),         // 66: spillway.v1.PauseDeliveryResponse
-	(*ResumeDeliveryRequest)(nil),         // 67: spillway.v1.ResumeDeliveryRequest
-	(*ResumeDeliveryResponse)(nil),        // 68: spillway.v1.ResumeDeliveryResponse
-	(*ParkDeliveryRequest)(nil),           // 69: spillway.v1.ParkDeliveryRequest
-	(*ParkDeliveryResponse)(nil),          // 70: spillway.v1.ParkDeliveryResponse
-	(*UnparkDeliveryRequest)(nil),         // 71: spillway.v1.UnparkDeliveryRequest
-	(*UnparkDeliveryResponse)(nil),        // 72: spillway.v1.UnparkDeliveryResponse
-	(*ListGatesRequest)(nil),              // 73: spillway.v1.ListGatesRequest
-	(*ListGatesResponse)(nil),             // 74: spillway.v1.ListGatesResponse
-	(*Gate)(nil),                          // 75: spillway.v1.Gate
-	(*ExplainRequest)(nil),                // 76: spillway.v1.ExplainRequest
-	(*ExplainResponse)(nil),               // 77: spillway.v1.ExplainResponse
-	(*ListTopTenantsRequest)(nil),         // 78: spillway.v1.ListTopTenantsRequest
-	(*ListTopTenantsResponse)(nil),        // 79: spillway.v1.ListTopTenantsResponse
-	(*TenantStats)(nil),                   // 80: spillway.v1.TenantStats
-	(*Tenant)(nil),                        // 81: spillway.v1.Tenant
-	(*Subscription)(nil),                  // 82: spillway.v1.Subscription
-	(*PatchTenantsRequest)(nil),           // 83: spillway.v1.PatchTenantsRequest
-	(*TenantPlace)(nil),                   // 84: spillway.v1.TenantPlace
-	(*PatchTenantsResponse)(nil),          // 85: spillway.v1.PatchTenantsResponse
-	(*UpdateTenantsRequest)(nil),          // 86: spillway.v1.UpdateTenantsRequest
-	(*UpdateTenantsResponse)(nil),         // 87: spillway.v1.UpdateTenantsResponse
-	(*TenantChange)(nil),                  // 88: spillway.v1.TenantChange
-	(*DeleteTenantsRequest)(nil),          // 89: spillway.v1.DeleteTenantsRequest
-	(*DeleteTenantsResponse)(nil),         // 90: spillway.v1.DeleteTenantsResponse
-	(*GetTenantRequest)(nil),              // 91: spillway.v1.GetTenantRequest
-	(*GetTenantResponse)(nil),             // 92: spillway.v1.GetTenantResponse
-	(*ListTenantsRequest)(nil),            // 93: spillway.v1.ListTenantsRequest
-	(*ListTenantsResponse)(nil),           // 94: spillway.v1.ListTenantsResponse
-	(*Route)(nil),                         // 95: spillway.v1.Route
-	(*RouteTarget)(nil),                   // 96: spillway.v1.RouteTarget
-	(*CreateRouteRequest)(nil),            // 97: spillway.v1.CreateRouteRequest
-	(*CreateRouteResponse)(nil),           // 98: spillway.v1.CreateRouteResponse
-	(*UpdateRouteRequest)(nil),            // 99: spillway.v1.UpdateRouteRequest
-	(*UpdateRouteResponse)(nil),           // 100: spillway.v1.UpdateRouteResponse
-	(*ValidateDefinitionsRequest)(nil),    // 101: spillway.v1.ValidateDefinitionsRequest
-	(*ValidateDefinitionsResponse)(nil),   // 102: spillway.v1.ValidateDefinitionsResponse
-	(*DefinitionVerdict)(nil),             // 103: spillway.v1.DefinitionVerdict
-	(*GetRouteRequest)(nil),               // 104: spillway.v1.GetRouteRequest
-	(*GetRouteResponse)(nil),              // 105: spillway.v1.GetRouteResponse
-	(*ListRoutesRequest)(nil),             // 106: spillway.v1.ListRoutesRequest
-	(*ListRoutesResponse)(nil),            // 107: spillway.v1.ListRoutesResponse
-	(*DeleteRouteRequest)(nil),            // 108: spillway.v1.DeleteRouteRequest
-	(*DeleteRouteResponse)(nil),           // 109: spillway.v1.DeleteRouteResponse
-	nil,                                   // 110: spillway.v1.DeliveryPolicy.TenantsEntry
-	nil,                                   // 111: spillway.v1.HttpTarget.HeadersEntry
-	nil,                                   // 112: spillway.v1.HttpTarget.StatusesEntry
-	nil,                                   // 113: spillway.v1.HttpTarget.SecretsEntry
-	nil,                                   // 114: spillway.v1.HttpTarget.SigningSecretEndsEntry
-	nil,                                   // 115: spillway.v1.HttpTarget.ValuesEntry
-	nil,                                   // 116: spillway.v1.Tenant.SubscriptionsEntry
-	nil,                                   // 117: spillway.v1.TenantPlace.RefusedEntry
-	(*durationpb.Duration)(nil),           // 118: google.protobuf.Duration
-	(*OAuth2)(nil),                        // 119: spillway.v1.OAuth2
-	(*Certificates)(nil),                  // 120: spillway.v1.Certificates
-	(*Batch)(nil),                         // 121: spillway.v1.Batch
-	(*HttpMapping)(nil),                   // 122: spillway.v1.HttpMapping
-	(*AwsLogin)(nil),                      // 123: spillway.v1.AwsLogin
-	(*timestamppb.Timestamp)(nil),         // 124: google.protobuf.Timestamp
-	(Outcome)(0),                          // 125: spillway.v1.Outcome
-	(*Message)(nil),                       // 126: spillway.v1.Message
-	(*Problem)(nil),                       // 127: spillway.v1.Problem
-	(*Endpoint)(nil),                      // 128: spillway.v1.Endpoint
-	(*RecordAttemptsRequest)(nil),         // 129: spillway.v1.RecordAttemptsRequest
-	(*SwapLoginStateRequest)(nil),         // 130: spillway.v1.SwapLoginStateRequest
-	(*ListAttemptsRequest)(nil),           // 131: spillway.v1.ListAttemptsRequest
-	(*ListDeliveryCountsRequest)(nil),     // 132: spillway.v1.ListDeliveryCountsRequest
-	(*ReplayMessagesRequest)(nil),         // 133: spillway.v1.ReplayMessagesRequest
-	(*EraseRequest)(nil),                  // 134: spillway.v1.EraseRequest
-	(*GetErasuresRequest)(nil),            // 135: spillway.v1.GetErasuresRequest
-	(*ListErasuresRequest)(nil),           // 136: spillway.v1.ListErasuresRequest
-	(*LiftSuppressionsRequest)(nil),       // 137: spillway.v1.LiftSuppressionsRequest
-	(*RotateSigningSecretRequest)(nil),    // 138: spillway.v1.RotateSigningSecretRequest
-	(*CreateTokenRequest)(nil),            // 139: spillway.v1.CreateTokenRequest
-	(*ListTokensRequest)(nil),             // 140: spillway.v1.ListTokensRequest
-	(*RevokeTokenRequest)(nil),            // 141: spillway.v1.RevokeTokenRequest
-	(*GetCallerRequest)(nil),              // 142: spillway.v1.GetCallerRequest
-	(*RecordAttemptsResponse)(nil),        // 143: spillway.v1.RecordAttemptsResponse
-	(*SwapLoginStateResponse)(nil),        // 144: spillway.v1.SwapLoginStateResponse
-	(*ListAttemptsResponse)(nil),          // 145: spillway.v1.ListAttemptsResponse
-	(*ListDeliveryCountsResponse)(nil),    // 146: spillway.v1.ListDeliveryCountsResponse
-	(*ReplayMessagesResponse)(nil),        // 147: spillway.v1.ReplayMessagesResponse
-	(*EraseResponse)(nil),                 // 148: spillway.v1.EraseResponse
-	(*GetErasuresResponse)(nil),           // 149: spillway.v1.GetErasuresResponse
-	(*ListErasuresResponse)(nil),          // 150: spillway.v1.ListErasuresResponse
-	(*LiftSuppressionsResponse)(nil),      // 151: spillway.v1.LiftSuppressionsResponse
-	(*RotateSigningSecretResponse)(nil),   // 152: spillway.v1.RotateSigningSecretResponse
-	(*CreateTokenResponse)(nil),           // 153: spillway.v1.CreateTokenResponse
-	(*ListTokensResponse)(nil),            // 154: spillway.v1.ListTokensResponse
-	(*RevokeTokenResponse)(nil),           // 155: spillway.v1.RevokeTokenResponse
-	(*GetCallerResponse)(nil),             // 156: spillway.v1.GetCallerResponse
+	(*SummarizeDeadLettersRequest)(nil),   // 42: spillway.v1.SummarizeDeadLettersRequest
+	(*SummarizeDeadLettersResponse)(nil),  // 43: spillway.v1.SummarizeDeadLettersResponse
+	(*DeadLetterGroup)(nil),               // 44: spillway.v1.DeadLetterGroup
+	(*PurgeDeadLettersRequest)(nil),       // 45: spillway.v1.PurgeDeadLettersRequest
+	(*DeadLetterId)(nil),                  // 46: spillway.v1.DeadLetterId
+	(*PurgeDeadLettersResponse)(nil),      // 47: spillway.v1.PurgeDeadLettersResponse
+	(*RedriveDeadLettersRequest)(nil),     // 48: spillway.v1.RedriveDeadLettersRequest
+	(*RedriveDeadLettersResponse)(nil),    // 49: spillway.v1.RedriveDeadLettersResponse
+	(*ListQueuesRequest)(nil),             // 50: spillway.v1.ListQueuesRequest
+	(*ListQueuesResponse)(nil),            // 51: spillway.v1.ListQueuesResponse
+	(*WaitingQueue)(nil),                  // 52: spillway.v1.WaitingQueue
+	(*ListStuckQueuesRequest)(nil),        // 53: spillway.v1.ListStuckQueuesRequest
+	(*ListStuckQueuesResponse)(nil),       // 54: spillway.v1.ListStuckQueuesResponse
+	(*StuckQueue)(nil),                    // 55: spillway.v1.StuckQueue
+	(*RetryStuckQueuesRequest)(nil),       // 56: spillway.v1.RetryStuckQueuesRequest
+	(*RetryStuckQueuesResponse)(nil),      // 57: spillway.v1.RetryStuckQueuesResponse
+	(*DeadLetterStuckQueuesRequest)(nil),  // 58: spillway.v1.DeadLetterStuckQueuesRequest
+	(*DeadLetterStuckQueuesResponse)(nil), // 59: spillway.v1.DeadLetterStuckQueuesResponse
+	(*PeekMessagesRequest)(nil),           // 60: spillway.v1.PeekMessagesRequest
+	(*PeekMessagesResponse)(nil),          // 61: spillway.v1.PeekMessagesResponse
+	(*PeekedMessage)(nil),                 // 62: spillway.v1.PeekedMessage
+	(*FindMessageRequest)(nil),            // 63: spillway.v1.FindMessageRequest
+	(*FindMessageResponse)(nil),           // 64: spillway.v1.FindMessageResponse
+	(*SearchMessagesRequest)(nil),         // 65: spillway.v1.SearchMessagesRequest
+	(*SearchMessagesResponse)(nil),        // 66: spillway.v1.SearchMessagesResponse
+	(*FoundMessage)(nil),                  // 67: spillway.v1.FoundMessage
+	(*WayOut)(nil),                        // 68: spillway.v1.WayOut
+	(*PurgeMessagesRequest)(nil),          // 69: spillway.v1.PurgeMessagesRequest
+	(*PurgeMessagesResponse)(nil),         // 70: spillway.v1.PurgeMessagesResponse
+	(*PauseDeliveryRequest)(nil),          // 71: spillway.v1.PauseDeliveryRequest
+	(*PauseDeliveryResponse)(nil),         // 72: spillway.v1.PauseDeliveryResponse
+	(*ResumeDeliveryRequest)(nil),         // 73: spillway.v1.ResumeDeliveryRequest
+	(*ResumeDeliveryResponse)(nil),        // 74: spillway.v1.ResumeDeliveryResponse
+	(*ParkDeliveryRequest)(nil),           // 75: spillway.v1.ParkDeliveryRequest
+	(*ParkDeliveryResponse)(nil),          // 76: spillway.v1.ParkDeliveryResponse
+	(*UnparkDeliveryRequest)(nil),         // 77: spillway.v1.UnparkDeliveryRequest
+	(*UnparkDeliveryResponse)(nil),        // 78: spillway.v1.UnparkDeliveryResponse
+	(*ListGatesRequest)(nil),              // 79: spillway.v1.ListGatesRequest
+	(*ListGatesResponse)(nil),             // 80: spillway.v1.ListGatesResponse
+	(*Gate)(nil),                          // 81: spillway.v1.Gate
+	(*ExplainRequest)(nil),                // 82: spillway.v1.ExplainRequest
+	(*ExplainResponse)(nil),               // 83: spillway.v1.ExplainResponse
+	(*DescribeTenantRequest)(nil),         // 84: spillway.v1.DescribeTenantRequest
+	(*DescribeTenantResponse)(nil),        // 85: spillway.v1.DescribeTenantResponse
+	(*TenantDestination)(nil),             // 86: spillway.v1.TenantDestination
+	(*ListTopTenantsRequest)(nil),         // 87: spillway.v1.ListTopTenantsRequest
+	(*ListTopTenantsResponse)(nil),        // 88: spillway.v1.ListTopTenantsResponse
+	(*TenantStats)(nil),                   // 89: spillway.v1.TenantStats
+	(*Tenant)(nil),                        // 90: spillway.v1.Tenant
+	(*Subscription)(nil),                  // 91: spillway.v1.Subscription
+	(*PatchTenantsRequest)(nil),           // 92: spillway.v1.PatchTenantsRequest
+	(*TenantPlace)(nil),                   // 93: spillway.v1.TenantPlace
+	(*PatchTenantsResponse)(nil),          // 94: spillway.v1.PatchTenantsResponse
+	(*UpdateTenantsRequest)(nil),          // 95: spillway.v1.UpdateTenantsRequest
+	(*UpdateTenantsResponse)(nil),         // 96: spillway.v1.UpdateTenantsResponse
+	(*TenantChange)(nil),                  // 97: spillway.v1.TenantChange
+	(*DeleteTenantsRequest)(nil),          // 98: spillway.v1.DeleteTenantsRequest
+	(*DeleteTenantsResponse)(nil),         // 99: spillway.v1.DeleteTenantsResponse
+	(*GetTenantRequest)(nil),              // 100: spillway.v1.GetTenantRequest
+	(*GetTenantResponse)(nil),             // 101: spillway.v1.GetTenantResponse
+	(*ListTenantsRequest)(nil),            // 102: spillway.v1.ListTenantsRequest
+	(*ListTenantsResponse)(nil),           // 103: spillway.v1.ListTenantsResponse
+	(*Route)(nil),                         // 104: spillway.v1.Route
+	(*RouteTarget)(nil),                   // 105: spillway.v1.RouteTarget
+	(*CreateRouteRequest)(nil),            // 106: spillway.v1.CreateRouteRequest
+	(*CreateRouteResponse)(nil),           // 107: spillway.v1.CreateRouteResponse
+	(*UpdateRouteRequest)(nil),            // 108: spillway.v1.UpdateRouteRequest
+	(*UpdateRouteResponse)(nil),           // 109: spillway.v1.UpdateRouteResponse
+	(*ValidateDefinitionsRequest)(nil),    // 110: spillway.v1.ValidateDefinitionsRequest
+	(*ValidateDefinitionsResponse)(nil),   // 111: spillway.v1.ValidateDefinitionsResponse
+	(*DefinitionVerdict)(nil),             // 112: spillway.v1.DefinitionVerdict
+	(*GetRouteRequest)(nil),               // 113: spillway.v1.GetRouteRequest
+	(*GetRouteResponse)(nil),              // 114: spillway.v1.GetRouteResponse
+	(*ListRoutesRequest)(nil),             // 115: spillway.v1.ListRoutesRequest
+	(*ListRoutesResponse)(nil),            // 116: spillway.v1.ListRoutesResponse
+	(*DeleteRouteRequest)(nil),            // 117: spillway.v1.DeleteRouteRequest
+	(*DeleteRouteResponse)(nil),           // 118: spillway.v1.DeleteRouteResponse
+	nil,                                   // 119: spillway.v1.DeliveryPolicy.TenantsEntry
+	nil,                                   // 120: spillway.v1.HttpTarget.HeadersEntry
+	nil,                                   // 121: spillway.v1.HttpTarget.StatusesEntry
+	nil,                                   // 122: spillway.v1.HttpTarget.SecretsEntry
+	nil,                                   // 123: spillway.v1.HttpTarget.SigningSecretEndsEntry
+	nil,                                   // 124: spillway.v1.HttpTarget.ValuesEntry
+	nil,                                   // 125: spillway.v1.Tenant.SubscriptionsEntry
+	nil,                                   // 126: spillway.v1.TenantPlace.RefusedEntry
+	(*durationpb.Duration)(nil),           // 127: google.protobuf.Duration
+	(*OAuth2)(nil),                        // 128: spillway.v1.OAuth2
+	(*Certificates)(nil),                  // 129: spillway.v1.Certificates
+	(*Batch)(nil),                         // 130: spillway.v1.Batch
+	(*HttpMapping)(nil),                   // 131: spillway.v1.HttpMapping
+	(*AwsLogin)(nil),                      // 132: spillway.v1.AwsLogin
+	(*timestamppb.Timestamp)(nil),         // 133: google.protobuf.Timestamp
+	(Outcome)(0),                          // 134: spillway.v1.Outcome
+	(*Message)(nil),                       // 135: spillway.v1.Message
+	(*Attempt)(nil),                       // 136: spillway.v1.Attempt
+	(*Problem)(nil),                       // 137: spillway.v1.Problem
+	(*Endpoint)(nil),                      // 138: spillway.v1.Endpoint
+	(*RecordAttemptsRequest)(nil),         // 139: spillway.v1.RecordAttemptsRequest
+	(*SwapLoginStateRequest)(nil),         // 140: spillway.v1.SwapLoginStateRequest
+	(*ListAttemptsRequest)(nil),           // 141: spillway.v1.ListAttemptsRequest
+	(*ListDeliveryCountsRequest)(nil),     // 142: spillway.v1.ListDeliveryCountsRequest
+	(*GetHistoryRequest)(nil),             // 143: spillway.v1.GetHistoryRequest
+	(*ReplayMessagesRequest)(nil),         // 144: spillway.v1.ReplayMessagesRequest
+	(*SendTestEventRequest)(nil),          // 145: spillway.v1.SendTestEventRequest
+	(*EraseRequest)(nil),                  // 146: spillway.v1.EraseRequest
+	(*GetErasuresRequest)(nil),            // 147: spillway.v1.GetErasuresRequest
+	(*ListErasuresRequest)(nil),           // 148: spillway.v1.ListErasuresRequest
+	(*LiftSuppressionsRequest)(nil),       // 149: spillway.v1.LiftSuppressionsRequest
+	(*RotateSigningSecretRequest)(nil),    // 150: spillway.v1.RotateSigningSecretRequest
+	(*CreateTokenRequest)(nil),            // 151: spillway.v1.CreateTokenRequest
+	(*CreatePortalLinkRequest)(nil),       // 152: spillway.v1.CreatePortalLinkRequest
+	(*ListTokensRequest)(nil),             // 153: spillway.v1.ListTokensRequest
+	(*RevokeTokenRequest)(nil),            // 154: spillway.v1.RevokeTokenRequest
+	(*GetCallerRequest)(nil),              // 155: spillway.v1.GetCallerRequest
+	(*RecordAttemptsResponse)(nil),        // 156: spillway.v1.RecordAttemptsResponse
+	(*SwapLoginStateResponse)(nil),        // 157: spillway.v1.SwapLoginStateResponse
+	(*ListAttemptsResponse)(nil),          // 158: spillway.v1.ListAttemptsResponse
+	(*ListDeliveryCountsResponse)(nil),    // 159: spillway.v1.ListDeliveryCountsResponse
+	(*GetHistoryResponse)(nil),            // 160: spillway.v1.GetHistoryResponse
+	(*ReplayMessagesResponse)(nil),        // 161: spillway.v1.ReplayMessagesResponse
+	(*SendTestEventResponse)(nil),         // 162: spillway.v1.SendTestEventResponse
+	(*EraseResponse)(nil),                 // 163: spillway.v1.EraseResponse
+	(*GetErasuresResponse)(nil),           // 164: spillway.v1.GetErasuresResponse
+	(*ListErasuresResponse)(nil),          // 165: spillway.v1.ListErasuresResponse
+	(*LiftSuppressionsResponse)(nil),      // 166: spillway.v1.LiftSuppressionsResponse
+	(*RotateSigningSecretResponse)(nil),   // 167: spillway.v1.RotateSigningSecretResponse
+	(*CreateTokenResponse)(nil),           // 168: spillway.v1.CreateTokenResponse
+	(*CreatePortalLinkResponse)(nil),      // 169: spillway.v1.CreatePortalLinkResponse
+	(*ListTokensResponse)(nil),            // 170: spillway.v1.ListTokensResponse
+	(*RevokeTokenResponse)(nil),           // 171: spillway.v1.RevokeTokenResponse
+	(*GetCallerResponse)(nil),             // 172: spillway.v1.GetCallerResponse
 }
 var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	11,  // 0: spillway.v1.Destination.policy:type_name -> spillway.v1.DeliveryPolicy
 	17,  // 1: spillway.v1.Destination.http:type_name -> spillway.v1.HttpTarget
-	118, // 2: spillway.v1.DeliveryPolicy.lease_duration:type_name -> google.protobuf.Duration
+	127, // 2: spillway.v1.DeliveryPolicy.lease_duration:type_name -> google.protobuf.Duration
 	16,  // 3: spillway.v1.DeliveryPolicy.backoff:type_name -> spillway.v1.Backoff
 	2,   // 4: spillway.v1.DeliveryPolicy.nack_policy:type_name -> spillway.v1.NackPolicy
-	118, // 5: spillway.v1.DeliveryPolicy.age_max:type_name -> google.protobuf.Duration
+	127, // 5: spillway.v1.DeliveryPolicy.age_max:type_name -> google.protobuf.Duration
 	0,   // 6: spillway.v1.DeliveryPolicy.ordering:type_name -> spillway.v1.Ordering
-	118, // 7: spillway.v1.DeliveryPolicy.lease_duration_max:type_name -> google.protobuf.Duration
+	127, // 7: spillway.v1.DeliveryPolicy.lease_duration_max:type_name -> google.protobuf.Duration
 	1,   // 8: spillway.v1.DeliveryPolicy.dead_letter_policy:type_name -> spillway.v1.DeadLetterPolicy
-	118, // 9: spillway.v1.DeliveryPolicy.ttl:type_name -> google.protobuf.Duration
+	127, // 9: spillway.v1.DeliveryPolicy.ttl:type_name -> google.protobuf.Duration
 	12,  // 10: spillway.v1.DeliveryPolicy.limit:type_name -> spillway.v1.Limit
 	12,  // 11: spillway.v1.DeliveryPolicy.tenant_limit:type_name -> spillway.v1.Limit
 	13,  // 12: spillway.v1.DeliveryPolicy.retention:type_name -> spillway.v1.Retention
 	13,  // 13: spillway.v1.DeliveryPolicy.tenant_retention:type_name -> spillway.v1.Retention
-	110, // 14: spillway.v1.DeliveryPolicy.tenants:type_name -> spillway.v1.DeliveryPolicy.TenantsEntry
+	119, // 14: spillway.v1.DeliveryPolicy.tenants:type_name -> spillway.v1.DeliveryPolicy.TenantsEntry
 	15,  // 15: spillway.v1.DeliveryPolicy.adaptive_limit:type_name -> spillway.v1.AdaptiveLimit
-	118, // 16: spillway.v1.DeliveryPolicy.dedup_window:type_name -> google.protobuf.Duration
-	118, // 17: spillway.v1.DeliveryPolicy.keep_delivered:type_name -> google.protobuf.Duration
-	118, // 18: spillway.v1.DeliveryPolicy.disable_after:type_name -> google.protobuf.Duration
-	118, // 19: spillway.v1.Retention.age_max:type_name -> google.protobuf.Duration
+	127, // 16: spillway.v1.DeliveryPolicy.dedup_window:type_name -> google.protobuf.Duration
+	127, // 17: spillway.v1.DeliveryPolicy.keep_delivered:type_name -> google.protobuf.Duration
+	127, // 18: spillway.v1.DeliveryPolicy.disable_after:type_name -> google.protobuf.Duration
+	127, // 19: spillway.v1.Retention.age_max:type_name -> google.protobuf.Duration
 	12,  // 20: spillway.v1.TenantPolicy.limit:type_name -> spillway.v1.Limit
 	13,  // 21: spillway.v1.TenantPolicy.retention:type_name -> spillway.v1.Retention
-	118, // 22: spillway.v1.Backoff.base:type_name -> google.protobuf.Duration
-	118, // 23: spillway.v1.Backoff.cap:type_name -> google.protobuf.Duration
-	118, // 24: spillway.v1.HttpTarget.timeout:type_name -> google.protobuf.Duration
-	111, // 25: spillway.v1.HttpTarget.headers:type_name -> spillway.v1.HttpTarget.HeadersEntry
-	112, // 26: spillway.v1.HttpTarget.statuses:type_name -> spillway.v1.HttpTarget.StatusesEntry
-	119, // 27: spillway.v1.HttpTarget.oauth2:type_name -> spillway.v1.OAuth2
-	120, // 28: spillway.v1.HttpTarget.tls:type_name -> spillway.v1.Certificates
-	113, // 29: spillway.v1.HttpTarget.secrets:type_name -> spillway.v1.HttpTarget.SecretsEntry
-	121, // 30: spillway.v1.HttpTarget.batch:type_name -> spillway.v1.Batch
-	114, // 31: spillway.v1.HttpTarget.signing_secret_ends:type_name -> spillway.v1.HttpTarget.SigningSecretEndsEntry
-	122, // 32: spillway.v1.HttpTarget.mapping:type_name -> spillway.v1.HttpMapping
-	115, // 33: spillway.v1.HttpTarget.values:type_name -> spillway.v1.HttpTarget.ValuesEntry
-	123, // 34: spillway.v1.HttpTarget.aws:type_name -> spillway.v1.AwsLogin
+	127, // 22: spillway.v1.Backoff.base:type_name -> google.protobuf.Duration
+	127, // 23: spillway.v1.Backoff.cap:type_name -> google.protobuf.Duration
+	127, // 24: spillway.v1.HttpTarget.timeout:type_name -> google.protobuf.Duration
+	120, // 25: spillway.v1.HttpTarget.headers:type_name -> spillway.v1.HttpTarget.HeadersEntry
+	121, // 26: spillway.v1.HttpTarget.statuses:type_name -> spillway.v1.HttpTarget.StatusesEntry
+	128, // 27: spillway.v1.HttpTarget.oauth2:type_name -> spillway.v1.OAuth2
+	129, // 28: spillway.v1.HttpTarget.tls:type_name -> spillway.v1.Certificates
+	122, // 29: spillway.v1.HttpTarget.secrets:type_name -> spillway.v1.HttpTarget.SecretsEntry
+	130, // 30: spillway.v1.HttpTarget.batch:type_name -> spillway.v1.Batch
+	123, // 31: spillway.v1.HttpTarget.signing_secret_ends:type_name -> spillway.v1.HttpTarget.SigningSecretEndsEntry
+	131, // 32: spillway.v1.HttpTarget.mapping:type_name -> spillway.v1.HttpMapping
+	124, // 33: spillway.v1.HttpTarget.values:type_name -> spillway.v1.HttpTarget.ValuesEntry
+	132, // 34: spillway.v1.HttpTarget.aws:type_name -> spillway.v1.AwsLogin
 	10,  // 35: spillway.v1.CreateDestinationRequest.destination:type_name -> spillway.v1.Destination
 	10,  // 36: spillway.v1.CreateDestinationResponse.destination:type_name -> spillway.v1.Destination
 	10,  // 37: spillway.v1.UpdateDestinationRequest.destination:type_name -> spillway.v1.Destination
@@ -8821,189 +9979,215 @@ var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	10,  // 43: spillway.v1.GetDestinationResponse.others:type_name -> spillway.v1.Destination
 	10,  // 44: spillway.v1.ListDestinationsResponse.destinations:type_name -> spillway.v1.Destination
 	33,  // 45: spillway.v1.GetDestinationStatsResponse.stats:type_name -> spillway.v1.DestinationStats
-	124, // 46: spillway.v1.DestinationStats.oldest_enqueue_time:type_name -> google.protobuf.Timestamp
-	124, // 47: spillway.v1.DestinationStats.parked_until_time:type_name -> google.protobuf.Timestamp
+	133, // 46: spillway.v1.DestinationStats.oldest_enqueue_time:type_name -> google.protobuf.Timestamp
+	133, // 47: spillway.v1.DestinationStats.parked_until_time:type_name -> google.protobuf.Timestamp
 	34,  // 48: spillway.v1.DestinationStats.last_failure:type_name -> spillway.v1.Failure
-	124, // 49: spillway.v1.DestinationStats.stuck_since_time:type_name -> google.protobuf.Timestamp
-	124, // 50: spillway.v1.DestinationStats.enqueue_floor_time:type_name -> google.protobuf.Timestamp
-	124, // 51: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
-	125, // 52: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
+	133, // 49: spillway.v1.DestinationStats.stuck_since_time:type_name -> google.protobuf.Timestamp
+	133, // 50: spillway.v1.DestinationStats.enqueue_floor_time:type_name -> google.protobuf.Timestamp
+	133, // 51: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
+	134, // 52: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
 	4,   // 53: spillway.v1.ListDestinationStatsRequest.order:type_name -> spillway.v1.DestinationOrder
 	37,  // 54: spillway.v1.ListDestinationStatsResponse.destinations:type_name -> spillway.v1.DestinationReport
 	38,  // 55: spillway.v1.ListDestinationStatsResponse.totals:type_name -> spillway.v1.DestinationTotals
 	33,  // 56: spillway.v1.DestinationReport.stats:type_name -> spillway.v1.DestinationStats
 	41,  // 57: spillway.v1.ListDeadLettersResponse.dead_letters:type_name -> spillway.v1.DeadLetter
-	124, // 58: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
-	124, // 59: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
-	126, // 60: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
-	43,  // 61: spillway.v1.PurgeDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
-	43,  // 62: spillway.v1.RedriveDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
-	49,  // 63: spillway.v1.ListQueuesResponse.queues:type_name -> spillway.v1.WaitingQueue
-	124, // 64: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
-	52,  // 65: spillway.v1.ListStuckQueuesResponse.queues:type_name -> spillway.v1.StuckQueue
-	124, // 66: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
-	124, // 67: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
-	34,  // 68: spillway.v1.StuckQueue.last_failure:type_name -> spillway.v1.Failure
-	118, // 69: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
-	59,  // 70: spillway.v1.PeekMessagesResponse.messages:type_name -> spillway.v1.PeekedMessage
-	124, // 71: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
-	124, // 72: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
-	124, // 73: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
-	126, // 74: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
-	34,  // 75: spillway.v1.PeekedMessage.last_failure:type_name -> spillway.v1.Failure
-	5,   // 76: spillway.v1.FindMessageResponse.fate:type_name -> spillway.v1.MessageFate
-	124, // 77: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
-	77,  // 78: spillway.v1.FindMessageResponse.explanation:type_name -> spillway.v1.ExplainResponse
-	124, // 79: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
-	124, // 80: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
-	62,  // 81: spillway.v1.FindMessageResponse.ways_out:type_name -> spillway.v1.WayOut
-	124, // 82: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
-	6,   // 83: spillway.v1.WayOut.kind:type_name -> spillway.v1.WayOutKind
-	118, // 84: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
-	75,  // 85: spillway.v1.ListGatesResponse.gates:type_name -> spillway.v1.Gate
-	7,   // 86: spillway.v1.Gate.cause:type_name -> spillway.v1.GateCause
-	124, // 87: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
-	34,  // 88: spillway.v1.Gate.last_failure:type_name -> spillway.v1.Failure
-	8,   // 89: spillway.v1.ExplainResponse.cause:type_name -> spillway.v1.StallCause
-	124, // 90: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
-	124, // 91: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
-	34,  // 92: spillway.v1.ExplainResponse.last_failure:type_name -> spillway.v1.Failure
-	127, // 93: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
-	80,  // 94: spillway.v1.ListTopTenantsResponse.tenants:type_name -> spillway.v1.TenantStats
-	128, // 95: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
-	14,  // 96: spillway.v1.Tenant.policy:type_name -> spillway.v1.TenantPolicy
-	116, // 97: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
-	124, // 98: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
-	128, // 99: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
-	81,  // 100: spillway.v1.PatchTenantsRequest.tenants:type_name -> spillway.v1.Tenant
-	84,  // 101: spillway.v1.PatchTenantsRequest.places:type_name -> spillway.v1.TenantPlace
-	117, // 102: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
-	88,  // 103: spillway.v1.PatchTenantsResponse.changes:type_name -> spillway.v1.TenantChange
-	81,  // 104: spillway.v1.UpdateTenantsRequest.tenants:type_name -> spillway.v1.Tenant
-	88,  // 105: spillway.v1.UpdateTenantsResponse.changes:type_name -> spillway.v1.TenantChange
-	81,  // 106: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
-	81,  // 107: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
-	96,  // 108: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
-	118, // 109: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
-	9,   // 110: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
-	95,  // 111: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
-	95,  // 112: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
-	95,  // 113: spillway.v1.UpdateRouteRequest.route:type_name -> spillway.v1.Route
-	95,  // 114: spillway.v1.UpdateRouteResponse.route:type_name -> spillway.v1.Route
-	10,  // 115: spillway.v1.ValidateDefinitionsRequest.destinations:type_name -> spillway.v1.Destination
-	95,  // 116: spillway.v1.ValidateDefinitionsRequest.routes:type_name -> spillway.v1.Route
-	103, // 117: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
-	17,  // 118: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
-	95,  // 119: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
-	95,  // 120: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
-	14,  // 121: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
-	3,   // 122: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
-	82,  // 123: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
-	18,  // 124: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
-	20,  // 125: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
-	22,  // 126: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
-	25,  // 127: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
-	27,  // 128: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
-	29,  // 129: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
-	31,  // 130: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
-	35,  // 131: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
-	39,  // 132: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
-	42,  // 133: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
-	45,  // 134: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
-	47,  // 135: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
-	50,  // 136: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
-	53,  // 137: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
-	55,  // 138: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
-	57,  // 139: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
-	60,  // 140: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
-	63,  // 141: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
-	65,  // 142: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
-	67,  // 143: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
-	69,  // 144: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
-	71,  // 145: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
-	73,  // 146: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
-	76,  // 147: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
-	78,  // 148: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
-	83,  // 149: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
-	86,  // 150: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
-	89,  // 151: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
-	91,  // 152: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
-	93,  // 153: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
-	129, // 154: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
-	130, // 155: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
-	131, // 156: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
-	132, // 157: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
-	133, // 158: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
-	134, // 159: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
-	135, // 160: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
-	136, // 161: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
-	137, // 162: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
-	97,  // 163: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
-	99,  // 164: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
-	104, // 165: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
-	106, // 166: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
-	108, // 167: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
-	101, // 168: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
-	138, // 169: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
-	139, // 170: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
-	140, // 171: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
-	141, // 172: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
-	142, // 173: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
-	19,  // 174: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
-	21,  // 175: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
-	23,  // 176: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
-	26,  // 177: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
-	28,  // 178: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
-	30,  // 179: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
-	32,  // 180: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
-	36,  // 181: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
-	40,  // 182: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
-	44,  // 183: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
-	46,  // 184: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
-	48,  // 185: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
-	51,  // 186: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
-	54,  // 187: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
-	56,  // 188: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
-	58,  // 189: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
-	61,  // 190: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
-	64,  // 191: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
-	66,  // 192: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
-	68,  // 193: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
-	70,  // 194: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
-	72,  // 195: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
-	74,  // 196: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
-	77,  // 197: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
-	79,  // 198: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
-	85,  // 199: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
-	87,  // 200: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
-	90,  // 201: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
-	92,  // 202: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
-	94,  // 203: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
-	143, // 204: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
-	144, // 205: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
-	145, // 206: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
-	146, // 207: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
-	147, // 208: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
-	148, // 209: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
-	149, // 210: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
-	150, // 211: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
-	151, // 212: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
-	98,  // 213: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
-	100, // 214: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
-	105, // 215: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
-	107, // 216: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
-	109, // 217: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
-	102, // 218: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
-	152, // 219: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
-	153, // 220: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
-	154, // 221: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
-	155, // 222: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
-	156, // 223: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
-	174, // [174:224] is the sub-list for method output_type
-	124, // [124:174] is the sub-list for method input_type
-	124, // [124:124] is the sub-list for extension type_name
-	124, // [124:124] is the sub-list for extension extendee
-	0,   // [0:124] is the sub-list for field type_name
+	133, // 58: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
+	133, // 59: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
+	135, // 60: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
+	44,  // 61: spillway.v1.SummarizeDeadLettersResponse.groups:type_name -> spillway.v1.DeadLetterGroup
+	41,  // 62: spillway.v1.SummarizeDeadLettersResponse.newest:type_name -> spillway.v1.DeadLetter
+	133, // 63: spillway.v1.DeadLetterGroup.first_time:type_name -> google.protobuf.Timestamp
+	133, // 64: spillway.v1.DeadLetterGroup.last_time:type_name -> google.protobuf.Timestamp
+	46,  // 65: spillway.v1.PurgeDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
+	46,  // 66: spillway.v1.RedriveDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
+	52,  // 67: spillway.v1.ListQueuesResponse.queues:type_name -> spillway.v1.WaitingQueue
+	133, // 68: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
+	55,  // 69: spillway.v1.ListStuckQueuesResponse.queues:type_name -> spillway.v1.StuckQueue
+	133, // 70: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
+	133, // 71: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
+	34,  // 72: spillway.v1.StuckQueue.last_failure:type_name -> spillway.v1.Failure
+	127, // 73: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
+	62,  // 74: spillway.v1.PeekMessagesResponse.messages:type_name -> spillway.v1.PeekedMessage
+	133, // 75: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
+	133, // 76: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
+	133, // 77: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
+	135, // 78: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
+	34,  // 79: spillway.v1.PeekedMessage.last_failure:type_name -> spillway.v1.Failure
+	5,   // 80: spillway.v1.FindMessageResponse.fate:type_name -> spillway.v1.MessageFate
+	133, // 81: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
+	83,  // 82: spillway.v1.FindMessageResponse.explanation:type_name -> spillway.v1.ExplainResponse
+	133, // 83: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
+	133, // 84: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
+	68,  // 85: spillway.v1.FindMessageResponse.ways_out:type_name -> spillway.v1.WayOut
+	133, // 86: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
+	67,  // 87: spillway.v1.SearchMessagesResponse.messages:type_name -> spillway.v1.FoundMessage
+	5,   // 88: spillway.v1.FoundMessage.fate:type_name -> spillway.v1.MessageFate
+	83,  // 89: spillway.v1.FoundMessage.explanation:type_name -> spillway.v1.ExplainResponse
+	133, // 90: spillway.v1.FoundMessage.enqueue_time:type_name -> google.protobuf.Timestamp
+	133, // 91: spillway.v1.FoundMessage.dead_time:type_name -> google.protobuf.Timestamp
+	135, // 92: spillway.v1.FoundMessage.message:type_name -> spillway.v1.Message
+	136, // 93: spillway.v1.FoundMessage.attempts:type_name -> spillway.v1.Attempt
+	6,   // 94: spillway.v1.WayOut.kind:type_name -> spillway.v1.WayOutKind
+	127, // 95: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
+	81,  // 96: spillway.v1.ListGatesResponse.gates:type_name -> spillway.v1.Gate
+	7,   // 97: spillway.v1.Gate.cause:type_name -> spillway.v1.GateCause
+	133, // 98: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
+	34,  // 99: spillway.v1.Gate.last_failure:type_name -> spillway.v1.Failure
+	8,   // 100: spillway.v1.ExplainResponse.cause:type_name -> spillway.v1.StallCause
+	133, // 101: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
+	133, // 102: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
+	34,  // 103: spillway.v1.ExplainResponse.last_failure:type_name -> spillway.v1.Failure
+	137, // 104: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
+	86,  // 105: spillway.v1.DescribeTenantResponse.destinations:type_name -> spillway.v1.TenantDestination
+	83,  // 106: spillway.v1.TenantDestination.explanation:type_name -> spillway.v1.ExplainResponse
+	136, // 107: spillway.v1.TenantDestination.last_attempt:type_name -> spillway.v1.Attempt
+	89,  // 108: spillway.v1.ListTopTenantsResponse.tenants:type_name -> spillway.v1.TenantStats
+	138, // 109: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
+	14,  // 110: spillway.v1.Tenant.policy:type_name -> spillway.v1.TenantPolicy
+	125, // 111: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
+	133, // 112: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
+	138, // 113: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
+	90,  // 114: spillway.v1.PatchTenantsRequest.tenants:type_name -> spillway.v1.Tenant
+	93,  // 115: spillway.v1.PatchTenantsRequest.places:type_name -> spillway.v1.TenantPlace
+	126, // 116: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
+	97,  // 117: spillway.v1.PatchTenantsResponse.changes:type_name -> spillway.v1.TenantChange
+	90,  // 118: spillway.v1.UpdateTenantsRequest.tenants:type_name -> spillway.v1.Tenant
+	97,  // 119: spillway.v1.UpdateTenantsResponse.changes:type_name -> spillway.v1.TenantChange
+	90,  // 120: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
+	90,  // 121: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
+	105, // 122: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
+	127, // 123: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
+	9,   // 124: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
+	104, // 125: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
+	104, // 126: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
+	104, // 127: spillway.v1.UpdateRouteRequest.route:type_name -> spillway.v1.Route
+	104, // 128: spillway.v1.UpdateRouteResponse.route:type_name -> spillway.v1.Route
+	10,  // 129: spillway.v1.ValidateDefinitionsRequest.destinations:type_name -> spillway.v1.Destination
+	104, // 130: spillway.v1.ValidateDefinitionsRequest.routes:type_name -> spillway.v1.Route
+	112, // 131: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
+	17,  // 132: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
+	104, // 133: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
+	104, // 134: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
+	14,  // 135: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
+	3,   // 136: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
+	91,  // 137: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
+	18,  // 138: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
+	20,  // 139: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
+	22,  // 140: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
+	25,  // 141: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
+	27,  // 142: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
+	29,  // 143: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
+	31,  // 144: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
+	35,  // 145: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
+	39,  // 146: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
+	42,  // 147: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
+	45,  // 148: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
+	48,  // 149: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
+	50,  // 150: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
+	53,  // 151: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
+	56,  // 152: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
+	58,  // 153: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
+	60,  // 154: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
+	63,  // 155: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
+	65,  // 156: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
+	69,  // 157: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
+	71,  // 158: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
+	73,  // 159: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
+	75,  // 160: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
+	77,  // 161: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
+	79,  // 162: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
+	82,  // 163: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
+	87,  // 164: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
+	84,  // 165: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
+	92,  // 166: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
+	95,  // 167: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
+	98,  // 168: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
+	100, // 169: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
+	102, // 170: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
+	139, // 171: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
+	140, // 172: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
+	141, // 173: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
+	142, // 174: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
+	143, // 175: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
+	144, // 176: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
+	145, // 177: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
+	146, // 178: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
+	147, // 179: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
+	148, // 180: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
+	149, // 181: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
+	106, // 182: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
+	108, // 183: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
+	113, // 184: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
+	115, // 185: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
+	117, // 186: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
+	110, // 187: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
+	150, // 188: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
+	151, // 189: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
+	152, // 190: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
+	153, // 191: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
+	154, // 192: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
+	155, // 193: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
+	19,  // 194: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
+	21,  // 195: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
+	23,  // 196: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
+	26,  // 197: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
+	28,  // 198: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
+	30,  // 199: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
+	32,  // 200: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
+	36,  // 201: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
+	40,  // 202: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
+	43,  // 203: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
+	47,  // 204: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
+	49,  // 205: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
+	51,  // 206: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
+	54,  // 207: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
+	57,  // 208: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
+	59,  // 209: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
+	61,  // 210: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
+	64,  // 211: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
+	66,  // 212: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
+	70,  // 213: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
+	72,  // 214: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
+	74,  // 215: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
+	76,  // 216: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
+	78,  // 217: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
+	80,  // 218: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
+	83,  // 219: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
+	88,  // 220: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
+	85,  // 221: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
+	94,  // 222: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
+	96,  // 223: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
+	99,  // 224: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
+	101, // 225: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
+	103, // 226: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
+	156, // 227: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
+	157, // 228: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
+	158, // 229: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
+	159, // 230: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
+	160, // 231: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
+	161, // 232: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
+	162, // 233: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
+	163, // 234: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
+	164, // 235: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
+	165, // 236: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
+	166, // 237: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
+	107, // 238: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
+	109, // 239: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
+	114, // 240: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
+	116, // 241: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
+	118, // 242: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
+	111, // 243: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
+	167, // 244: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
+	168, // 245: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
+	169, // 246: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
+	170, // 247: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
+	171, // 248: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
+	172, // 249: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
+	194, // [194:250] is the sub-list for method output_type
+	138, // [138:194] is the sub-list for method input_type
+	138, // [138:138] is the sub-list for extension type_name
+	138, // [138:138] is the sub-list for extension extendee
+	0,   // [0:138] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_admin_service_proto_init() }
@@ -9018,6 +10202,7 @@ func file_spillway_v1_admin_service_proto_init() {
 	file_spillway_v1_http_proto_init()
 	file_spillway_v1_logins_proto_init()
 	file_spillway_v1_message_proto_init()
+	file_spillway_v1_portal_proto_init()
 	file_spillway_v1_queue_service_proto_init()
 	file_spillway_v1_signing_proto_init()
 	file_spillway_v1_token_proto_init()
@@ -9025,27 +10210,29 @@ func file_spillway_v1_admin_service_proto_init() {
 	file_spillway_v1_admin_service_proto_msgTypes[29].OneofWrappers = []any{}
 	file_spillway_v1_admin_service_proto_msgTypes[32].OneofWrappers = []any{}
 	file_spillway_v1_admin_service_proto_msgTypes[35].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[37].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[38].OneofWrappers = []any{}
 	file_spillway_v1_admin_service_proto_msgTypes[40].OneofWrappers = []any{}
 	file_spillway_v1_admin_service_proto_msgTypes[43].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[45].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[50].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[51].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[46].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[48].OneofWrappers = []any{}
 	file_spillway_v1_admin_service_proto_msgTypes[53].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[54].OneofWrappers = []any{}
 	file_spillway_v1_admin_service_proto_msgTypes[55].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[57].OneofWrappers = []any{}
 	file_spillway_v1_admin_service_proto_msgTypes[59].OneofWrappers = []any{}
 	file_spillway_v1_admin_service_proto_msgTypes[61].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[63].OneofWrappers = []any{}
 	file_spillway_v1_admin_service_proto_msgTypes[65].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[66].OneofWrappers = []any{}
-	file_spillway_v1_admin_service_proto_msgTypes[68].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[67].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[71].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[72].OneofWrappers = []any{}
+	file_spillway_v1_admin_service_proto_msgTypes[77].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_spillway_v1_admin_service_proto_rawDesc), len(file_spillway_v1_admin_service_proto_rawDesc)),
 			NumEnums:      10,
-			NumMessages:   108,
+			NumMessages:   117,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

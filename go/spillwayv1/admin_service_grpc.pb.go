@@ -28,6 +28,7 @@ const (
 	AdminService_GetDestinationStats_FullMethodName   = "/spillway.v1.AdminService/GetDestinationStats"
 	AdminService_ListDestinationStats_FullMethodName  = "/spillway.v1.AdminService/ListDestinationStats"
 	AdminService_ListDeadLetters_FullMethodName       = "/spillway.v1.AdminService/ListDeadLetters"
+	AdminService_SummarizeDeadLetters_FullMethodName  = "/spillway.v1.AdminService/SummarizeDeadLetters"
 	AdminService_PurgeDeadLetters_FullMethodName      = "/spillway.v1.AdminService/PurgeDeadLetters"
 	AdminService_RedriveDeadLetters_FullMethodName    = "/spillway.v1.AdminService/RedriveDeadLetters"
 	AdminService_ListQueues_FullMethodName            = "/spillway.v1.AdminService/ListQueues"
@@ -36,6 +37,7 @@ const (
 	AdminService_DeadLetterStuckQueues_FullMethodName = "/spillway.v1.AdminService/DeadLetterStuckQueues"
 	AdminService_PeekMessages_FullMethodName          = "/spillway.v1.AdminService/PeekMessages"
 	AdminService_FindMessage_FullMethodName           = "/spillway.v1.AdminService/FindMessage"
+	AdminService_SearchMessages_FullMethodName        = "/spillway.v1.AdminService/SearchMessages"
 	AdminService_PurgeMessages_FullMethodName         = "/spillway.v1.AdminService/PurgeMessages"
 	AdminService_PauseDelivery_FullMethodName         = "/spillway.v1.AdminService/PauseDelivery"
 	AdminService_ResumeDelivery_FullMethodName        = "/spillway.v1.AdminService/ResumeDelivery"
@@ -44,6 +46,7 @@ const (
 	AdminService_ListGates_FullMethodName             = "/spillway.v1.AdminService/ListGates"
 	AdminService_Explain_FullMethodName               = "/spillway.v1.AdminService/Explain"
 	AdminService_ListTopTenants_FullMethodName        = "/spillway.v1.AdminService/ListTopTenants"
+	AdminService_DescribeTenant_FullMethodName        = "/spillway.v1.AdminService/DescribeTenant"
 	AdminService_PatchTenants_FullMethodName          = "/spillway.v1.AdminService/PatchTenants"
 	AdminService_UpdateTenants_FullMethodName         = "/spillway.v1.AdminService/UpdateTenants"
 	AdminService_DeleteTenants_FullMethodName         = "/spillway.v1.AdminService/DeleteTenants"
@@ -53,7 +56,9 @@ const (
 	AdminService_SwapLoginState_FullMethodName        = "/spillway.v1.AdminService/SwapLoginState"
 	AdminService_ListAttempts_FullMethodName          = "/spillway.v1.AdminService/ListAttempts"
 	AdminService_ListDeliveryCounts_FullMethodName    = "/spillway.v1.AdminService/ListDeliveryCounts"
+	AdminService_GetHistory_FullMethodName            = "/spillway.v1.AdminService/GetHistory"
 	AdminService_ReplayMessages_FullMethodName        = "/spillway.v1.AdminService/ReplayMessages"
+	AdminService_SendTestEvent_FullMethodName         = "/spillway.v1.AdminService/SendTestEvent"
 	AdminService_Erase_FullMethodName                 = "/spillway.v1.AdminService/Erase"
 	AdminService_GetErasures_FullMethodName           = "/spillway.v1.AdminService/GetErasures"
 	AdminService_ListErasures_FullMethodName          = "/spillway.v1.AdminService/ListErasures"
@@ -66,6 +71,7 @@ const (
 	AdminService_ValidateDefinitions_FullMethodName   = "/spillway.v1.AdminService/ValidateDefinitions"
 	AdminService_RotateSigningSecret_FullMethodName   = "/spillway.v1.AdminService/RotateSigningSecret"
 	AdminService_CreateToken_FullMethodName           = "/spillway.v1.AdminService/CreateToken"
+	AdminService_CreatePortalLink_FullMethodName      = "/spillway.v1.AdminService/CreatePortalLink"
 	AdminService_ListTokens_FullMethodName            = "/spillway.v1.AdminService/ListTokens"
 	AdminService_RevokeToken_FullMethodName           = "/spillway.v1.AdminService/RevokeToken"
 	AdminService_GetCaller_FullMethodName             = "/spillway.v1.AdminService/GetCaller"
@@ -105,6 +111,9 @@ type AdminServiceClient interface {
 	ListDestinationStats(ctx context.Context, in *ListDestinationStatsRequest, opts ...grpc.CallOption) (*ListDestinationStatsResponse, error)
 	// Lists the dead letters of one destination, the oldest of each shard first, in pages.
 	ListDeadLetters(ctx context.Context, in *ListDeadLettersRequest, opts ...grpc.CallOption) (*ListDeadLettersResponse, error)
+	// Counts the dead letters of a destination or a tenant by reason, and lists the newest without
+	// their payloads. NOT_FOUND if the destination does not exist. Since 0.5.0.
+	SummarizeDeadLetters(ctx context.Context, in *SummarizeDeadLettersRequest, opts ...grpc.CallOption) (*SummarizeDeadLettersResponse, error)
 	// Permanently deletes dead letters. NOT_FOUND if the destination does not exist.
 	PurgeDeadLetters(ctx context.Context, in *PurgeDeadLettersRequest, opts ...grpc.CallOption) (*PurgeDeadLettersResponse, error)
 	// Puts dead letters back at the head of their queues, in their original order and ahead of later
@@ -133,6 +142,11 @@ type AdminServiceClient interface {
 	// it searches all queues of the destination in that shard, for a few seconds at most. NOT_FOUND
 	// if the destination does not exist. Since 0.4.0.
 	FindMessage(ctx context.Context, in *FindMessageRequest, opts ...grpc.CallOption) (*FindMessageResponse, error)
+	// Finds the copies of a message by its id: in queues, among dead letters and kept messages, and in
+	// the last attempts. There is no index, so each page searches for about 0.1 s, and may be empty.
+	// With a tenant, one page is usually enough. NOT_FOUND if the destination does not exist.
+	// UNAVAILABLE below feature level 5. Since 0.5.0.
+	SearchMessages(ctx context.Context, in *SearchMessagesRequest, opts ...grpc.CallOption) (*SearchMessagesResponse, error)
 	// Permanently deletes the messages of a destination, a tenant or a queue, and ends their leases.
 	// NOT_FOUND if the destination does not exist.
 	PurgeMessages(ctx context.Context, in *PurgeMessagesRequest, opts ...grpc.CallOption) (*PurgeMessagesResponse, error)
@@ -152,6 +166,9 @@ type AdminServiceClient interface {
 	Explain(ctx context.Context, in *ExplainRequest, opts ...grpc.CallOption) (*ExplainResponse, error)
 	// Lists the tenants with the most messages waiting in a destination.
 	ListTopTenants(ctx context.Context, in *ListTopTenantsRequest, opts ...grpc.CallOption) (*ListTopTenantsResponse, error)
+	// Shows how one tenant stands in all destinations that know it and that the caller may read.
+	// Since 0.5.0.
+	DescribeTenant(ctx context.Context, in *DescribeTenantRequest, opts ...grpc.CallOption) (*DescribeTenantResponse, error)
 	// Creates tenants' settings, or changes some of their fields and keeps the others. Otherwise like
 	// UpdateTenants. ABORTED if a tenant's `etag` is given and differs. Nothing is changed then,
 	// unless the other change came during this call. Since 0.5.0.
@@ -174,17 +191,25 @@ type AdminServiceClient interface {
 	// to share refresh tokens. The state is removed with the destination, or the tenant's settings.
 	// Since 0.5.0.
 	SwapLoginState(ctx context.Context, in *SwapLoginStateRequest, opts ...grpc.CallOption) (*SwapLoginStateResponse, error)
-	// Lists the last attempts of a tenant, as long as it had one in the last seven days.
+	// Lists the last attempts of a tenant, as long as it had one in the last seven days, or those of
+	// all tenants of a destination.
 	ListAttempts(ctx context.Context, in *ListAttemptsRequest, opts ...grpc.CallOption) (*ListAttemptsResponse, error)
 	// Lists by the hour how many messages of a tenant, or of each tenant of a destination, were
 	// delivered, failed or given up in the last 40 days. The counts are exact, so it is UNAVAILABLE
 	// while a shard has no leader. Since 0.5.0.
 	ListDeliveryCounts(ctx context.Context, in *ListDeliveryCountsRequest, opts ...grpc.CallOption) (*ListDeliveryCountsResponse, error)
+	// Returns the rates, failures, latencies and backlogs of the last hour or day, for destinations or
+	// a tenant of them. It is for plots: a crash can lose a few minutes of it. Since 0.5.0.
+	GetHistory(ctx context.Context, in *GetHistoryRequest, opts ...grpc.CallOption) (*GetHistoryResponse, error)
 	// Appends copies of delivered messages to the bulk lanes of their queues, in their original order.
 	// INVALID_ARGUMENT unless the destination's policy has `keep_delivered`. RESOURCE_EXHAUSTED if
 	// some did not fit into their tenant's budget or half of the destination's. The others stay
 	// queued, and a call with the same `request_id` queues the rest.
 	ReplayMessages(ctx context.Context, in *ReplayMessagesRequest, opts ...grpc.CallOption) (*ReplayMessagesResponse, error)
+	// Stores one message with the header `spillway-test` in a destination, past all routes. It expires
+	// after a minute. ListAttempts shows what the receiver answered. A repeated call sends another
+	// one. Since 0.5.0.
+	SendTestEvent(ctx context.Context, in *SendTestEventRequest, opts ...grpc.CallOption) (*SendTestEventResponse, error)
 	// Removes a tenant, or some of its users, from all destinations: waiting and leased messages,
 	// dead letters, kept messages and attempts. Returns when that is recorded; the cluster completes
 	// it. May be repeated. This call and the next three exist since 0.5.0.
@@ -220,7 +245,11 @@ type AdminServiceClient interface {
 	// Creates a token for clients. Only this response ever has its secret. A repeated call creates
 	// another token.
 	CreateToken(ctx context.Context, in *CreateTokenRequest, opts ...grpc.CallOption) (*CreateTokenResponse, error)
-	// Lists all tokens by id, in pages.
+	// Makes a short-lived link to one customer's page in `spillway web`. The caller must be allowed
+	// what the link allows, for all tenants of its destinations. A tenant has up to 100 links; a
+	// further one replaces the one that would end first. Since 0.5.0.
+	CreatePortalLink(ctx context.Context, in *CreatePortalLinkRequest, opts ...grpc.CallOption) (*CreatePortalLinkResponse, error)
+	// Lists all tokens by id, in pages. Links are not listed.
 	ListTokens(ctx context.Context, in *ListTokensRequest, opts ...grpc.CallOption) (*ListTokensResponse, error)
 	// Permanently revokes a token. Within about a second, every node refuses it and ends the streams
 	// that were opened with it. NOT_FOUND if it does not exist.
@@ -327,6 +356,16 @@ func (c *adminServiceClient) ListDeadLetters(ctx context.Context, in *ListDeadLe
 	return out, nil
 }
 
+func (c *adminServiceClient) SummarizeDeadLetters(ctx context.Context, in *SummarizeDeadLettersRequest, opts ...grpc.CallOption) (*SummarizeDeadLettersResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SummarizeDeadLettersResponse)
+	err := c.cc.Invoke(ctx, AdminService_SummarizeDeadLetters_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) PurgeDeadLetters(ctx context.Context, in *PurgeDeadLettersRequest, opts ...grpc.CallOption) (*PurgeDeadLettersResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(PurgeDeadLettersResponse)
@@ -416,6 +455,16 @@ func (c *adminServiceClient) FindMessage(ctx context.Context, in *FindMessageReq
 	return out, nil
 }
 
+func (c *adminServiceClient) SearchMessages(ctx context.Context, in *SearchMessagesRequest, opts ...grpc.CallOption) (*SearchMessagesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SearchMessagesResponse)
+	err := c.cc.Invoke(ctx, AdminService_SearchMessages_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) PurgeMessages(ctx context.Context, in *PurgeMessagesRequest, opts ...grpc.CallOption) (*PurgeMessagesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(PurgeMessagesResponse)
@@ -490,6 +539,16 @@ func (c *adminServiceClient) ListTopTenants(ctx context.Context, in *ListTopTena
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListTopTenantsResponse)
 	err := c.cc.Invoke(ctx, AdminService_ListTopTenants_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) DescribeTenant(ctx context.Context, in *DescribeTenantRequest, opts ...grpc.CallOption) (*DescribeTenantResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DescribeTenantResponse)
+	err := c.cc.Invoke(ctx, AdminService_DescribeTenant_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -586,10 +645,30 @@ func (c *adminServiceClient) ListDeliveryCounts(ctx context.Context, in *ListDel
 	return out, nil
 }
 
+func (c *adminServiceClient) GetHistory(ctx context.Context, in *GetHistoryRequest, opts ...grpc.CallOption) (*GetHistoryResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetHistoryResponse)
+	err := c.cc.Invoke(ctx, AdminService_GetHistory_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) ReplayMessages(ctx context.Context, in *ReplayMessagesRequest, opts ...grpc.CallOption) (*ReplayMessagesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReplayMessagesResponse)
 	err := c.cc.Invoke(ctx, AdminService_ReplayMessages_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) SendTestEvent(ctx context.Context, in *SendTestEventRequest, opts ...grpc.CallOption) (*SendTestEventResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SendTestEventResponse)
+	err := c.cc.Invoke(ctx, AdminService_SendTestEvent_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -716,6 +795,16 @@ func (c *adminServiceClient) CreateToken(ctx context.Context, in *CreateTokenReq
 	return out, nil
 }
 
+func (c *adminServiceClient) CreatePortalLink(ctx context.Context, in *CreatePortalLinkRequest, opts ...grpc.CallOption) (*CreatePortalLinkResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CreatePortalLinkResponse)
+	err := c.cc.Invoke(ctx, AdminService_CreatePortalLink_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) ListTokens(ctx context.Context, in *ListTokensRequest, opts ...grpc.CallOption) (*ListTokensResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListTokensResponse)
@@ -780,6 +869,9 @@ type AdminServiceServer interface {
 	ListDestinationStats(context.Context, *ListDestinationStatsRequest) (*ListDestinationStatsResponse, error)
 	// Lists the dead letters of one destination, the oldest of each shard first, in pages.
 	ListDeadLetters(context.Context, *ListDeadLettersRequest) (*ListDeadLettersResponse, error)
+	// Counts the dead letters of a destination or a tenant by reason, and lists the newest without
+	// their payloads. NOT_FOUND if the destination does not exist. Since 0.5.0.
+	SummarizeDeadLetters(context.Context, *SummarizeDeadLettersRequest) (*SummarizeDeadLettersResponse, error)
 	// Permanently deletes dead letters. NOT_FOUND if the destination does not exist.
 	PurgeDeadLetters(context.Context, *PurgeDeadLettersRequest) (*PurgeDeadLettersResponse, error)
 	// Puts dead letters back at the head of their queues, in their original order and ahead of later
@@ -808,6 +900,11 @@ type AdminServiceServer interface {
 	// it searches all queues of the destination in that shard, for a few seconds at most. NOT_FOUND
 	// if the destination does not exist. Since 0.4.0.
 	FindMessage(context.Context, *FindMessageRequest) (*FindMessageResponse, error)
+	// Finds the copies of a message by its id: in queues, among dead letters and kept messages, and in
+	// the last attempts. There is no index, so each page searches for about 0.1 s, and may be empty.
+	// With a tenant, one page is usually enough. NOT_FOUND if the destination does not exist.
+	// UNAVAILABLE below feature level 5. Since 0.5.0.
+	SearchMessages(context.Context, *SearchMessagesRequest) (*SearchMessagesResponse, error)
 	// Permanently deletes the messages of a destination, a tenant or a queue, and ends their leases.
 	// NOT_FOUND if the destination does not exist.
 	PurgeMessages(context.Context, *PurgeMessagesRequest) (*PurgeMessagesResponse, error)
@@ -827,6 +924,9 @@ type AdminServiceServer interface {
 	Explain(context.Context, *ExplainRequest) (*ExplainResponse, error)
 	// Lists the tenants with the most messages waiting in a destination.
 	ListTopTenants(context.Context, *ListTopTenantsRequest) (*ListTopTenantsResponse, error)
+	// Shows how one tenant stands in all destinations that know it and that the caller may read.
+	// Since 0.5.0.
+	DescribeTenant(context.Context, *DescribeTenantRequest) (*DescribeTenantResponse, error)
 	// Creates tenants' settings, or changes some of their fields and keeps the others. Otherwise like
 	// UpdateTenants. ABORTED if a tenant's `etag` is given and differs. Nothing is changed then,
 	// unless the other change came during this call. Since 0.5.0.
@@ -849,17 +949,25 @@ type AdminServiceServer interface {
 	// to share refresh tokens. The state is removed with the destination, or the tenant's settings.
 	// Since 0.5.0.
 	SwapLoginState(context.Context, *SwapLoginStateRequest) (*SwapLoginStateResponse, error)
-	// Lists the last attempts of a tenant, as long as it had one in the last seven days.
+	// Lists the last attempts of a tenant, as long as it had one in the last seven days, or those of
+	// all tenants of a destination.
 	ListAttempts(context.Context, *ListAttemptsRequest) (*ListAttemptsResponse, error)
 	// Lists by the hour how many messages of a tenant, or of each tenant of a destination, were
 	// delivered, failed or given up in the last 40 days. The counts are exact, so it is UNAVAILABLE
 	// while a shard has no leader. Since 0.5.0.
 	ListDeliveryCounts(context.Context, *ListDeliveryCountsRequest) (*ListDeliveryCountsResponse, error)
+	// Returns the rates, failures, latencies and backlogs of the last hour or day, for destinations or
+	// a tenant of them. It is for plots: a crash can lose a few minutes of it. Since 0.5.0.
+	GetHistory(context.Context, *GetHistoryRequest) (*GetHistoryResponse, error)
 	// Appends copies of delivered messages to the bulk lanes of their queues, in their original order.
 	// INVALID_ARGUMENT unless the destination's policy has `keep_delivered`. RESOURCE_EXHAUSTED if
 	// some did not fit into their tenant's budget or half of the destination's. The others stay
 	// queued, and a call with the same `request_id` queues the rest.
 	ReplayMessages(context.Context, *ReplayMessagesRequest) (*ReplayMessagesResponse, error)
+	// Stores one message with the header `spillway-test` in a destination, past all routes. It expires
+	// after a minute. ListAttempts shows what the receiver answered. A repeated call sends another
+	// one. Since 0.5.0.
+	SendTestEvent(context.Context, *SendTestEventRequest) (*SendTestEventResponse, error)
 	// Removes a tenant, or some of its users, from all destinations: waiting and leased messages,
 	// dead letters, kept messages and attempts. Returns when that is recorded; the cluster completes
 	// it. May be repeated. This call and the next three exist since 0.5.0.
@@ -895,7 +1003,11 @@ type AdminServiceServer interface {
 	// Creates a token for clients. Only this response ever has its secret. A repeated call creates
 	// another token.
 	CreateToken(context.Context, *CreateTokenRequest) (*CreateTokenResponse, error)
-	// Lists all tokens by id, in pages.
+	// Makes a short-lived link to one customer's page in `spillway web`. The caller must be allowed
+	// what the link allows, for all tenants of its destinations. A tenant has up to 100 links; a
+	// further one replaces the one that would end first. Since 0.5.0.
+	CreatePortalLink(context.Context, *CreatePortalLinkRequest) (*CreatePortalLinkResponse, error)
+	// Lists all tokens by id, in pages. Links are not listed.
 	ListTokens(context.Context, *ListTokensRequest) (*ListTokensResponse, error)
 	// Permanently revokes a token. Within about a second, every node refuses it and ends the streams
 	// that were opened with it. NOT_FOUND if it does not exist.
@@ -939,6 +1051,9 @@ func (UnimplementedAdminServiceServer) ListDestinationStats(context.Context, *Li
 func (UnimplementedAdminServiceServer) ListDeadLetters(context.Context, *ListDeadLettersRequest) (*ListDeadLettersResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListDeadLetters not implemented")
 }
+func (UnimplementedAdminServiceServer) SummarizeDeadLetters(context.Context, *SummarizeDeadLettersRequest) (*SummarizeDeadLettersResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SummarizeDeadLetters not implemented")
+}
 func (UnimplementedAdminServiceServer) PurgeDeadLetters(context.Context, *PurgeDeadLettersRequest) (*PurgeDeadLettersResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method PurgeDeadLetters not implemented")
 }
@@ -963,6 +1078,9 @@ func (UnimplementedAdminServiceServer) PeekMessages(context.Context, *PeekMessag
 func (UnimplementedAdminServiceServer) FindMessage(context.Context, *FindMessageRequest) (*FindMessageResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method FindMessage not implemented")
 }
+func (UnimplementedAdminServiceServer) SearchMessages(context.Context, *SearchMessagesRequest) (*SearchMessagesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SearchMessages not implemented")
+}
 func (UnimplementedAdminServiceServer) PurgeMessages(context.Context, *PurgeMessagesRequest) (*PurgeMessagesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method PurgeMessages not implemented")
 }
@@ -986,6 +1104,9 @@ func (UnimplementedAdminServiceServer) Explain(context.Context, *ExplainRequest)
 }
 func (UnimplementedAdminServiceServer) ListTopTenants(context.Context, *ListTopTenantsRequest) (*ListTopTenantsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListTopTenants not implemented")
+}
+func (UnimplementedAdminServiceServer) DescribeTenant(context.Context, *DescribeTenantRequest) (*DescribeTenantResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DescribeTenant not implemented")
 }
 func (UnimplementedAdminServiceServer) PatchTenants(context.Context, *PatchTenantsRequest) (*PatchTenantsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method PatchTenants not implemented")
@@ -1014,8 +1135,14 @@ func (UnimplementedAdminServiceServer) ListAttempts(context.Context, *ListAttemp
 func (UnimplementedAdminServiceServer) ListDeliveryCounts(context.Context, *ListDeliveryCountsRequest) (*ListDeliveryCountsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListDeliveryCounts not implemented")
 }
+func (UnimplementedAdminServiceServer) GetHistory(context.Context, *GetHistoryRequest) (*GetHistoryResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetHistory not implemented")
+}
 func (UnimplementedAdminServiceServer) ReplayMessages(context.Context, *ReplayMessagesRequest) (*ReplayMessagesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReplayMessages not implemented")
+}
+func (UnimplementedAdminServiceServer) SendTestEvent(context.Context, *SendTestEventRequest) (*SendTestEventResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SendTestEvent not implemented")
 }
 func (UnimplementedAdminServiceServer) Erase(context.Context, *EraseRequest) (*EraseResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Erase not implemented")
@@ -1052,6 +1179,9 @@ func (UnimplementedAdminServiceServer) RotateSigningSecret(context.Context, *Rot
 }
 func (UnimplementedAdminServiceServer) CreateToken(context.Context, *CreateTokenRequest) (*CreateTokenResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CreateToken not implemented")
+}
+func (UnimplementedAdminServiceServer) CreatePortalLink(context.Context, *CreatePortalLinkRequest) (*CreatePortalLinkResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CreatePortalLink not implemented")
 }
 func (UnimplementedAdminServiceServer) ListTokens(context.Context, *ListTokensRequest) (*ListTokensResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListTokens not implemented")
@@ -1245,6 +1375,24 @@ func _AdminService_ListDeadLetters_Handler(srv interface{}, ctx context.Context,
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_SummarizeDeadLetters_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SummarizeDeadLettersRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).SummarizeDeadLetters(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_SummarizeDeadLetters_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).SummarizeDeadLetters(ctx, req.(*SummarizeDeadLettersRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AdminService_PurgeDeadLetters_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(PurgeDeadLettersRequest)
 	if err := dec(in); err != nil {
@@ -1378,6 +1526,24 @@ func _AdminService_FindMessage_Handler(srv interface{}, ctx context.Context, dec
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServiceServer).FindMessage(ctx, req.(*FindMessageRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_SearchMessages_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SearchMessagesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).SearchMessages(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_SearchMessages_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).SearchMessages(ctx, req.(*SearchMessagesRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1522,6 +1688,24 @@ func _AdminService_ListTopTenants_Handler(srv interface{}, ctx context.Context, 
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServiceServer).ListTopTenants(ctx, req.(*ListTopTenantsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_DescribeTenant_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DescribeTenantRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).DescribeTenant(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_DescribeTenant_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).DescribeTenant(ctx, req.(*DescribeTenantRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1688,6 +1872,24 @@ func _AdminService_ListDeliveryCounts_Handler(srv interface{}, ctx context.Conte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_GetHistory_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetHistoryRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).GetHistory(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_GetHistory_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).GetHistory(ctx, req.(*GetHistoryRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AdminService_ReplayMessages_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ReplayMessagesRequest)
 	if err := dec(in); err != nil {
@@ -1702,6 +1904,24 @@ func _AdminService_ReplayMessages_Handler(srv interface{}, ctx context.Context, 
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServiceServer).ReplayMessages(ctx, req.(*ReplayMessagesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_SendTestEvent_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SendTestEventRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).SendTestEvent(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_SendTestEvent_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).SendTestEvent(ctx, req.(*SendTestEventRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1922,6 +2142,24 @@ func _AdminService_CreateToken_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_CreatePortalLink_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CreatePortalLinkRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).CreatePortalLink(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_CreatePortalLink_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).CreatePortalLink(ctx, req.(*CreatePortalLinkRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AdminService_ListTokens_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListTokensRequest)
 	if err := dec(in); err != nil {
@@ -2020,6 +2258,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _AdminService_ListDeadLetters_Handler,
 		},
 		{
+			MethodName: "SummarizeDeadLetters",
+			Handler:    _AdminService_SummarizeDeadLetters_Handler,
+		},
+		{
 			MethodName: "PurgeDeadLetters",
 			Handler:    _AdminService_PurgeDeadLetters_Handler,
 		},
@@ -2046,6 +2288,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "FindMessage",
 			Handler:    _AdminService_FindMessage_Handler,
+		},
+		{
+			MethodName: "SearchMessages",
+			Handler:    _AdminService_SearchMessages_Handler,
 		},
 		{
 			MethodName: "PurgeMessages",
@@ -2078,6 +2324,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListTopTenants",
 			Handler:    _AdminService_ListTopTenants_Handler,
+		},
+		{
+			MethodName: "DescribeTenant",
+			Handler:    _AdminService_DescribeTenant_Handler,
 		},
 		{
 			MethodName: "PatchTenants",
@@ -2116,8 +2366,16 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _AdminService_ListDeliveryCounts_Handler,
 		},
 		{
+			MethodName: "GetHistory",
+			Handler:    _AdminService_GetHistory_Handler,
+		},
+		{
 			MethodName: "ReplayMessages",
 			Handler:    _AdminService_ReplayMessages_Handler,
+		},
+		{
+			MethodName: "SendTestEvent",
+			Handler:    _AdminService_SendTestEvent_Handler,
 		},
 		{
 			MethodName: "Erase",
@@ -2166,6 +2424,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "CreateToken",
 			Handler:    _AdminService_CreateToken_Handler,
+		},
+		{
+			MethodName: "CreatePortalLink",
+			Handler:    _AdminService_CreatePortalLink_Handler,
 		},
 		{
 			MethodName: "ListTokens",

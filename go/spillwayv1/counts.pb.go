@@ -4,7 +4,8 @@
 // 	protoc        v7.35.1
 // source: spillway/v1/counts.proto
 
-// Defines the hourly counts of each tenant's deliveries. All since 0.5.0.
+// Defines the hourly counts of each tenant's deliveries, and the history of the last day. All
+// since 0.5.0.
 
 package spillwayv1
 
@@ -273,6 +274,274 @@ func (x *DeliveryCount) GetDiscarded() uint64 {
 	return 0
 }
 
+// Request of GetHistory.
+type GetHistoryRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Up to 100 destinations, which are added up. Empty: all that the token covers with all their
+	// tenants.
+	Destinations []string `protobuf:"bytes,1,rep,name=destinations,proto3" json:"destinations,omitempty"`
+	// Selects only this tenant with its further endpoints, if set. It needs `destinations`.
+	Tenant *string `protobuf:"bytes,2,opt,name=tenant,proto3,oneof" json:"tenant,omitempty"`
+	// Selects the last day instead of the last hour.
+	Day           bool `protobuf:"varint,3,opt,name=day,proto3" json:"day,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetHistoryRequest) Reset() {
+	*x = GetHistoryRequest{}
+	mi := &file_spillway_v1_counts_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetHistoryRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetHistoryRequest) ProtoMessage() {}
+
+func (x *GetHistoryRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_counts_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetHistoryRequest.ProtoReflect.Descriptor instead.
+func (*GetHistoryRequest) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_counts_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *GetHistoryRequest) GetDestinations() []string {
+	if x != nil {
+		return x.Destinations
+	}
+	return nil
+}
+
+func (x *GetHistoryRequest) GetTenant() string {
+	if x != nil && x.Tenant != nil {
+		return *x.Tenant
+	}
+	return ""
+}
+
+func (x *GetHistoryRequest) GetDay() bool {
+	if x != nil {
+		return x.Day
+	}
+	return false
+}
+
+// Response of GetHistory.
+type GetHistoryResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// How long a step is: an hour for the day; otherwise a minute, or five with a tenant.
+	StepSeconds uint32 `protobuf:"varint,1,opt,name=step_seconds,json=stepSeconds,proto3" json:"step_seconds,omitempty"`
+	// Every step, the oldest first. The last one is still running.
+	Points []*HistoryPoint `protobuf:"bytes,2,rep,name=points,proto3" json:"points,omitempty"`
+	// All steps together. Its `waiting` is the present backlog.
+	Total *HistoryPoint `protobuf:"bytes,3,opt,name=total,proto3" json:"total,omitempty"`
+	// If set, counts from before this time may be missing: a process was new or had crashed, a node
+	// left, or there was no room for them.
+	CompleteSinceTime *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=complete_since_time,json=completeSinceTime,proto3" json:"complete_since_time,omitempty"`
+	// The nodes that did not respond. What they counted is missing.
+	NodesMissing []string `protobuf:"bytes,5,rep,name=nodes_missing,json=nodesMissing,proto3" json:"nodes_missing,omitempty"`
+	// The token covers over 1000 destinations, but not all. Only the first 1000 are added up.
+	Truncated     bool `protobuf:"varint,6,opt,name=truncated,proto3" json:"truncated,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetHistoryResponse) Reset() {
+	*x = GetHistoryResponse{}
+	mi := &file_spillway_v1_counts_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetHistoryResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetHistoryResponse) ProtoMessage() {}
+
+func (x *GetHistoryResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_counts_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetHistoryResponse.ProtoReflect.Descriptor instead.
+func (*GetHistoryResponse) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_counts_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *GetHistoryResponse) GetStepSeconds() uint32 {
+	if x != nil {
+		return x.StepSeconds
+	}
+	return 0
+}
+
+func (x *GetHistoryResponse) GetPoints() []*HistoryPoint {
+	if x != nil {
+		return x.Points
+	}
+	return nil
+}
+
+func (x *GetHistoryResponse) GetTotal() *HistoryPoint {
+	if x != nil {
+		return x.Total
+	}
+	return nil
+}
+
+func (x *GetHistoryResponse) GetCompleteSinceTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.CompleteSinceTime
+	}
+	return nil
+}
+
+func (x *GetHistoryResponse) GetNodesMissing() []string {
+	if x != nil {
+		return x.NodesMissing
+	}
+	return nil
+}
+
+func (x *GetHistoryResponse) GetTruncated() bool {
+	if x != nil {
+		return x.Truncated
+	}
+	return false
+}
+
+// Says what happened in one step.
+type HistoryPoint struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// When the step began.
+	StartTime *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=start_time,json=startTime,proto3" json:"start_time,omitempty"`
+	// Messages that were stored. Those of a route count when their copies arrive.
+	Accepted uint64 `protobuf:"varint,2,opt,name=accepted,proto3" json:"accepted,omitempty"`
+	// Messages that were acknowledged.
+	Delivered uint64 `protobuf:"varint,3,opt,name=delivered,proto3" json:"delivered,omitempty"`
+	// Deliveries that failed, as in DeliveryCount.
+	Failed uint64 `protobuf:"varint,4,opt,name=failed,proto3" json:"failed,omitempty"`
+	// Messages that became dead letters.
+	DeadLettered uint64 `protobuf:"varint,5,opt,name=dead_lettered,json=deadLettered,proto3" json:"dead_lettered,omitempty"`
+	// The mean time from when a delivered message was stored, or was due if it had a delay, to its
+	// acknowledgement.
+	LatencyMeanMs uint32 `protobuf:"varint,6,opt,name=latency_mean_ms,json=latencyMeanMs,proto3" json:"latency_mean_ms,omitempty"`
+	// The longest such time.
+	LatencyMaxMs uint32 `protobuf:"varint,7,opt,name=latency_max_ms,json=latencyMaxMs,proto3" json:"latency_max_ms,omitempty"`
+	// Messages that waited or were leased at the end of the step. Unset with a tenant, and where it
+	// is not known.
+	Waiting       *uint64 `protobuf:"varint,8,opt,name=waiting,proto3,oneof" json:"waiting,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HistoryPoint) Reset() {
+	*x = HistoryPoint{}
+	mi := &file_spillway_v1_counts_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HistoryPoint) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HistoryPoint) ProtoMessage() {}
+
+func (x *HistoryPoint) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_counts_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HistoryPoint.ProtoReflect.Descriptor instead.
+func (*HistoryPoint) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_counts_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *HistoryPoint) GetStartTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.StartTime
+	}
+	return nil
+}
+
+func (x *HistoryPoint) GetAccepted() uint64 {
+	if x != nil {
+		return x.Accepted
+	}
+	return 0
+}
+
+func (x *HistoryPoint) GetDelivered() uint64 {
+	if x != nil {
+		return x.Delivered
+	}
+	return 0
+}
+
+func (x *HistoryPoint) GetFailed() uint64 {
+	if x != nil {
+		return x.Failed
+	}
+	return 0
+}
+
+func (x *HistoryPoint) GetDeadLettered() uint64 {
+	if x != nil {
+		return x.DeadLettered
+	}
+	return 0
+}
+
+func (x *HistoryPoint) GetLatencyMeanMs() uint32 {
+	if x != nil {
+		return x.LatencyMeanMs
+	}
+	return 0
+}
+
+func (x *HistoryPoint) GetLatencyMaxMs() uint32 {
+	if x != nil {
+		return x.LatencyMaxMs
+	}
+	return 0
+}
+
+func (x *HistoryPoint) GetWaiting() uint64 {
+	if x != nil && x.Waiting != nil {
+		return *x.Waiting
+	}
+	return 0
+}
+
 var File_spillway_v1_counts_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_counts_proto_rawDesc = "" +
@@ -299,7 +568,31 @@ const file_spillway_v1_counts_proto_rawDesc = "" +
 	"\tdelivered\x18\x03 \x01(\x04R\tdelivered\x12\x16\n" +
 	"\x06failed\x18\x04 \x01(\x04R\x06failed\x12#\n" +
 	"\rdead_lettered\x18\x05 \x01(\x04R\fdeadLettered\x12\x1c\n" +
-	"\tdiscarded\x18\x06 \x01(\x04R\tdiscardedB\x18Z\x16spillway/v1;spillwayv1b\x06proto3"
+	"\tdiscarded\x18\x06 \x01(\x04R\tdiscarded\"q\n" +
+	"\x11GetHistoryRequest\x12\"\n" +
+	"\fdestinations\x18\x01 \x03(\tR\fdestinations\x12\x1b\n" +
+	"\x06tenant\x18\x02 \x01(\tH\x00R\x06tenant\x88\x01\x01\x12\x10\n" +
+	"\x03day\x18\x03 \x01(\bR\x03dayB\t\n" +
+	"\a_tenant\"\xaa\x02\n" +
+	"\x12GetHistoryResponse\x12!\n" +
+	"\fstep_seconds\x18\x01 \x01(\rR\vstepSeconds\x121\n" +
+	"\x06points\x18\x02 \x03(\v2\x19.spillway.v1.HistoryPointR\x06points\x12/\n" +
+	"\x05total\x18\x03 \x01(\v2\x19.spillway.v1.HistoryPointR\x05total\x12J\n" +
+	"\x13complete_since_time\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x11completeSinceTime\x12#\n" +
+	"\rnodes_missing\x18\x05 \x03(\tR\fnodesMissing\x12\x1c\n" +
+	"\ttruncated\x18\x06 \x01(\bR\ttruncated\"\xb9\x02\n" +
+	"\fHistoryPoint\x129\n" +
+	"\n" +
+	"start_time\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\tstartTime\x12\x1a\n" +
+	"\baccepted\x18\x02 \x01(\x04R\baccepted\x12\x1c\n" +
+	"\tdelivered\x18\x03 \x01(\x04R\tdelivered\x12\x16\n" +
+	"\x06failed\x18\x04 \x01(\x04R\x06failed\x12#\n" +
+	"\rdead_lettered\x18\x05 \x01(\x04R\fdeadLettered\x12&\n" +
+	"\x0flatency_mean_ms\x18\x06 \x01(\rR\rlatencyMeanMs\x12$\n" +
+	"\x0elatency_max_ms\x18\a \x01(\rR\flatencyMaxMs\x12\x1d\n" +
+	"\awaiting\x18\b \x01(\x04H\x00R\awaiting\x88\x01\x01B\n" +
+	"\n" +
+	"\b_waitingB\x18Z\x16spillway/v1;spillwayv1b\x06proto3"
 
 var (
 	file_spillway_v1_counts_proto_rawDescOnce sync.Once
@@ -313,23 +606,30 @@ func file_spillway_v1_counts_proto_rawDescGZIP() []byte {
 	return file_spillway_v1_counts_proto_rawDescData
 }
 
-var file_spillway_v1_counts_proto_msgTypes = make([]protoimpl.MessageInfo, 3)
+var file_spillway_v1_counts_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_spillway_v1_counts_proto_goTypes = []any{
 	(*ListDeliveryCountsRequest)(nil),  // 0: spillway.v1.ListDeliveryCountsRequest
 	(*ListDeliveryCountsResponse)(nil), // 1: spillway.v1.ListDeliveryCountsResponse
 	(*DeliveryCount)(nil),              // 2: spillway.v1.DeliveryCount
-	(*timestamppb.Timestamp)(nil),      // 3: google.protobuf.Timestamp
+	(*GetHistoryRequest)(nil),          // 3: spillway.v1.GetHistoryRequest
+	(*GetHistoryResponse)(nil),         // 4: spillway.v1.GetHistoryResponse
+	(*HistoryPoint)(nil),               // 5: spillway.v1.HistoryPoint
+	(*timestamppb.Timestamp)(nil),      // 6: google.protobuf.Timestamp
 }
 var file_spillway_v1_counts_proto_depIdxs = []int32{
-	3, // 0: spillway.v1.ListDeliveryCountsRequest.start_time:type_name -> google.protobuf.Timestamp
-	3, // 1: spillway.v1.ListDeliveryCountsRequest.end_time:type_name -> google.protobuf.Timestamp
+	6, // 0: spillway.v1.ListDeliveryCountsRequest.start_time:type_name -> google.protobuf.Timestamp
+	6, // 1: spillway.v1.ListDeliveryCountsRequest.end_time:type_name -> google.protobuf.Timestamp
 	2, // 2: spillway.v1.ListDeliveryCountsResponse.counts:type_name -> spillway.v1.DeliveryCount
-	3, // 3: spillway.v1.DeliveryCount.start_time:type_name -> google.protobuf.Timestamp
-	4, // [4:4] is the sub-list for method output_type
-	4, // [4:4] is the sub-list for method input_type
-	4, // [4:4] is the sub-list for extension type_name
-	4, // [4:4] is the sub-list for extension extendee
-	0, // [0:4] is the sub-list for field type_name
+	6, // 3: spillway.v1.DeliveryCount.start_time:type_name -> google.protobuf.Timestamp
+	5, // 4: spillway.v1.GetHistoryResponse.points:type_name -> spillway.v1.HistoryPoint
+	5, // 5: spillway.v1.GetHistoryResponse.total:type_name -> spillway.v1.HistoryPoint
+	6, // 6: spillway.v1.GetHistoryResponse.complete_since_time:type_name -> google.protobuf.Timestamp
+	6, // 7: spillway.v1.HistoryPoint.start_time:type_name -> google.protobuf.Timestamp
+	8, // [8:8] is the sub-list for method output_type
+	8, // [8:8] is the sub-list for method input_type
+	8, // [8:8] is the sub-list for extension type_name
+	8, // [8:8] is the sub-list for extension extendee
+	0, // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_counts_proto_init() }
@@ -338,13 +638,15 @@ func file_spillway_v1_counts_proto_init() {
 		return
 	}
 	file_spillway_v1_counts_proto_msgTypes[0].OneofWrappers = []any{}
+	file_spillway_v1_counts_proto_msgTypes[3].OneofWrappers = []any{}
+	file_spillway_v1_counts_proto_msgTypes[5].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_spillway_v1_counts_proto_rawDesc), len(file_spillway_v1_counts_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   3,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

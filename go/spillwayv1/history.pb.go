@@ -50,7 +50,9 @@ type Attempt struct {
 	// Number of messages in the request.
 	Messages uint32 `protobuf:"varint,10,opt,name=messages,proto3" json:"messages,omitempty"`
 	// How many of them were not delivered.
-	Failed        uint32 `protobuf:"varint,11,opt,name=failed,proto3" json:"failed,omitempty"`
+	Failed uint32 `protobuf:"varint,11,opt,name=failed,proto3" json:"failed,omitempty"`
+	// Output only: the message's tenant. Since 0.5.0.
+	Tenant        string `protobuf:"bytes,12,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -160,6 +162,13 @@ func (x *Attempt) GetFailed() uint32 {
 		return x.Failed
 	}
 	return 0
+}
+
+func (x *Attempt) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
 }
 
 // Request of RecordAttempts.
@@ -315,7 +324,11 @@ type ListAttemptsRequest struct {
 	// The destination's name.
 	Destination string `protobuf:"bytes,1,opt,name=destination,proto3" json:"destination,omitempty"`
 	// The tenant's name.
-	Tenant        string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// Lists the attempts of all tenants instead, which needs a scope for all of them. UNAVAILABLE
+	// while another node is older than 0.5.0. An older node itself ignores this field; see the
+	// response.
+	AllTenants    bool `protobuf:"varint,3,opt,name=all_tenants,json=allTenants,proto3" json:"all_tenants,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -364,11 +377,22 @@ func (x *ListAttemptsRequest) GetTenant() string {
 	return ""
 }
 
+func (x *ListAttemptsRequest) GetAllTenants() bool {
+	if x != nil {
+		return x.AllTenants
+	}
+	return false
+}
+
 // Response of ListAttempts.
 type ListAttemptsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The last 20 that succeeded and the last 20 that failed, the newest first.
-	Attempts      []*Attempt `protobuf:"bytes,1,rep,name=attempts,proto3" json:"attempts,omitempty"`
+	Attempts []*Attempt `protobuf:"bytes,1,rep,name=attempts,proto3" json:"attempts,omitempty"`
+	// The node has followed the request's `all_tenants`.
+	AllTenants bool `protobuf:"varint,2,opt,name=all_tenants,json=allTenants,proto3" json:"all_tenants,omitempty"`
+	// With `all_tenants`: shards that did not respond. The attempts of some tenants are missing.
+	ShardsMissing []uint32 `protobuf:"varint,3,rep,packed,name=shards_missing,json=shardsMissing,proto3" json:"shards_missing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -406,6 +430,20 @@ func (*ListAttemptsResponse) Descriptor() ([]byte, []int) {
 func (x *ListAttemptsResponse) GetAttempts() []*Attempt {
 	if x != nil {
 		return x.Attempts
+	}
+	return nil
+}
+
+func (x *ListAttemptsResponse) GetAllTenants() bool {
+	if x != nil {
+		return x.AllTenants
+	}
+	return false
+}
+
+func (x *ListAttemptsResponse) GetShardsMissing() []uint32 {
+	if x != nil {
+		return x.ShardsMissing
 	}
 	return nil
 }
@@ -590,7 +628,7 @@ var File_spillway_v1_history_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_history_proto_rawDesc = "" +
 	"\n" +
-	"\x19spillway/v1/history.proto\x12\vspillway.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1fspillway/v1/queue_service.proto\"\xc5\x02\n" +
+	"\x19spillway/v1/history.proto\x12\vspillway.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1fspillway/v1/queue_service.proto\"\xdd\x02\n" +
 	"\aAttempt\x12\"\n" +
 	"\rstart_unix_ms\x18\x01 \x01(\x04R\vstartUnixMs\x12\x1f\n" +
 	"\vduration_ms\x18\x02 \x01(\rR\n" +
@@ -605,19 +643,25 @@ const file_spillway_v1_history_proto_rawDesc = "" +
 	"\bsequence\x18\t \x01(\x06R\bsequence\x12\x1a\n" +
 	"\bmessages\x18\n" +
 	" \x01(\rR\bmessages\x12\x16\n" +
-	"\x06failed\x18\v \x01(\rR\x06failed\"N\n" +
+	"\x06failed\x18\v \x01(\rR\x06failed\x12\x16\n" +
+	"\x06tenant\x18\f \x01(\tR\x06tenant\"N\n" +
 	"\x15RecordAttemptsRequest\x125\n" +
 	"\atenants\x18\x01 \x03(\v2\x1b.spillway.v1.TenantAttemptsR\atenants\"|\n" +
 	"\x0eTenantAttempts\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x120\n" +
 	"\battempts\x18\x03 \x03(\v2\x14.spillway.v1.AttemptR\battempts\"\x18\n" +
-	"\x16RecordAttemptsResponse\"O\n" +
+	"\x16RecordAttemptsResponse\"p\n" +
 	"\x13ListAttemptsRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
-	"\x06tenant\x18\x02 \x01(\tR\x06tenant\"H\n" +
+	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x1f\n" +
+	"\vall_tenants\x18\x03 \x01(\bR\n" +
+	"allTenants\"\x90\x01\n" +
 	"\x14ListAttemptsResponse\x120\n" +
-	"\battempts\x18\x01 \x03(\v2\x14.spillway.v1.AttemptR\battempts\"\xd5\x02\n" +
+	"\battempts\x18\x01 \x03(\v2\x14.spillway.v1.AttemptR\battempts\x12\x1f\n" +
+	"\vall_tenants\x18\x02 \x01(\bR\n" +
+	"allTenants\x12%\n" +
+	"\x0eshards_missing\x18\x03 \x03(\rR\rshardsMissing\"\xd5\x02\n" +
 	"\x15ReplayMessagesRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x1b\n" +
 	"\x06tenant\x18\x02 \x01(\tH\x00R\x06tenant\x88\x01\x01\x12\x15\n" +

@@ -41,6 +41,10 @@ const (
 	// Read, and change a tenant's own URL, credentials, subscriptions, filter and switch with
 	// PatchTenants. This is the scope for customers. Since 0.5.0.
 	TokenAction_TOKEN_ACTION_MANAGE TokenAction = 5
+	// Read, see payloads and dead letters, and have messages sent again: retry, redrive and replay,
+	// and send a test event. Not purge, pause, resume or skip, and no secrets. ADMIN includes it.
+	// Since 0.5.0.
+	TokenAction_TOKEN_ACTION_RESEND TokenAction = 6
 )
 
 // Enum value maps for TokenAction.
@@ -52,6 +56,7 @@ var (
 		3: "TOKEN_ACTION_ADMIN",
 		4: "TOKEN_ACTION_READ",
 		5: "TOKEN_ACTION_MANAGE",
+		6: "TOKEN_ACTION_RESEND",
 	}
 	TokenAction_value = map[string]int32{
 		"TOKEN_ACTION_UNSPECIFIED": 0,
@@ -60,6 +65,7 @@ var (
 		"TOKEN_ACTION_ADMIN":       3,
 		"TOKEN_ACTION_READ":        4,
 		"TOKEN_ACTION_MANAGE":      5,
+		"TOKEN_ACTION_RESEND":      6,
 	}
 )
 
@@ -553,7 +559,7 @@ func (x *ListTokensResponse) GetNextPageToken() string {
 // Request of RevokeToken.
 type RevokeTokenRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The token's id.
+	// The id of a token, or of a link.
 	TokenId       string `protobuf:"bytes,1,opt,name=token_id,json=tokenId,proto3" json:"token_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -679,8 +685,15 @@ type GetCallerResponse struct {
 	Scopes []*TokenScope `protobuf:"bytes,2,rep,name=scopes,proto3" json:"scopes,omitempty"`
 	// The token's rate limit in each process; 0: none. Nodes before 0.5.0 do not set it.
 	MessagesPerSecond *uint32 `protobuf:"varint,3,opt,name=messages_per_second,json=messagesPerSecond,proto3,oneof" json:"messages_per_second,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// When the token expires. If unset, never. Since 0.5.0.
+	ExpireTime *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=expire_time,json=expireTime,proto3" json:"expire_time,omitempty"`
+	// For the token of a link: its tenant. Since 0.5.0.
+	LinkTenant string `protobuf:"bytes,5,opt,name=link_tenant,json=linkTenant,proto3" json:"link_tenant,omitempty"`
+	// Whether the scopes cover only those of their destinations that are offered to customers; see
+	// CreatePortalLinkRequest. Since 0.5.0.
+	OfferedOnly   bool `protobuf:"varint,6,opt,name=offered_only,json=offeredOnly,proto3" json:"offered_only,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetCallerResponse) Reset() {
@@ -734,6 +747,27 @@ func (x *GetCallerResponse) GetMessagesPerSecond() uint32 {
 	return 0
 }
 
+func (x *GetCallerResponse) GetExpireTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ExpireTime
+	}
+	return nil
+}
+
+func (x *GetCallerResponse) GetLinkTenant() string {
+	if x != nil {
+		return x.LinkTenant
+	}
+	return ""
+}
+
+func (x *GetCallerResponse) GetOfferedOnly() bool {
+	if x != nil {
+		return x.OfferedOnly
+	}
+	return false
+}
+
 var File_spillway_v1_token_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_token_proto_rawDesc = "" +
@@ -778,19 +812,25 @@ const file_spillway_v1_token_proto_rawDesc = "" +
 	"\x12RevokeTokenRequest\x12\x19\n" +
 	"\btoken_id\x18\x01 \x01(\tR\atokenId\"\x15\n" +
 	"\x13RevokeTokenResponse\"\x12\n" +
-	"\x10GetCallerRequest\"\xa5\x01\n" +
+	"\x10GetCallerRequest\"\xa6\x02\n" +
 	"\x11GetCallerResponse\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12/\n" +
 	"\x06scopes\x18\x02 \x03(\v2\x17.spillway.v1.TokenScopeR\x06scopes\x123\n" +
-	"\x13messages_per_second\x18\x03 \x01(\rH\x00R\x11messagesPerSecond\x88\x01\x01B\x16\n" +
-	"\x14_messages_per_second*\xa5\x01\n" +
+	"\x13messages_per_second\x18\x03 \x01(\rH\x00R\x11messagesPerSecond\x88\x01\x01\x12;\n" +
+	"\vexpire_time\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"expireTime\x12\x1f\n" +
+	"\vlink_tenant\x18\x05 \x01(\tR\n" +
+	"linkTenant\x12!\n" +
+	"\foffered_only\x18\x06 \x01(\bR\vofferedOnlyB\x16\n" +
+	"\x14_messages_per_second*\xbe\x01\n" +
 	"\vTokenAction\x12\x1c\n" +
 	"\x18TOKEN_ACTION_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14TOKEN_ACTION_PRODUCE\x10\x01\x12\x16\n" +
 	"\x12TOKEN_ACTION_LEASE\x10\x02\x12\x16\n" +
 	"\x12TOKEN_ACTION_ADMIN\x10\x03\x12\x15\n" +
 	"\x11TOKEN_ACTION_READ\x10\x04\x12\x17\n" +
-	"\x13TOKEN_ACTION_MANAGE\x10\x05B\x18Z\x16spillway/v1;spillwayv1b\x06proto3"
+	"\x13TOKEN_ACTION_MANAGE\x10\x05\x12\x17\n" +
+	"\x13TOKEN_ACTION_RESEND\x10\x06B\x18Z\x16spillway/v1;spillwayv1b\x06proto3"
 
 var (
 	file_spillway_v1_token_proto_rawDescOnce sync.Once
@@ -834,11 +874,12 @@ var file_spillway_v1_token_proto_depIdxs = []int32{
 	2,  // 8: spillway.v1.CreateTokenResponse.token:type_name -> spillway.v1.Token
 	2,  // 9: spillway.v1.ListTokensResponse.tokens:type_name -> spillway.v1.Token
 	1,  // 10: spillway.v1.GetCallerResponse.scopes:type_name -> spillway.v1.TokenScope
-	11, // [11:11] is the sub-list for method output_type
-	11, // [11:11] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	12, // 11: spillway.v1.GetCallerResponse.expire_time:type_name -> google.protobuf.Timestamp
+	12, // [12:12] is the sub-list for method output_type
+	12, // [12:12] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_token_proto_init() }
