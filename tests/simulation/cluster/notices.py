@@ -235,6 +235,23 @@ class _Endpoints(Consumer):
         """Does nothing: dead endpoints outlast the faults."""
 
     async def _work(self, held: Held, ack: Any) -> None:
+        """Once the faults are over, works on all its leases at once. With a round trip for one after the other, most would expire while
+        they wait on a slow network, come again, and keep it behind for ever."""
+        if self.world.calm:
+            self.start(self._respond_apart(held))
+        else:
+            await self._respond(held, ack)
+
+    async def _respond_apart(self, held: Held) -> None:
+        ack = self.channel().stream_stream("/spillway.v1.QueueService/Ack")()
+        try:
+            await self._respond(held, ack)
+        except BROKEN:
+            self.world.counts["streams broken"] += 1
+        finally:
+            ack.cancel()
+
+    async def _respond(self, held: Held, ack: Any) -> None:
         run, outcome = held.run, self._outcome(held.run)
         message = run.messages[-1 if outcome == queue.OUTCOME_ACK else 0]
         await self._settle(ack, queue.Settlement(shard=run.shard, fencing_token=run.fencing_token, sequence=message.sequence,

@@ -1,12 +1,14 @@
-"""Checks that the world of dead endpoints notices when a rule is broken."""
+"""Checks that the world of dead endpoints notices when a rule is broken, and that its consumers keep up."""
 from __future__ import annotations
+
+from dataclasses import replace
 
 import pytest
 from spillway.broker.core.diagnosis import tenant_health
 from spillway.broker.runtime.jobs import tenant_watch
 from spillway.broker.services.admin.counts import DeliveryCounts
 
-from tests.simulation.cluster.notices import NoticeWorld
+from tests.simulation.cluster.notices import DEAD, NoticeWorld
 from tests.simulation.cluster.violation import Violation
 from tests.simulation.cluster.world import Options
 
@@ -29,3 +31,8 @@ def test_an_outage_that_is_overlooked(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tenant_watch, "outages", lambda *_: {})
     with pytest.raises(Violation, match="told for each tenant"):
         NoticeWorld(8, QUIET).run()
+
+
+def test_the_endpoints_keep_up_on_a_slow_network() -> None:
+    """If their leases expired before they are settled, nothing would fail or be delivered, and the world would never come to rest."""
+    assert NoticeWorld(8, replace(QUIET, delay=0.2)).run()["tenants disabled"] >= len(DEAD)
