@@ -121,7 +121,7 @@ class BatchCourier:
             courier.settle(one.run, one.done, outcome, one.skipped)
 
     async def _send(self, delivery: BatchDelivery, batches: Batches, items: list[Item]) -> None:
-        courier, first = self._courier, items[0]
+        courier, noted = self._courier, 0
         sent = await self._exchange(delivery, items)
         report, outcome = sent.report, sent.report.outcome
         if outcome.action is not Action.ACK:
@@ -134,10 +134,11 @@ class BatchCourier:
         if len(failures) < len(items):
             courier.count(outcome, report.code, len(items) - len(failures))
         for position in sorted(failures, reverse=True):
-            first, outcome = items[position], failures[position]
+            noted, outcome = position, failures[position]
             courier.count(outcome, report.code)
+        first = items[noted]
         courier.attempts.note(report, sent.seconds, first[0].run, message_of(first), outcome, len(items), len(failures))
-        for position in _tests(items, first):
+        for position in _tests(items, noted):
             one = items[position]
             courier.attempts.note(report, sent.seconds, one[0].run, message_of(one), failures.get(position, report.outcome), len(items),
                                   len(failures) if position in failures else 0)
@@ -165,7 +166,7 @@ class BatchCourier:
 
         again = batches.failed(items, outcome)
         courier.count(outcome, sent.report.code, 0 if again else len(items))
-        for one in [first] + [items[position] for position in _tests(items, first)]:
+        for one in [first] + [items[position] for position in _tests(items, 0)]:
             courier.attempts.note(sent.report, sent.seconds, one[0].run, message_of(one),
                                   replace(outcome, action=Action.RETRY) if again else outcome, len(items), len(items))
         if again and batches.repeats(items, outcome):
@@ -186,6 +187,6 @@ def _event(item: Item) -> Event:
     return Event(run.key, run.shard, message_of(item).sequence)
 
 
-def _tests(items: list[Item], noted: Item) -> list[int]:
-    """Returns the positions of test events that need an attempt of their own, as that of their batch names another message."""
-    return [position for position, one in enumerate(items) if one[0].run.key.startswith(TEST_KEY_PREFIX) and one is not noted]
+def _tests(items: list[Item], noted: int) -> list[int]:
+    """Returns the positions of test events that need an attempt of their own, as that of their batch names the one at `noted`."""
+    return [position for position, one in enumerate(items) if one[0].run.key.startswith(TEST_KEY_PREFIX) and position != noted]

@@ -271,13 +271,14 @@ async def test_an_attempt_repeats_a_status_only_if_it_is_not_the_requests(monkey
     assert [(one.status, one.answer) for one in run.broker.reported.tenants[0].attempts] == [shown]
 
 
-async def test_a_test_event_in_a_batch_has_an_attempt_of_its_own(monkeypatch):
+@pytest.mark.parametrize("keys", [("k", "spillway-test-1"), ("spillway-test-1", "k")])
+async def test_a_test_event_in_a_batch_has_one_attempt_of_its_own(monkeypatch, keys):
     async def post(sender, body, headers, line=None):
         return Result(200, body=b"fine")
 
     monkeypatch.setattr(Sender, "post", post)
     broker = FakeBroker()
-    for key in "k", "spillway-test-1":
+    for key in keys:
         broker.put("d", b"1", tenant="t", key=key)
     with connecting() as connections:
         courier = courier_of(connections, Batch(), broker)
