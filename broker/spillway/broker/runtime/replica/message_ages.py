@@ -1,8 +1,8 @@
 """Finds out how old the oldest messages of a shard's destinations are, on its leader.
 
 No counter knows that, so it takes a look at every queue of a destination. But new messages are younger than all that are there: once found,
-the oldest message stays the oldest until it is gone, and only then the search is repeated. With many queues the search runs in glances, and
-goes on after the caller has given up.
+the oldest message stays the oldest until it is gone, and only then the search is repeated. With many queues the search runs in pages
+while a caller waits for it, and else in glances.
 """
 from __future__ import annotations
 
@@ -24,6 +24,13 @@ class _Found(NamedTuple):
     queue: bytes
     enqueue_ms: int
     looked_ms: int
+
+
+class _Search(NamedTuple):
+    """Is a search under way. Its task takes the steps, and so do the calls that wait for it."""
+
+    steps: Iterator[None]
+    task: asyncio.Task[None]
 
 
 class AgesCall:
@@ -53,20 +60,20 @@ class Ages:
 
     def __init__(self, state: Shard, leads: Callable[[], bool], now_ms: Callable[[], int], spare_time: SpareTime,
                  turn: asyncio.Lock) -> None:
-        """`leads`: returns whether this node still leads the shard. A search holds `turn`."""
+        """`leads`: returns whether this node still leads the shard. A search in the background holds `turn`."""
         self._turn = turn
         self._state = state
         self._leads = leads
         self._spare_time = spare_time
         self._now_ms = now_ms
         self._found: dict[bytes, _Found] = {}
-        self._searches: dict[bytes, asyncio.Task[None]] = {}
+        self._searches: dict[bytes, _Search] = {}
 
     def clear(self) -> None:
         """Forgets everything, as another node leads the shard."""
         self._found.clear()
         for search in self._searches.values():
-            search.cancel()
+            search.task.cancel()
         self._searches.clear()
 
     def bound(self, destination: bytes) -> int:
@@ -94,27 +101,40 @@ class Ages:
         if counters.queues <= min(AT_ONCE_MAX, call.queues_left):
             call.queues_left -= counters.queues
             self._note(destination, state.oldest(destination), now)
-        else:
-            search = self._searches.get(destination)
-            if search is None:
-                search = self._searches[destination] = asyncio.get_running_loop().create_task(self._search(destination))
-            seconds = call.deadline - asyncio.get_running_loop().time()
-            if seconds <= 0 or not (await asyncio.wait((search,), timeout=seconds))[0] or search.cancelled():
-                return 0
-            search.result()
+        elif not await self._search(destination, call.deadline):
+            return 0
 
         found = self._found.get(destination)
         return found.enqueue_ms if found is not None and found.queue else 0
 
-    async def _search(self, destination: bytes) -> None:
-        try:
-            async with self._turn:
-                steps, done = self._steps(destination), False
-                while not done:
-                    async with self._spare_time.glance(patient=True):
-                        done = self._spare_time.begin(steps)
-        finally:
-            self._searches.pop(destination, None)
+    async def _search(self, destination: bytes, deadline: float) -> bool:
+        """Begins a search or joins one, and returns whether it has ended by the deadline."""
+        loop = asyncio.get_running_loop()
+        if (search := self._searches.get(destination)) is None:
+            steps = self._steps(destination)
+            search = self._searches[destination] = _Search(steps, loop.create_task(self._in_background(destination, steps)))
+        while loop.time() < deadline:
+            async with self._spare_time.page():
+                if self._go_on(destination, search.steps):
+                    search.task.cancel()
+                    return True
+        return False
+
+    async def _in_background(self, destination: bytes, steps: Iterator[None]) -> None:
+        async with self._turn:
+            done = False
+            while not done:
+                async with self._spare_time.glance(patient=True):
+                    done = self._go_on(destination, steps)
+
+    def _go_on(self, destination: bytes, steps: Iterator[None]) -> bool:
+        """Takes some steps of a search. Returns whether it has ended, now or before."""
+        if (search := self._searches.get(destination)) is None or search.steps is not steps:
+            return True
+        del self._searches[destination]  # also if a step fails
+        if not (done := self._spare_time.begin(steps)):
+            self._searches[destination] = search
+        return done
 
     def _steps(self, destination: bytes) -> Iterator[None]:
         state = self._state
