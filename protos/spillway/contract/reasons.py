@@ -16,7 +16,7 @@ _THROTTLED = ", throttled"
 _THROTTLING = re.compile(rf"HTTP (?:429|\d{{3}}{_THROTTLED})")
 _KIND = re.compile("|".join((rf"HTTP \d{{3}}(?:{_THROTTLED})?", *_OF_REQUESTS[1:])))
 PATTERN_CHARACTERS_MAX = 120  # reasons are cut at different places if their ids differ in length
-_VARIES = re.compile(r"""(?x) (?<![\w-]) (?:
+_VARIES = re.compile(r"""(?x) (?<![\w…-]) (?:
     ((?:HTTP(?:/[\d.]{1,3})? | [Ss]tatus(?:[ _]?[Cc]ode)?) ["':= ]{1,4} \d{3} (?![\w-]))  # stays
     | (?:Mon|Tue|Wed|Thu|Fri|Sat|Sun),\ \d\d?\ [A-Z][a-z]{2} (?![\w-]) | [a-zA-Z_-]*+ \d [\w-]*+ | [\w.+-]{1,64}+ @ [\w.-]++)""")
 _GAPS = re.compile(r"…(?:[-+.,:/@ ]?…)+")

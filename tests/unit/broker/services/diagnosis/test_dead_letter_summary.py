@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from spillway.broker.services.diagnosis import dead_letter_summary
 from spillway.broker.serving import admin_service
@@ -54,6 +54,7 @@ def test_which_reasons_are_alike(one: str, other: str, same: bool) -> None:
 
 @given(st.lists(st.sampled_from(["HTTP", " ", "500", "5", "…", "a", "é", "@", ".", "-", ":", "status", "x " * 55, "Mon, 1 Jan"]),
                 max_size=16).map("".join))
+@example("no user u1.@a.example")
 def test_a_pattern_is_its_own_pattern(reason: str) -> None:
     """Otherwise the reason of a group would not select that group."""
     assert pattern_of(pattern := pattern_of(reason)) == pattern
