@@ -377,3 +377,8 @@ def test_a_link_works_at_once_everywhere_until_it_is_revoked(cluster, command_li
     cluster.call(ADMIN_TOKEN, "RevokeToken", node, token_id=made["token_id"])
     with refused("was revoked", grpc.StatusCode.UNAUTHENTICATED):
         cluster.call(token, "GetCaller", node)
+
+    token = run("token", "link", name, "-o", "json")["url"].partition("&token=")[2]
+    cluster.call(ADMIN_TOKEN, "Erase", node, tenant=name, whole_tenant=True)
+    with refused("was revoked", grpc.StatusCode.UNAUTHENTICATED):
+        cluster.call(token, "GetCaller", node)

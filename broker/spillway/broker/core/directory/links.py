@@ -47,6 +47,10 @@ class Links:
         if not self._by_tenant[link.tenant]:
             del self._by_tenant[link.tenant]
 
+    def of(self, tenant: str) -> list[Link]:
+        """Returns a tenant's links."""
+        return list(self._by_tenant.get(tenant, ()))
+
     def expired(self, now_ms: int, most: int = EXPIRED_AT_ONCE) -> list[Link]:
         """Returns the first of those that have ended."""
         return [link for link in self._by_end[:most] if link.expires_ms <= now_ms]

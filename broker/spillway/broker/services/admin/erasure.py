@@ -1,15 +1,17 @@
 """Serves AdminService's calls that erase tenants and users. They only read and write records, which `runtime.jobs.erasure` acts on."""
 from __future__ import annotations
 
+import asyncio
 import base64
 from contextlib import suppress
 from typing import Any
 
+import grpc
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 from spillway.broker.core import erasure as x
 from spillway.broker.core import features
-from spillway.broker.errors import RequestError, TooMuch
+from spillway.broker.errors import NotFound, RequestError, TooMuch
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.jobs.erasure.feed import Feed
 from spillway.broker.runtime.jobs.erasure.steps import ORDERS_AT_ONCE, Led, Steps
@@ -33,6 +35,7 @@ class Erasure:
 
     def __init__(self, context: Context, leader: MetaLeader, shards: ShardLeaders, steps: Steps, feed: Feed) -> None:
         self._context = context
+        self._leader = leader
         self._meta = leader.meta
         self._shards = shards
         self._steps = steps
@@ -44,6 +47,8 @@ class Erasure:
         if request.validate_only:
             return pb.EraseResponse(erasures=await self._count(request.tenant, keys))
         _note(tenant, keys)
+        if request.whole_tenant and not self._shards.peer:  # first, or an open page could store settings again
+            await asyncio.gather(*(self._end_link(link.token_id) for link in self._meta.directory.links.of(request.tenant)))
         if (leader := await self._home(tenant)) is not None:
             answer: pb.EraseResponse = await self._shards.at(leader, "Erase", request, timeout=CALL_SECONDS)
             return answer
@@ -98,6 +103,15 @@ class Erasure:
             check_name(f"keys[{i}]", key)
         self._meta.require(features.ERASURE)
         return [key.encode() for key in request.keys] or [x.WHOLE]
+
+    async def _end_link(self, token_id: str) -> None:
+        """It may have ended meanwhile."""
+        try:
+            with suppress(NotFound):
+                await self._leader.revoke(token_id)
+        except grpc.aio.AioRpcError as error:
+            if error.code() is not grpc.StatusCode.NOT_FOUND:
+                raise
 
     async def _home(self, tenant: bytes) -> str | None:
         """Returns who leads the shard with a tenant's records; None if this node does."""

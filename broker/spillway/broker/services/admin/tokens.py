@@ -82,10 +82,7 @@ class Tokens:
     async def RevokeToken(self, request: pb.RevokeTokenRequest, context: Any) -> pb.RevokeTokenResponse:
         """See admin_service.proto."""
         check_name("token_id", request.token_id)
-        if (stub := await self._leader.stub()) is not None:
-            revoked: pb.RevokeTokenResponse = await self._leader.make(stub.RevokeToken(request, timeout=CALL_SECONDS))
-            return revoked
-        await self._meta.drop_token(request.token_id)
+        await self._leader.revoke(request.token_id)
         self._leader.made(context)
         return pb.RevokeTokenResponse()
 

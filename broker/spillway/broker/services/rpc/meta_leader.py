@@ -18,6 +18,7 @@ from spillway.broker.runtime.peers.links import Links, PeerLink
 from spillway.broker.services.rpc.fields import check_destination, check_name
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
 from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1.token_pb2 import RevokeTokenRequest
 
 INDEX = "spillway-meta-index"  # trailing metadata between nodes: the index in the meta group's log by which a change is applied
 BEHIND_SECONDS = 1.0  # how long an answer waits for this node to learn of the change
@@ -76,6 +77,13 @@ class MetaLeader:
         """Call this when this node has made a change. If another node asked for it, this tells that node which entry to wait for."""
         if self.peer:
             context.set_trailing_metadata(((INDEX, str(self.meta.applied_index)),))
+
+    async def revoke(self, token_id: str) -> None:
+        """Ends a token or a link. Raises NotFound, Unavailable, or what the leader answers."""
+        if (stub := await self.stub()) is not None:
+            await self.make(stub.RevokeToken(RevokeTokenRequest(token_id=token_id), timeout=CALL_SECONDS))
+        else:
+            await self.meta.drop_token(token_id)
 
     # Destinations
 

@@ -1,6 +1,7 @@
 """Tests links to customers' pages: who makes them, what they cover, what they cost, and how they end."""
 from __future__ import annotations
 
+import asyncio
 from urllib.parse import parse_qs
 
 import pytest
@@ -11,11 +12,14 @@ from spillway.broker.core.tenant_settings import Subscription, TenantSettings
 from spillway.broker.errors import Unauthenticated
 from spillway.broker.services.rpc.principal import TRUSTED, Authenticator, Principal, enter
 from spillway.broker.services.traffic.rules import Rules
+from spillway.broker.serving import admin_service
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import token_pb2
+from spillway.v1.erasure_pb2 import EraseRequest
 from spillway.v1.portal_pb2 import CreatePortalLinkRequest
 
-from tests.unit.broker.node_world import Refused
+from tests.unit.broker.node_world import Context, Refused
+from tests.unit.broker.several_nodes import finish
 
 OPERATOR = Principal("operator", Grants([Scope(ADMIN)]))
 
@@ -146,3 +150,15 @@ async def test_making_one_clears_no_cache_and_leaves_no_route_behind(leader):
     for ahead in 0, 1:
         settings = TenantSettings(2, subscriptions=(Subscription("gone"),), checked_at=meta.applied_index + ahead)
         assert fanout.is_behind("events", settings) == bool(ahead)
+
+
+async def test_erasing_a_tenant_ends_its_links(leader):
+    """Otherwise its page could store its URL and secrets again, and would show the data of the next customer of that name."""
+    made = [await make(leader, tenant=tenant) for tenant in ("acme", "acme", "acme2")]
+    known = leader.node.meta.directory.links.by_id
+    asked = admin_service(leader.node)
+    for harmless in {"keys": ["ada"]}, {"whole_tenant": True, "validate_only": True}:
+        await finish(leader, asked.Erase(EraseRequest(tenant="acme", **harmless), Context()))
+    assert len(known) == 3
+    await finish(leader, asyncio.gather(*(asked.Erase(EraseRequest(tenant="acme", whole_tenant=True), Context()) for _ in range(2))))
+    assert list(known) == [made[2].token_id]
