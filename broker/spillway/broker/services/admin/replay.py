@@ -11,7 +11,7 @@ from typing import Any
 
 import grpc
 from spillway.broker.core.entry import Option
-from spillway.broker.core.rows import KEPT, KeptRow, numbered_key, sequence_of
+from spillway.broker.core.rows import DEAD, KEPT, KeptRow, numbered_key, sequence_of
 from spillway.broker.core.shard.kept import REPLAYED
 from spillway.broker.core.subjects import tenant_subject_of
 from spillway.broker.errors import RequestError, TooMuch, Unavailable
@@ -21,17 +21,19 @@ from spillway.broker.runtime.base.disk import Disk
 from spillway.broker.runtime.limits.budgets import Budgets
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.auth.quotas import current_quota
+from spillway.broker.services.diagnosis.tenant_search import STEP_BYTES, count_rows
 from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders, is_exhausted, metadata_of
 from spillway.broker.services.rpc.subjects import gate_of, subject_of_request
-from spillway.broker.services.rpc.unhurried import wait_for_messages
+from spillway.broker.services.rpc.unhurried import slow_rate, wait_for_messages
 from spillway.broker.services.traffic.record_checks import DIGEST_BYTES
 from spillway.contract.hashing import BULK, PART
 from spillway.v1 import history_pb2 as pb
 from spillway.v1.message_pb2 import Message
 
 PAGE, PAGE_BYTES = 256, 64 << 10  # that are read and queued at a time
+PILE_BYTES_MAX = 32 << 20  # of a tenant's backlog and dead letters in one shard, to which a customer's replay adds nothing
 REMEMBER_MS = 3_600_000
 STREAM = -1 << 32  # replays take turns with producers as one more stream
 
@@ -102,12 +104,16 @@ class Replay:
         """Queues the chosen messages of a shard, each page after the one before is stored. Raises Unavailable. Raises TooMuch at the end if
         some did not fit."""
         part, after, refusal = pb.ReplayMessagesResponse(), b"", None
+        unchecked = bool(slow_rate()) and not request.validate_only
         while True:
             async with self._shards.page():
                 page = self._page(number, gate_of(request), after)
                 chosen = [(key, place, row) for key, row in page if _fits(request, place := f"{number}-{sequence_of(key)}", row)]
             if not page:
                 break
+            if chosen and unchecked:
+                await self._check_pile(number, gate_of(request))
+                unchecked = False
             after = page[-1][0]
             found = pb.ReplayMessagesResponse(messages=len(chosen))
             found.oldest_time.FromMilliseconds(min(row.enqueue_ms for _, row in page))
@@ -125,6 +131,19 @@ class Replay:
         if evicted_ms > max(0, expired_ms, _ms(request.start_time) - 1):  # what was accepted later was also delivered later
             part.evicted_time.FromMilliseconds(evicted_ms)
         return part
+
+    async def _check_pile(self, number: int, subject: bytes) -> None:
+        """Raises TooMuch if a tenant has too much in a shard. A customer could otherwise fill the disk with a loop of replays, as it can
+        reject each copy, and no budget counts dead letters."""
+        _, size = self._shards.led_here(number).state.tenant(subject)
+        after: bytes | None = b""
+        while after is not None and size <= PILE_BYTES_MAX:
+            async with self._shards.page():
+                _, more, after = count_rows(self._shards.led_here(number).state.dead_rows(DEAD + subject + b"\0", after), STEP_BYTES)
+            size += more
+        if size > PILE_BYTES_MAX:
+            raise TooMuch("the replay is incomplete: too many of the tenant's messages wait or are dead letters; have those delivered "
+                          "first, or ask an operator")
 
     def _page(self, number: int, subject: bytes, after: bytes) -> list[tuple[bytes, KeptRow]]:
         page, size = [], 0

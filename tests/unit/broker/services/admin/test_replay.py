@@ -7,9 +7,10 @@ from types import SimpleNamespace
 import pytest
 from spillway.broker.services.auth.quotas import enter_quota
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders, parse_shards
+from spillway.broker.services.rpc.unhurried import slow_down
 from spillway.broker.serving import admin_service
 from spillway.v1.history_pb2 import ReplayMessagesRequest
-from spillway.v1.queue_service_pb2 import LANE_BULK
+from spillway.v1.queue_service_pb2 import LANE_BULK, OUTCOME_REJECT
 
 from tests.unit.broker.node_world import Refused, payloads
 
@@ -57,6 +58,27 @@ async def test_a_repeated_call_queues_nothing_twice(leader, consumer):
     await leader.drain(consumer)
     assert [await replay(leader, tenant="v", request_id="once") for _ in range(2)] == [700, 700]
     assert payloads(await leader.drain(consumer)) == many
+
+
+@pytest.mark.parametrize("rejected", [False, True])
+async def test_a_customer_cannot_pile_up_copies(leader, consumer, monkeypatch, rejected):
+    """It can disable its endpoint, or reject each copy. No budget counts dead letters."""
+    monkeypatch.setattr("spillway.broker.services.admin.replay.PILE_BYTES_MAX", 25_000)
+    await leader.put("d", bytes(10_000), tenant="v")
+    await leader.drain(consumer)
+    leader.clock_runs = True
+    slow_down(10_000)
+    for i in range(3):
+        assert await replay(leader, tenant="v", request_id=str(i)) == 1
+        for run in await leader.take(consumer) if rejected else ():
+            leader.settle(run, OUTCOME_REJECT)
+            leader.host.turn()
+    assert sum(one.state.counters[b"d"].dead for one in leader.node.shards.values() if b"d" in one.state.counters) == 3 * rejected
+    with pytest.raises(Refused, match=r"RESOURCE_EXHAUSTED.*wait or are dead letters"):
+        await replay(leader, tenant="v")
+    assert await replay(leader, tenant="u") == 1
+    slow_down(0)
+    assert await replay(leader, tenant="v") == 1  # an operator's
 
 
 async def test_messages_are_kept_only_for_their_time(leader, consumer):
