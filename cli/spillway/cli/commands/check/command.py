@@ -68,7 +68,7 @@ def check(
             async with connect(connection) as client:
                 status = await client.cluster.status()
                 if output in (Form.JSON, Form.PROMETHEUS):
-                    reports = {one.name: one async for one in client.admin.list_destination_stats(filter_)}
+                    reports = await _all(client.admin, filter_)
                     total = len(reports)
                 else:
                     total, reports = await _worst_of_each(client.admin, filter_, bounds, output is Form.NAGIOS)
@@ -82,6 +82,17 @@ def check(
         return worst(findings)
 
     run_async(look)
+
+
+async def _all(admin: Admin, pattern: str) -> dict[str, DestinationReport]:
+    """Returns all destinations. A call searches only so long for oldest messages, so it is repeated while that finds more of them."""
+    before = None
+    while True:
+        reports = {one.name: one async for one in admin.list_destination_stats(pattern)}
+        ageless = sum(one.stats.messages > 0 and one.stats.oldest_enqueue_time is None for one in reports.values())
+        if not ageless or (before is not None and ageless >= before):
+            return reports
+        before = ageless
 
 
 async def _worst_of_each(admin: Admin, pattern: str, bounds: Mapping[str, Bounds],
