@@ -80,7 +80,7 @@ def company(directory, *web_flags):
         until(lambda: server.call("GetClusterStatus")["feature_level"] >= 5)
         for name, policy, http in (("crm", {}, {"url": f"{server.tools}/crm"}),
                                    ("analytics", {"keep_delivered": "1h"}, {"url": f"{server.tools}/analytics", "mapping": MAPPING}),
-                                   ("hooks", {"keep_delivered": "1h"}, {"url_per_tenant": True})):
+                                   ("hooks", {"keep_delivered": "1h", "tenant_endpoints_max": 3}, {"url_per_tenant": True})):
             http["allow_private_addresses"] = True
             server.call("CreateDestination", destination={"name": name, "policy": policy, "http": http})
         server.call("CreateDestination", destination={"name": "warehouse"})

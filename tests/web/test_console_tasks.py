@@ -229,7 +229,7 @@ def test_a_destination_is_made_from_a_recipe_and_edited_and_its_mapping_is_tried
     dialog.get_by_label("http.mapping.body").fill('{"text": event.')
     expect(dialog.get_by_label("http.mapping.body")).to_have_attribute("aria-invalid", "true")
     dialog.get_by_label("http.mapping.body").fill('{"text": event.userId}')
-    command_in(dialog, '{"text":"user-1"}')
+    command_in(dialog, re.compile('for all its tenants.*{"text":"user-1"}', re.DOTALL))
     assert "mrkdwn" in http()["mapping"]["body"]
     inspect(page, "mapping")
     button(dialog, "Save the mapping").click()
@@ -328,10 +328,10 @@ def test_a_new_customer_gets_a_tool_by_keyboard_and_is_erased(page, server):
     press("Switch on a tool")
     expect(dialog.get_by_label("Tool")).to_be_focused()
     page.keyboard.type("anal")
-    expect(dialog.get_by_label("api_key")).to_be_visible()
+    expect(dialog).to_contain_text("Without api_key, its requests may fail")
     page.keyboard.press("Tab")
     page.keyboard.type("its key")
-    command = command_in(dialog, "“analytics” gets a copy")
+    command = command_in(dialog, "“analytics” gets what")
     stays_text(page, MARKUP)
     inspect(page, "switch-on")
     page.keyboard.press("Enter")
@@ -344,6 +344,7 @@ def test_a_new_customer_gets_a_tool_by_keyboard_and_is_erased(page, server):
     button(dialog, "Switch off").click()
     until(lambda: not subscriptions())
     page.keyboard.press("Escape")
+    expect(row(page, "analytics")).to_contain_text(re.compile("not switched on.*Switch on"))
     shell(server, command)
     server.send("events", *[json.dumps({"event": "Signed Up", "userId": "u"})] * 2, tenant=MARKUP, key="u")
     until(lambda: len(server.call("ListAttempts", destination="analytics", tenant=MARKUP)["attempts"]) == 2)
@@ -357,3 +358,25 @@ def test_a_new_customer_gets_a_tool_by_keyboard_and_is_erased(page, server):
     expect(dialog).to_contain_text(re.compile("recorded|Erased"))
     until(lambda: not server.call("ListAttempts", destination="analytics", tenant=MARKUP)["attempts"])
     assert subscriptions() == ["analytics"]
+
+
+def test_a_test_event_of_a_destination_shows_its_answer_or_that_it_was_left_out(page, server):
+    server.call("CreateDestination", destination={"name": "picky", "http": {
+        "url": f"{server.tools}/picky", "allow_private_addresses": True, "mapping": {"filter": 'tenant != "skipped"'}}})
+    page.visit("show", destination="picky")
+    change(page, "Send a test event", "for destination “picky”", "200, delivered", verb="Send")
+    change(page, "Send a test event", "for tenant “skipped”", "A filter may have left it out", verb="Send", Tenant="skipped")
+
+
+def test_batches_with_their_defaults_are_switched_on_and_off(page, server):
+    server.call("CreateDestination", destination={"name": "batched", "http": {"url": server.tools, "allow_private_addresses": True}})
+    page.visit("show", destination="batched")
+    dialog = page.get_by_role("dialog")
+    for wanted in (True, False):
+        button(page, "Edit").click()
+        dialog.get_by_text("Batches", exact=True).click()
+        dialog.get_by_label("http.batch", exact=True).click()
+        button(dialog, "Save").click()
+        expect(dialog).to_contain_text("Saved")
+        page.keyboard.press("Escape")
+        assert ("batch" in server.call("GetDestination", name="batched")["destination"]["http"]) == wanted

@@ -149,15 +149,32 @@ def test_a_customer_sets_up_and_mends_its_integrations(page, server):
     page.keyboard.press("Escape")
     follow(page, "hooks")
     change(page, "New signing secret", "signed with a new secret", "Copy it now", verb="Make the secret")
-    change(page, "Edit", "applies to waiting events", "Saved", verb="Save", URL="https://hooks.example/moved", Headers=f"X-Note={MARKUP}")
+    change(page, "Edit", "sets URL, sets the header X-Note", "Saved", verb="Save", URL="https://hooks.example/moved",
+           Headers=f"X-Note={MARKUP}")
     shows(page, "https://hooks.example/moved")
     assert (len(settings("hooks")["http"]["signing_secrets"]), settings("hooks")["http"]["headers"]) == (1, {"X-Note": MARKUP})
     change(page, "Disconnect", "gets no new events", "disconnected")  # before any event, so that nothing goes to that URL
     assert not settings("events")["subscriptions"]
+    shows(page, "Not connected")
+    button(page, "Connect").click()
+    expect(dialog.get_by_label("Endpoint")).to_have_value("1")
+    dialog.get_by_label("Endpoint").select_option("2")
+    dialog.get_by_label("URL").fill("https://hooks.example/second")
+    button(dialog, "Connect").click()
+    expect(dialog).to_contain_text("It is connected")
+    page.keyboard.press("Escape")
+    assert list(settings("events")["subscriptions"]) == ["hooks#2"]
+    follow(page, "Your integrations")
+    follow(page, "hooks#2")
+    shows(page, "https://hooks.example/second")
+    change(page, "Disconnect", "gets no new events", "disconnected")
 
     follow(page, "Your integrations")
     button(page, "Add an integration").click()
+    dialog.get_by_label("Integration").select_option("analytics")
+    dialog.get_by_label("Headers").fill("X-Other=not for crm")
     dialog.get_by_label("Integration").select_option("crm")
+    expect(dialog.get_by_label("Headers")).to_have_value("")
     dialog.get_by_label("Headers").fill("X-Api-Key=stale-key-1")
     button(dialog, "Connect").click()
     expect(dialog).to_contain_text("It is connected")

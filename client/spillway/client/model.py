@@ -705,6 +705,8 @@ class TenantDestination:
     has_own_url: bool
     keeps_delivered: bool
     value_names: tuple[str, ...]  # that the destination's mapping or wrapper reads, and that each tenant has to give
+    offered_by: str  # the source of a route that offers the destination by subscription; "" if none does
+    endpoints_max: int  # the destination's `tenant_endpoints_max`
 
 
 @dataclass(frozen=True, slots=True)

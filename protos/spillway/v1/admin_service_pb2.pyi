@@ -3793,6 +3793,8 @@ class TenantDestination(_message.Message):
     HAS_OWN_URL_FIELD_NUMBER: _builtins.int
     KEEPS_DELIVERED_FIELD_NUMBER: _builtins.int
     VALUE_NAMES_FIELD_NUMBER: _builtins.int
+    OFFERED_BY_FIELD_NUMBER: _builtins.int
+    ENDPOINTS_MAX_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
@@ -3825,6 +3827,10 @@ class TenantDestination(_message.Message):
     """The tenant's settings have a URL."""
     keeps_delivered: _builtins.bool
     """The destination keeps delivered messages, so that they can be replayed."""
+    offered_by: _builtins.str
+    """The source of a route that offers the destination by subscription; empty if none does."""
+    endpoints_max: _builtins.int
+    """The destination's `tenant_endpoints_max`."""
     @_builtins.property
     def explanation(self) -> Global___ExplainResponse:
         """What Explain says, without the problems of nodes. Set if there are messages."""
@@ -3861,10 +3867,12 @@ class TenantDestination(_message.Message):
         has_own_url: _builtins.bool = ...,
         keeps_delivered: _builtins.bool = ...,
         value_names: _abc.Iterable[_builtins.str] | None = ...,
+        offered_by: _builtins.str = ...,
+        endpoints_max: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation", "last_attempt", b"last_attempt"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "dead_letters_incomplete", b"dead_letters_incomplete", "destination", b"destination", "destination_paused", b"destination_paused", "disabled", b"disabled", "disabled_reason", b"disabled_reason", "explanation", b"explanation", "has_own_url", b"has_own_url", "has_settings", b"has_settings", "http", b"http", "keeps_delivered", b"keeps_delivered", "last_attempt", b"last_attempt", "messages", b"messages", "paused", b"paused", "source", b"source", "subscribed", b"subscribed", "tenant", b"tenant", "url_per_tenant", b"url_per_tenant", "value_names", b"value_names"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "dead_letters_incomplete", b"dead_letters_incomplete", "destination", b"destination", "destination_paused", b"destination_paused", "disabled", b"disabled", "disabled_reason", b"disabled_reason", "endpoints_max", b"endpoints_max", "explanation", b"explanation", "has_own_url", b"has_own_url", "has_settings", b"has_settings", "http", b"http", "keeps_delivered", b"keeps_delivered", "last_attempt", b"last_attempt", "messages", b"messages", "offered_by", b"offered_by", "paused", b"paused", "source", b"source", "subscribed", b"subscribed", "tenant", b"tenant", "url_per_tenant", b"url_per_tenant", "value_names", b"value_names"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -44,4 +44,5 @@ def _standing(one: pb.TenantDestination) -> TenantDestination:
         one.destination, one.tenant, one.messages, one.dead_letters, one.dead_letters_incomplete,
         explanation_from_pb(one.explanation) if one.HasField("explanation") else None, one.paused, one.destination_paused,
         attempt_from_pb(one.last_attempt) if one.HasField("last_attempt") else None, one.has_settings, one.disabled, one.disabled_reason,
-        one.source, one.subscribed, one.http, one.url_per_tenant, one.has_own_url, one.keeps_delivered, tuple(one.value_names))
+        one.source, one.subscribed, one.http, one.url_per_tenant, one.has_own_url, one.keeps_delivered, tuple(one.value_names),
+        one.offered_by, one.endpoints_max)

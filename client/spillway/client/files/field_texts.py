@@ -165,7 +165,8 @@ def _texts_in(keys: Mapping[str, Field], table: Mapping[str, Any], prefix: str) 
             continue
         field = keys[key]
         if field.kind in FIELDS:
-            yield from _texts_in(keys, value, f"{key}.") if value else [(key, "true")]
+            # A part of the HTTP target does something even if it has only defaults.
+            yield from list(_texts_in(keys, value, f"{key}.")) or ([(key, "true")] if not value or key.startswith("http.") else [])
         elif field.kind in _TABLES:
             yield from ((f"{key}.{entry}", text) for entry, text in hidden(field.secret, value).items() if entry != GUARD)
         elif value != field.default:

@@ -47,6 +47,7 @@ def test_parts_come_and_go():
     batched = with_texts(PLAIN, {"http.batch.wait": "1s", "http.aws": "true"})
     assert (batched.http.batch, batched.http.aws) == (Batch(wait=1), AwsLogin()) and texts_of(batched)["http.aws"] == "true"
     assert with_texts(batched, {"http.batch": "true"}) == batched
+    assert texts_of(with_texts(PLAIN, {"http.batch.messages_max": "100"}))["http.batch"] == "true"
     assert with_texts(batched, {"http.batch.wait": ""}).http.batch == Batch()
     assert with_texts(batched, {"http.batch.lines": "true", "http.batch": ""}).http.batch == Batch(lines=True)
     assert with_texts(batched, {"http.batch.wait": "1s", "http.batch": ""}) == batched

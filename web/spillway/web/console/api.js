@@ -35,6 +35,10 @@ export const token = remembered("token");
 /** Returns whether an error may end by itself. */
 export const passes = (error) => PASSING.includes(error.code);
 
+/** Returns whether an error says that some node must be upgraded first. */
+export const tooOld = (error) =>
+  error.code === "UNIMPLEMENTED" || (passes(error) && /feature level|upgrade every node/.test(error.message));
+
 function checked(answer) {
   if (answer.error) throw Object.assign(new Error(), answer.error);
   return answer;

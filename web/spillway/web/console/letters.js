@@ -1,6 +1,6 @@
 // Shows dead letters by their reasons, the newest first.
 import { viewer } from "./access.js";
-import { call, filling, passes } from "./api.js";
+import { call, filling, tooOld } from "./api.js";
 import { Message, Paged, eventLink, link, table } from "./parts.js";
 import { idOf } from "./requests.js";
 import { html, useState } from "./ui.js";
@@ -11,7 +11,7 @@ async function summary(method, request, options) {
   try {
     return await call(method, request, options);
   } catch (error) {
-    if (error.code !== "UNIMPLEMENTED" && !(passes(error) && /feature level/.test(error.message))) throw error;
+    if (!tooOld(error)) throw error;
     const { destination, tenant, page_size, page_token } = request;
     const page = await filling("dead_letters")("ListDeadLetters", { destination, tenant, page_size, page_token }, options);
     return { ...page, newest: page.dead_letters, dead_letters: undefined, groups: [] };

@@ -1,6 +1,6 @@
 // Holds the pieces that several pages are made of. A subject is `{destination, tenant, key}`, of which the last two may be undefined.
 import { viewer } from "./access.js";
-import { useCall } from "./api.js";
+import { tooOld, useCall } from "./api.js";
 import { Trouble } from "./trouble.js";
 import { html, useLayoutEffect, useRef, useState } from "./ui.js";
 import { name, visible } from "./words.js";
@@ -53,7 +53,8 @@ export function loaded({ data, error }, show) {
   const lacking = viewer.customer ? "Some events cannot be counted right now."
     : `These shards did not respond, and are not counted: ${missing}.`;
   return html`
-    ${error && html`<${Trouble} error=${error} stale=${Boolean(data)} />`}
+    ${error && (tooOld(error) ? html`<p class="muted">This needs all nodes at version 0.5.</p>`
+      : html`<${Trouble} error=${error} stale=${Boolean(data)} />`)}
     ${missing && html`<p class="notice warn">${lacking}</p>`}
     ${data ? show(data) : !error && html`<p class="muted loading">Loading …</p>`}
     ${data?.seconds > OLD_SECONDS && html`<p class="muted">Counted ${data.seconds} s ago.</p>`}`;

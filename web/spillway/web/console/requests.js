@@ -19,8 +19,8 @@ export const answerOf = (attempt) => html`
   <p>${statusOf(attempt)} after ${number(attempt.duration_ms)} ms</p>
   ${attempt.answer && html`<pre>${visible(attempt.answer)}</pre>`}`;
 
-/** With a `subject`, each names its event, and its tenant if the subject has none. */
-export function attemptsTable(attempts, empty, subject) {
+/** With a `subject`, each names its event, and its tenant if the subject has none. `action` gives a row's button. */
+export function attemptsTable(attempts, empty, subject, action) {
   const tenantOf = (one) => subject.tenant ?? one.tenant;
   const event = (one) => html`
     ${eventLink(idOf(one), { tenant: tenantOf(one), key: one.key })}${one.messages > 1 && ` and ${one.messages - 1} more`}`;
@@ -31,6 +31,7 @@ export function attemptsTable(attempts, empty, subject) {
     Status: statusOf,
     Answer: (one) => visible(one.answer),
     "Took#": (one) => `${number(one.duration_ms)} ms`,
+    ...(action && { Action: action }),
   });
 }
 

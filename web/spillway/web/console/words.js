@@ -2,7 +2,9 @@
 
 export const number = (value) => Number(value).toLocaleString("en-US", { maximumFractionDigits: value < 10 ? 1 : 0 });
 export const plural = (count, what) => `${number(count)} ${what}${Number(count) === 1 ? "" : "s"}`;
-export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+
+/** Begins a text with a capital, unless it begins with the name of a field. */
+export const sentence = (text) => (/^\w+[._]\w/.test(text) ? text : text.charAt(0).toUpperCase() + text.slice(1));
 
 /** Returns "2030-01-31 08:00:00 UTC". Nodes write UTC in their sentences, and a page must not mix zones. */
 export const time = (stamp) => (stamp ? `${new Date(stamp).toISOString().slice(0, 19).replace("T", " ")} UTC` : "");

@@ -70,7 +70,7 @@ class TenantOverview:
         for key in (*self._held(tenant, names), *((name, tenant) for name in names if named)):
             parts.setdefault(key, [])
 
-        response.truncated |= not await self._shards.look(self._add_entries(parts, response), SEARCH_SECONDS)
+        response.truncated |= not await self._shards.look(self._add_entries(parts, sources, response), SEARCH_SECONDS)
         if tenant and not parts and not named:
             found = await self._ask(tenant, names + sources, SIMILAR, context, pb.DescribeTenantResponse())
             similar = {one.tenant for one in found if self._may_read(one.destination, one.tenant)} - {tenant}
@@ -127,7 +127,15 @@ class TenantOverview:
                 if (hold := holds.get(f"{name}\0{one}".encode())) is not None and holds_now(hold, now) and self._may_read(name, one):
                     yield name, one
 
-    def _add_entries(self, parts: dict[tuple[str, str], list[pb.TenantDestination]], response: pb.DescribeTenantResponse) -> Iterator[None]:
+    def _add_entries(self, parts: dict[tuple[str, str], list[pb.TenantDestination]], sources: list[str],
+                     response: pb.DescribeTenantResponse) -> Iterator[None]:
+        names = {name for name, _ in parts}
+        offers: dict[str, str] = {}
+        for source in sorted(sources, reverse=True):
+            if (route := self._meta.directory.routes.get(source)) is not None:
+                offers |= {one.destination: source for one in route.targets if one.by_subscription and one.destination in names}
+            yield
+
         room = PAGE_BYTES_MAX
         for name, tenant in sorted(parts):
             if room <= 0 or len(response.destinations) == PAGE_MAX:
@@ -135,6 +143,7 @@ class TenantOverview:
                 return
             if (known := self._meta.get(name)) is not None:
                 response.destinations.append(self._entry(known, tenant, parts[name, tenant]))
+                response.destinations[-1].offered_by = offers.get(name, "")
                 room -= response.destinations[-1].ByteSize()
             yield
 
@@ -151,7 +160,7 @@ class TenantOverview:
         subject = f"{known.name}\0{tenant}".encode()
         entry.paused = self._is_paused(subject) or self._is_paused(owner_subject(known.policy, subject))
         entry.destination_paused = self._is_paused(known.name.encode())
-        entry.keeps_delivered = known.policy.keep_delivered_ms > 0
+        entry.keeps_delivered, entry.endpoints_max = known.policy.keep_delivered_ms > 0, known.policy.tenant_endpoints_max
         if known.http is not None:
             entry.http, entry.url_per_tenant = True, known.http.url_per_tenant
             target = pb.HttpTarget.FromString(known.http.delivery)

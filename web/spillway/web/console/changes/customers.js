@@ -14,11 +14,12 @@ const here = () => new URL(".", location.href).href.replace(/\/$/, "");
 
 /** `uses` are the customer's entries of DescribeTenant. A link covers those that are not offered to customers only by their names. */
 export const makeLink = (tenant, uses) => ({
-  label: "Link to its own page", verb: "Make the link", allowed: viewer.access.maySomewhere("admin"), method: "CreatePortalLink",
+  label: "Link to its own page", verb: "Make the link", method: "CreatePortalLink",
+  allowed: /^[^*]+$/.test(tenant) && viewer.access.maySomewhere("admin"),
   fields: () => [
     { key: "ttl", label: "Valid for", initial: "1h", required: true, help: "Up to 7 days" },
     { key: "destinations", label: "Destinations", lines: 3,
-      initial: uses.some((one) => one.source || one.url_per_tenant) ? "" : [...new Set(uses.map((one) => one.destination))].join("\n"),
+      initial: uses.some((one) => one.offered_by || one.url_per_tenant) ? "" : [...new Set(uses.map((one) => one.destination))].join("\n"),
       help: "Names or patterns, one on each line. If empty, all that have a URL for each tenant or are targets by subscription" },
     { key: "read_only", label: "Read only", kind: "switch", help: "It sees no payloads, and changes nothing" }],
   request: ({ values }) => ({
@@ -62,7 +63,9 @@ export const erase = (tenant) => ({
   says({ values }, { erasures }) {
     const { keys } = erased(tenant, values);
     const who = keys.length === 1 ? `the user “${visible(keys[0])}” of` : keys.length ? `${plural(keys.length, "user")} of` : "all of";
-    return `This erases ${who} “${name(tenant)}” in all destinations: ${removed(erasures)}. It cannot be undone.`;
+    const warnings = keys.filter((key) => key !== key.trim()).map((key) => `The key “${key}” begins or ends with a space.`);
+    const lead = `This erases ${who} “${name(tenant)}” in all destinations: ${removed(erasures)}. It cannot be undone.`;
+    return differences(lead, { warnings });
   },
   did: (_, { values }) => html`<${Progress} request=${erased(tenant, values)} />`,
 });

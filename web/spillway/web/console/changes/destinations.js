@@ -25,12 +25,12 @@ const filledBlanks = ({ values }) => Object.fromEntries(blanksOf(values.recipe).
 
 export const create = () => ({
   label: "New destination", verb: "Create", allowed: viewer.access.maySomewhere("admin"), wide: true, method: APPLY, check: dryRun,
-  fields: ({ recipe }) => [
+  fields: ({ recipe, ...typed }) => [
     { key: "name", label: "Name", required: true, help: "What producers and routes send to" },
     { key: "recipe", label: "Recipe", choices: RECIPES.map((one) => one.name),
       help: RECIPES.find((one) => one.name === recipe)?.summary ?? "Settings for a well-known API, or none" },
     ...blanksOf(recipe).map(([blank, meaning]) => ({ key: `set.${blank}`, label: blank, help: sentence(meaning) })),
-    ...formOf(FIELDS, {}, recipe ? [] : FIRST)],
+    ...formOf(FIELDS, {}, FIRST.filter((key) => !recipe || key in typed))],
   request: (form) => ({
     name: form.values.name.trim(), create: true, fields: settingsIn(form),
     ...(form.values.recipe && { recipe: form.values.recipe, set: filledBlanks(form) }),
@@ -79,7 +79,10 @@ export const tryMapping = ({ destination, tenant = "" }, sample = SAMPLE) => ({
     status: form.values.status ? Number(form.values.status) || form.values.status : undefined, response: form.values.response || undefined,
   }, options),
   ready: (form) => Object.keys(settingsIn(form)).length > 0,
-  says: ({ values }, answer) => html`<${Mapped} answer=${answer} secrets=${values.secrets === "true"} />`,
+  says: (form, answer) => html`
+    ${Object.keys(settingsIn(form)).length > 0 && html`
+      <p class="notice warn">Saving changes the mapping of “${name(destination)}” for all its tenants.</p>`}
+    <${Mapped} answer=${answer} secrets=${form.values.secrets === "true"} />`,
   command: (form) => [
     command("map", [destination, form.values.tenant || undefined], {
       "--event": form.values["message.text"], "--with": pairs(settingsIn(form)), "--status": form.values.status || undefined,

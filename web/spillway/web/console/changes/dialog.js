@@ -67,7 +67,8 @@ function usePlan(change, fields, form, loading, typing) {
   const asks = change.check && form.known && loading.fresh && !form.missing.length;
   const question = JSON.stringify([fields.map((one) => one.quiet || form.values[one.key]), loading.question]);
   const checked = useAnswer(question, asks && ((options) => change.check(form, options)), typing ? TYPING_MS : 0);
-  if (!form.known) return loading.error ? { error: loading.error } : { text: "Loading …", busy: true };
+  if (!loading.fresh) return { text: "Loading …", busy: true };
+  if (loading.error) return { error: loading.error };
   if (form.missing.length) return { text: `Fill in: ${form.missing.join(", ")}.` };
   try {
     const command = !viewer.customer && change.command(form);
@@ -111,7 +112,7 @@ function Dialog({ change, closed }) {
   }
 
   function set(key, text) {
-    setTyped((last) => ({ ...last, [key]: text }));
+    setTyped((last) => ({ ...(key !== change.reloads && last), [key]: text })); // one tool's key is not for the next
     setMade();
   }
 

@@ -5,6 +5,7 @@ import { sentence, visible } from "../words.js";
 import { fieldError, filled } from "./form.js";
 
 const HIDDEN = "…";
+const LINES_MAX = 10; // more differences are folded
 const TITLES = {
   HttpTarget: "Requests", Batch: "Batches", HttpMapping: "Mapping", OAuth2: "OAuth 2", Certificates: "Certificates", AwsLogin: "AWS",
 };
@@ -69,7 +70,10 @@ export function tenantOf(changed) {
 }
 
 /** Shows what the nodes say that a change does. */
-export const differences = (lead, { differences: lines = [], warnings = [] }) => html`
-  ${lead}
-  ${lines.length > 0 && html`<ul>${lines.map((line) => html`<li><code>${visible(line)}</code></li>`)}</ul>`}
-  ${warnings.map((one) => html`<p class="notice warn">${sentence(visible(one))}</p>`)}`;
+export function differences(lead, { differences: lines = [], warnings = [] }) {
+  const list = html`<ul>${lines.map((line) => html`<li><code>${visible(line)}</code></li>`)}</ul>`;
+  return html`
+    ${warnings.map((one) => html`<p class="notice warn">${sentence(visible(one))}</p>`)}
+    ${lead}
+    ${lines.length > LINES_MAX ? html`<details><summary>${lines.length} settings</summary>${list}</details>` : lines.length > 0 && list}`;
+}

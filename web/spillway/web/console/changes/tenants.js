@@ -1,6 +1,6 @@
 // Describes the changes of a tenant's settings, subscriptions and secrets; see dialog.js. The portal has its own words for them.
-import { viewer } from "../access.js";
-import { call } from "../api.js";
+import { ownerOf, viewer } from "../access.js";
+import { call, useCall } from "../api.js";
 import { FIELDS } from "../fields.js";
 import { Copyable } from "../parts.js";
 import { html } from "../ui.js";
@@ -15,7 +15,7 @@ const OPERATORS_ONLY = /^http\.(mapping\.|secrets$)/;
 const FILTER = { key: "filter", kind: "text", group: "filter", help: "Deliver only the messages for which this CEL expression is true" };
 
 /** Returns the entry of DescribeTenant for a subject. */
-export async function described({ destination, tenant }, options) {
+async function described({ destination, tenant }, options) {
   const { destinations } = await call("DescribeTenant", { tenant, destinations: [destination] }, options);
   return destinations.find((one) => one.tenant === tenant) ?? { value_names: [] };
 }
@@ -66,53 +66,76 @@ export async function offers(options) {
   return routes.flatMap(({ source, targets }) => targets.filter((one) => one.by_subscription).map((one) => [one.destination, source]));
 }
 
-const subscription = (source, tenant, target, content) => ({
-  destination: source, tenants: [{ name: tenant, subscriptions: { [target]: content } }],
-});
+/** Returns the tool, the route and the endpoint that a form of `subscribe` means. "#2" and so on end the names of further endpoints. */
+function chosen({ values, known }) {
+  const [, source] = known.all.find(([one]) => one === values.target);
+  return { source: values.source ?? source, target: values.target + (values.endpoint > 1 ? `#${values.endpoint}` : "") };
+}
 
-function subscribing(form) {
-  const changed = form.changed();
-  const entries = (prefix) => pairs(changed).filter((one) => one.startsWith(prefix)).map((one) => one.slice(prefix.length));
+function subscribeFields(tenant, { target, source, endpoint }, { all, uses }) {
+  const tool = { key: "target", label: "Tool", choices: [...new Set(all.map(([one]) => one))].sort(), required: true,
+    help: all.length ? "" : "No route has a target by subscription" };
+  if (!target || uses?.[0]?.destination !== target) return [tool];
+  const sources = all.filter(([one]) => one === target).map(([, one]) => one);
+  const most = (uses[0].url_per_tenant || !viewer.customer) && uses[0].endpoints_max; // a link cannot leave a shared URL
+  const numbers = Array.from({ length: most || 1 }, (_, i) => String(i + 1));
+  const useOf = (number) => uses.find((one) => one.tenant === (number > 1 ? `${tenant}#${number}` : tenant));
+  const free = endpoint ?? numbers.find((number) => !useOf(number)?.subscribed) ?? "1";
+  const needsUrl = !useOf(free)?.has_own_url && (uses[0].url_per_tenant || free > 1);
+  return [
+    tool,
+    ...(sources.length > 1 ? [{ key: "source", label: "Route", choices: sources, initial: source ?? sources[0], required: true }] : []),
+    ...(numbers.length > 1 ? [{ key: "endpoint", label: "Endpoint", choices: numbers, initial: free, required: true }] : []),
+    ...endpointFields(uses[0], uses[0], {}).filter((field) => !field.folded)
+      .map((field) => ({ ...field, required: field.key === "http.url" && needsUrl }))];
+}
+
+/** Returns a warning if a new endpoint lacks values that its mapping reads. It may do without them. */
+export function lacking({ values, known: { uses: [use] } }) {
+  const empty = use.has_settings ? [] : use.value_names.filter((one) => !values[`http.values.${one}`]);
+  return empty.length ? [`Without ${empty.join(" and ")}, its requests may fail.`] : [];
+}
+
+/** `use` is the entry of DescribeTenant that is chosen at first. */
+export function subscribe(tenant, use) {
+  const first = !use ? {}
+    : { target: use.destination, source: use.source || use.offered_by, endpoint: use.tenant.slice(tenant.length + 1) || "1" };
+  const choice = (typed) => ("target" in typed ? typed : { ...first, ...typed });
+  const entries = (form, prefix) => pairs(form.changed(prefix)).map((one) => one.slice(prefix.length));
   return {
-    "--url": changed["http.url"], "--header": entries("http.headers."), "--value": entries("http.values."), "--filter": changed.filter,
+    label: use ? "Switch on" : "Switch on a tool", verb: "Switch on", allowed: viewer.access.maySomewhere("manage", tenant),
+    method: "PatchTenants", reloads: "target", check: dryRun,
+    async load(typed, options) {
+      const { target } = choice(typed);
+      const describing = target && call("DescribeTenant", { tenant, destinations: [target] }, options);
+      const [all, found] = await Promise.all([offers(options), describing]);
+      return { all, uses: found?.destinations, use: found?.destinations?.[0] };
+    },
+    fields(typed, known) {
+      const [tool, ...others] = subscribeFields(tenant, choice(typed), known);
+      return [{ ...tool, initial: first.target }, ...others];
+    },
+    request: (form) => ({
+      destination: chosen(form).source,
+      tenants: [{ name: tenant, subscriptions: { [chosen(form).target]: tenantOf(form.changed("http.")) } }],
+    }),
+    command: (form) => command("subscribe", [chosen(form).source, tenant, chosen(form).target], {
+      "--url": form.changed()["http.url"], "--header": entries(form, "http.headers."), "--value": entries(form, "http.values."),
+    }),
+    says: (form, { changes: [change] }) => differences(
+      `From now on, “${name(chosen(form).target)}” gets what “${name(tenant)}” sends to “${name(chosen(form).source)}”.`,
+      { ...change, warnings: [...lacking(form), ...change.warnings] }),
+    did: ({ changes: [{ warnings }] }) => differences("It is switched on.", { warnings }),
   };
 }
 
-/** `target` is the tool that is chosen at first. */
-export const subscribe = (tenant, target) => ({
-  label: target ? "Switch on" : "Switch on a tool", verb: "Switch on", allowed: viewer.access.maySomewhere("manage", tenant),
-  method: "PatchTenants", reloads: "target",
-  async load(typed, options) {
-    const chosen = typed.target ?? target;
-    const [all, use] = await Promise.all([offers(options), chosen && described({ destination: chosen, tenant }, options)]);
-    return { all, use };
-  },
-  fields(typed, { all, use }) {
-    const sources = all.filter(([one]) => one === (typed.target ?? target)).map(([, source]) => source);
-    const needsUrl = use?.url_per_tenant && !use.has_own_url;
-    const given = (field) => (field.key === "http.url" ? use.url_per_tenant || !viewer.customer : !field.folded);
-    return [
-      { key: "target", label: "Tool", choices: [...new Set(all.map(([one]) => one))].sort(), initial: target, required: true,
-        help: all.length ? "" : "No route has a target by subscription" },
-      ...(sources.length > 1 ? [{ key: "source", label: "Route", choices: sources, initial: sources[0], required: true }] : []),
-      ...(use ? endpointFields({ destination: use.destination }, use, {}).filter(given) : [])
-        .map((field) => ({ ...field, required: field.key === "http.url" && needsUrl })),
-      ...(use ? formOf([FILTER], {}, []) : [])];
-  },
-  sourceOf: ({ values, known }) => values.source ?? known.all.find(([one]) => one === values.target)[1],
-  request(form) {
-    return subscription(this.sourceOf(form), tenant, form.values.target, tenantOf({ ...form.changed("http."), ...form.changed("filter") }));
-  },
-  check: dryRun,
-  command(form) {
-    return command("subscribe", [this.sourceOf(form), tenant, form.values.target], subscribing(form));
-  },
-  says(form, { changes: [change] }) {
-    const [source, tool] = [this.sourceOf(form), form.values.target].map(name);
-    return differences(`From now on, “${tool}” gets a copy of what “${name(tenant)}” sends to “${source}”.`, change);
-  },
-  did: ({ changes: [{ warnings }] }) => differences("It is switched on.", { warnings }),
-});
+/** Returns the filter of the subscription in an entry of DescribeTenant, once it is known. */
+export function useSubscriptionFilter(use) {
+  const owner = use?.endpoints_max ? ownerOf(use.tenant) : use?.tenant;
+  const fetcher = (...given) => (use?.source ? call(...given) : Promise.resolve({}));
+  const { data } = useCall("GetTenant", { destination: use?.source, tenant: owner }, { live: false, fetcher });
+  return data?.tenant?.subscriptions[use.destination + use.tenant.slice(owner.length)]?.filter;
+}
 
 /** `use` is an entry of DescribeTenant, of the customer `tenant` or of a further endpoint of it. */
 export function unsubscribe(tenant, use) {

@@ -1,40 +1,49 @@
 // Describes how a test event is sent, and shows the answer to it; see dialog.js.
 import { viewer } from "../access.js";
 import { useCall } from "../api.js";
+import { fateOf } from "../finding.js";
 import { eventLink, loaded } from "../parts.js";
 import { answerOf } from "../requests.js";
-import { html, useRef } from "../ui.js";
-import { subjectName, whyOf } from "../words.js";
+import { html, useRef, useState } from "../ui.js";
+import { subjectName, visible, whyOf } from "../words.js";
 import { command } from "./command.js";
 
 const POLL_MS = 700;
+const LOOKS_GONE = 6; // without a trace of the event, as its attempt may be reported a little after it has left
 
 /** `waits` words why a copy that SearchMessages has found is not sent yet. */
-export function Answer({ request, waits }) {
-  const seen = useRef(); // a busy tenant's next requests soon take its place
-  const found = useCall("SearchMessages", request, { ms: POLL_MS });
+function Answer({ request, waits }) {
+  const seen = useRef({ gone: 0 }).current; // a busy tenant's next requests soon take the attempt's place
+  const [ended, setEnded] = useState(false);
+  const found = useCall("SearchMessages", request, { ms: POLL_MS, live: !ended, after: ended });
   const copy = found.data?.messages[0];
-  seen.current = copy?.attempts[0] ?? seen.current;
+  if (found.data && found.data !== seen.data) {
+    Object.assign(seen, { data: found.data, attempt: copy?.attempts[0] ?? seen.attempt });
+    seen.gone = copy && ["waiting", "leased"].includes(fateOf(copy)) ? 0 : seen.gone + 1;
+    if (seen.gone >= LOOKS_GONE) setEnded(true);
+  }
+  const unsent = copy?.reason ? `It was given up: ${visible(copy.reason)}` : "No request is on record. A filter may have left it out.";
+  const waiting = () => html`<p>${ended ? unsent : html`Waiting for the answer … ${copy?.explanation && waits(copy)}`}</p>`;
   return html`
-    ${seen.current ? answerOf(seen.current)
-      : loaded(found, () => html`<p>Waiting for the answer … ${copy?.explanation && waits(copy)}</p>`)}
+    ${seen.attempt ? answerOf(seen.attempt) : loaded(found, waiting)}
     <p>The event: ${eventLink(request.message_id, request)}</p>`;
 }
 
-export const sendTest = (subject) => ({
-  label: "Send a test event", verb: "Send", allowed: viewer.access.may("resend", subject), method: "SendTestEvent",
-  fields: () => [
-    ...(subject.tenant === undefined ? [{ key: "tenant", label: "Tenant", help: "Whose URL and keys it uses; may be empty" }] : []),
-    ...(viewer.access.may("admin", { destination: subject.destination })
-      ? [{ key: "text", label: "Payload", lines: 4, help: "If empty, a sample in JSON" }] : [])],
-  request: ({ values }) => ({ ...subject, ...values }),
-  command: ({ values }) => command("destination test", [subject.destination, subject.tenant ?? (values.tenant || undefined)], {
-    "--event": values.text || undefined,
-  }),
-  says: ({ values }) => `This sends one real request for ${subjectName({ tenant: values.tenant || undefined, ...subject })}, `
-    + "with the header spillway-test. If it fails for a minute, it is given up.",
-  waits: (copy) => whyOf(copy.explanation),
-  did({ message_id, key }, { values }) {
-    return html`<${Answer} request=${{ tenant: values.tenant, ...subject, key, message_id }} waits=${this.waits} />`;
-  },
-});
+export function sendTest(subject) {
+  const tenantIn = ({ values }) => subject.tenant ?? (values.tenant || undefined);
+  return {
+    label: "Send a test event", verb: "Send", allowed: viewer.access.may("resend", subject), method: "SendTestEvent",
+    fields: () => [
+      ...(subject.tenant === undefined ? [{ key: "tenant", label: "Tenant", help: "Whose URL and keys it uses; may be empty" }] : []),
+      ...(viewer.access.may("admin", { destination: subject.destination })
+        ? [{ key: "text", label: "Payload", lines: 4, help: "If empty, a sample in JSON" }] : [])],
+    request: ({ values }) => ({ ...subject, ...values }),
+    command: (form) => command("destination test", [subject.destination, tenantIn(form)], { "--event": form.values.text || undefined }),
+    says: (form) => `This sends one real request for ${subjectName({ ...subject, tenant: tenantIn(form) })}, `
+      + "with the header Spillway-Test. If it fails for a minute, it is given up.",
+    waits: (copy) => whyOf(copy.explanation),
+    did({ message_id, key }, form) {
+      return html`<${Answer} request=${{ ...subject, tenant: tenantIn(form) ?? "", key, message_id }} waits=${this.waits} />`;
+    },
+  };
+}

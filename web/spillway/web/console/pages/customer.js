@@ -21,8 +21,7 @@ export function Tools({ tenant, answer, switches }) {
   const last = ({ last_attempt: one, tenant }) => one && html`
     ${statusOf(one)} ${visible(one.answer)} <span class="muted">(${eventLink(idOf(one), { tenant, key: one.key })},${" "}
     <time>${age(Number(one.start_unix_ms), answer.at)} ago</time>)</span>`;
-  const action = (use) =>
-    use.source && changeButton(use.subscribed ? unsubscribe(tenant, use) : use.tenant === tenant && subscribe(tenant, use.destination));
+  const action = (use) => changeButton(use.subscribed ? unsubscribe(tenant, use) : use.offered_by && subscribe(tenant, use));
   return html`
     ${table(answer.destinations, (use) => JSON.stringify(subjectOf(use)), "", {
       Tool: (use) => html`<a href=${href("show", subjectOf(use))}>${name(use.destination + use.tenant.slice(tenant.length))}</a>`,
@@ -31,7 +30,7 @@ export function Tools({ tenant, answer, switches }) {
       "Waiting#": (use) => number(use.messages),
       "Dead letters#": (use) =>
         lettersLink(subjectOf(use), use.dead_letters, number(use.dead_letters) + (use.dead_letters_incomplete ? "+" : "")),
-      ...(switches && answer.destinations.some((use) => use.source) && { Action: action }),
+      ...(switches && answer.destinations.some((use) => use.source || use.offered_by) && { Action: action }),
     })}
     ${answer.truncated && html`<p class="notice warn">There are more destinations than one look covers.</p>`}`;
 }

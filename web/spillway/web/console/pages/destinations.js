@@ -5,8 +5,8 @@ import { changeButton } from "../changes/dialog.js";
 import { History } from "../history.js";
 import { Heading, Paged, Section, facts, href, link, loaded, table } from "../parts.js";
 import { html, useRef, useState } from "../ui.js";
-import { age, name, number, plural } from "../words.js";
-import { lettersLink, state, stateOfDestination, stateOfUse } from "./states.js";
+import { name, number, plural } from "../words.js";
+import { headline, lettersLink, oldestOf, state, stateOfDestination } from "./states.js";
 
 const ORDERS = {
   messages: "Most waiting", trouble: "In trouble", age: "Oldest message", rate: "Busiest", dead_letters: "Most dead letters", name: "Name",
@@ -31,7 +31,7 @@ export function DestinationTable({ answer, empty }) {
     Destination: (row) => link({ destination: row.name }),
     State: (row) => state(stateOfDestination(row, answer)),
     "Waiting#": (row) => number(row.stats.messages),
-    "Oldest#": (row) => age(row.stats.oldest_enqueue_time, answer.at),
+    "Oldest#": (row) => oldestOf(row.stats, answer.at),
     "Sent/s#": rate("enqueued_total"),
     "Delivered/s#": rate("acked_total"),
     "Dead letters#": (row) => lettersLink({ destination: row.name }, row.stats.dead_letters),
@@ -69,10 +69,13 @@ function Whole() {
     <${History} request=${{}} />`;
 }
 
-const Summary = ({ subject: { destination, tenant } }) =>
-  loaded(useCall("DescribeTenant", { tenant, destinations: [destination] }), ({ destinations: [use] }) => use && html`
-    ${state(stateOfUse(use))} ${use.messages > 0 && html`<strong>${plural(use.messages, "message")} waiting. </strong>`}
-    ${use.dead_letters > 0 && lettersLink({ destination, tenant }, use.dead_letters, plural(use.dead_letters, "dead letter"))}`);
+function Summary({ subject }) {
+  const described = useCall("DescribeTenant", { tenant: subject.tenant, destinations: [subject.destination] }, { live: false });
+  const letters = described.data?.destinations[0]?.dead_letters;
+  return loaded(useCall("Explain", subject), (told) => html`
+    ${told.messages > 0 && html`<strong>${plural(told.messages, "message")} waiting. </strong>`}${headline(told, letters)}${" "}
+    ${letters > 0 && lettersLink(subject, letters, plural(letters, "dead letter"))}`);
+}
 
 /** Lists the destinations in which the viewer has only some tenants. */
 function Own({ access }) {

@@ -1,4 +1,5 @@
 // Shows one event: its payload, where each copy is, and what receivers have answered.
+import { ownerOf } from "../access.js";
 import { refresh, useCall } from "../api.js";
 import { putBack, remove, retry, sendAgain } from "../changes/deliveries.js";
 import { tryMapping } from "../changes/destinations.js";
@@ -37,13 +38,14 @@ function Request({ copy: { destination, tenant, key, message } }) {
 function Copy({ id, copy, access }) {
   const { destination, tenant, key, shard, sequence } = copy;
   const [fate, owner] = [fateOf(copy), { destination, tenant }];
+  const title = destination + tenant.slice(ownerOf(tenant).length);
   const actions = fate === "dead_letter" ? [putBack, remove].map((change) => change(owner, { shard, sequence }))
     : fate === "waiting" ? [retry({ ...owner, key })] : copy.kept ? [sendAgain({ ...owner, key }, id)] : [];
   return html`
     <section>
       <div class="heading">
         <h2>
-          ${fate === "copying" ? name(destination) : html`<a href=${href("show", owner)}>${name(destination)}</a>`} ${fateBadge(copy)}
+          ${fate === "copying" ? name(destination) : html`<a href=${href("show", owner)}>${name(title)}</a>`} ${fateBadge(copy)}
           ${" "}${copy.replayed && badge("", "replay")}
         </h2>
         <div class="row">${actions.map(changeButton)}</div>
@@ -71,7 +73,9 @@ export function Event({ query, access }) {
       ${!messagesOf(copies).length && html`<p class="muted">It is not kept, or this token may not see payloads.</p>`}
     <//>
     ${copies.map((copy) => html`<${Copy} key=${copyId(copy)} id=${id} copy=${copy} access=${access} />`)}
-    <p class="muted">A copy that was delivered is listed only while it is kept, or is among its tenant's last 20 requests.</p>`;
+    <p class="muted">
+      A delivered copy is listed while it is kept, or is in one of its tenant's last 20 requests. A batch counts for only one of its events.
+    </p>`;
   return html`
     <${Heading} kind="Event" title=${name(id ?? "")} above=${tenant === undefined ? [] : [customerLink(tenant)]}>
       <button onClick=${refresh}>Refresh</button>

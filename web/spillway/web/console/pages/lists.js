@@ -4,7 +4,7 @@ import * as changes from "../changes/deliveries.js";
 import { changeButton } from "../changes/dialog.js";
 import { textsOf } from "../changes/settings.js";
 import { Ask, Folded, Message, Paged, Section, badge, facts, href, link, loaded, table } from "../parts.js";
-import { attemptsTable } from "../requests.js";
+import { attemptsTable, idOf } from "../requests.js";
 import { html } from "../ui.js";
 import { age, bytes, number, time, visible } from "../words.js";
 
@@ -65,9 +65,10 @@ export function Queues({ subject }) {
     <//>`;
 }
 
-export function Attempts({ subject }) {
+export function Attempts({ subject, replays }) {
   const answer = useCall("ListAttempts", { ...subject, all_tenants: subject.tenant === undefined || undefined });
-  const show = ({ attempts }) => attemptsTable(attempts, "There was no HTTP request lately.", subject);
+  const again = (one) => !one.failed && one.messages === 1 && changeButton(changes.sendAgain({ ...subject, key: one.key }, idOf(one)));
+  const show = ({ attempts }) => attemptsTable(attempts, "There was no HTTP request lately.", subject, replays && again);
   return html`<${Section} title="Last requests">${loaded(answer, show)}<//>`;
 }
 

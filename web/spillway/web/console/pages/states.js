@@ -1,7 +1,7 @@
 // Says in a few words how a destination is doing, or a customer in one. A state is [tone, word, reason].
 import { badge, href } from "../parts.js";
 import { html } from "../ui.js";
-import { lastWord, number, plural, visible, whyOf } from "../words.js";
+import { age, lastWord, number, plural, visible, whyOf } from "../words.js";
 
 const RECENT_MS = 600_000; // for which a rejected message marks its destination
 const CAUSES = {
@@ -13,8 +13,20 @@ const CAUSES = {
 export const state = ([tone, word, reason = ""]) => html`${badge(tone, word)} <span class="muted">${visible(reason)}</span>`;
 export const toneOf = (told) => CAUSES[lastWord(told.cause)]?.[0] ?? "";
 
+/** With very many queues, nodes may know only a bound for a while; of 1 ms, it means that they know nothing. */
+export function oldestOf({ oldest_enqueue_time: oldest, enqueue_floor_time: floor }, at) {
+  return oldest || !(Date.parse(floor) > 1) ? age(oldest, at) : `up to ${age(floor, at)}`;
+}
+
 export const lettersLink = (subject, count, text = number(count)) =>
   count > 0 ? html`<a href=${href("dead-letters", subject)}>${text}</a>` : text;
+
+/** Words an answer of Explain. `letters` counts the dead letters, of which it knows nothing. */
+export function headline(told, letters) {
+  if (told.cause === "STALL_CAUSE_LEASED" && told.queues_stuck === "0" && /^all /.test(told.why)) return "It is moving";
+  if (told.cause !== "STALL_CAUSE_EMPTY" || !/no messages|is empty/.test(told.why)) return whyOf(told);
+  return letters > 0 ? `Nothing waits, but ${plural(letters, "message")} could not be delivered` : "Nothing waits";
+}
 
 /** Uses the counts alone. Asking Explain for each row would cost the nodes twenty times as much. */
 export function stateOfDestination({ stats, http }, { at, shards_missing: missing }) {
@@ -41,7 +53,7 @@ export function stateOfUse(use) {
   if (use.paused || use.destination_paused) return ["warn", "paused", use.paused ? "by an operator" : "with the whole destination"];
   if (use.disabled) return ["warn", "disabled", use.disabled_reason];
   if (use.url_per_tenant && !use.has_own_url) return ["warn", "no URL"];
-  if (use.source && !use.subscribed) return ["", "switched off"];
+  if (use.offered_by && !use.subscribed) return ["", "not switched on"];
   if (use.last_attempt?.failed) return ["warn", "last request failed"];
   return use.dead_letters > 0 ? ["warn", "gave up some"] : ["good", "up to date"];
 }

@@ -8,10 +8,10 @@ import { sendTest } from "../changes/trial.js";
 import { History } from "../history.js";
 import { Heading, badge, customerLink, facts, href, link, loaded } from "../parts.js";
 import { html } from "../ui.js";
-import { age, bytes, name, number, plural, time, visible, whyOf } from "../words.js";
+import { age, bytes, name, number, plural, time, visible } from "../words.js";
 import { Attempts, Configured, Failing, Gates, Head, Queues, Tenants } from "./lists.js";
 import { Settings, settingsIn } from "./settings.js";
-import { lettersLink, toneOf } from "./states.js";
+import { headline, lettersLink, oldestOf, toneOf } from "./states.js";
 
 const GATES = 1000; // among which a tenant's pause is looked for
 const DESCRIBE_MS = 5000;
@@ -35,17 +35,11 @@ function lastFailure({ last_failure: last, why, at }) {
   return why.includes(last.reason) ? when : `${visible(last.reason)} (${when})`;
 }
 
-function headline(told, letters) {
-  if (told.cause === "STALL_CAUSE_LEASED" && told.queues_stuck === "0" && /^all /.test(told.why)) return "It is moving";
-  if (told.cause !== "STALL_CAUSE_EMPTY" || !/no messages|is empty/.test(told.why)) return whyOf(told);
-  return letters > 0 ? `Nothing waits, but ${plural(letters, "message")} could not be delivered` : "Nothing waits";
-}
-
 /** `letters` counts the dead letters, if that is known. `more` has further facts. */
 function State({ subject, access, letters, more, children }) {
   const owner = { ...subject, key: undefined };
   const show = (told) => html`
-    <div class="notice ${toneOf(told) || (letters > 0 ? "warn" : "")}">
+    <div class="notice ${toneOf(told) || (more?.Disabled || letters > 0 ? "warn" : "")}">
       <strong>${headline(told, letters)}</strong>
       ${facts({
         Waiting: told.messages > 0 && plural(told.messages, "message"),
@@ -79,7 +73,7 @@ function Destination({ subject, access }) {
   const http = Boolean(values["http.url"] || values["http.url_per_tenant"]);
   const more = {
     Size: counts.messages > 0 && bytes(counts.message_bytes),
-    Oldest: counts.oldest_enqueue_time && age(counts.oldest_enqueue_time, stats.at),
+    Oldest: counts.messages > 0 && oldestOf(counts, stats.at),
     URL: http && (visible(values["http.url"] ?? "") || "each tenant has its own"),
     Consumers: stats && !http && number(counts.consumers),
     "After delivery": known && (values.keep_delivered ? `Kept for ${values.keep_delivered}` : NOT_KEPT),
@@ -108,10 +102,15 @@ function Tenant({ subject, access }) {
   const described = useCall("DescribeTenant", { tenant, destinations: [destination] }, { ms: DESCRIBE_MS });
   const use = described.data?.destinations.find((one) => one.tenant === tenant);
   const values = settingsIn(useCall("GetTenant", subject, { live: false }).data);
+  const copied = tenants.useSubscriptionFilter(use);
+  const replays = use?.keeps_delivered ?? Boolean(described.error); // a cluster before 0.5 does not say
   const unknown = use && use.messages === "0" && use.dead_letters === "0"
     && !(use.has_settings || use.last_attempt || use.source || use.paused);
   const more = {
     URL: use?.http && (visible(values["http.url"] ?? "") || (use.url_per_tenant ? "none yet" : "the destination's")),
+    Disabled: use?.disabled && (visible(use.disabled_reason) || "Its messages wait."),
+    Subscription: use?.offered_by && (use.subscribed ? html`on ${copied && html`for <code>${visible(copied)}</code>`}` : "off"),
+    Filter: values.filter && html`<code>${visible(values.filter)}</code>`,
     "In all tools": customerLink(tenant),
     Note: unknown && "It has no settings, requests or subscription here. If you expected some, check how its name is spelled.",
   };
@@ -121,9 +120,9 @@ function Tenant({ subject, access }) {
     <//>
     <${State} subject=${subject} access=${access} letters=${use?.dead_letters} more=${more}>
       ${use?.disabled && changeButton(tenants.enable(subject, true))}
-      ${use?.keeps_delivered && changeButton(changes.replay(subject))}
+      ${replays && changeButton(changes.replay(subject))}
     <//>
-    ${use?.http !== false && html`<${Attempts} subject=${subject} />`}
+    ${use?.http !== false && html`<${Attempts} subject=${subject} replays=${replays} />`}
     <${History} request=${{ destinations: [destination], tenant }} />
     ${use?.messages !== "0" && html`<${Failing} subject=${subject} />`}
     <${Queues} subject=${subject} />

@@ -1,8 +1,9 @@
 // Gives the changes that customers may make their own words, and shorter forms; see ../changes/dialog.js.
 import * as deliveries from "../changes/deliveries.js";
+import { differences } from "../changes/settings.js";
 import * as tenants from "../changes/tenants.js";
 import { sendTest } from "../changes/trial.js";
-import { name, plural } from "../words.js";
+import { name, plural, visible } from "../words.js";
 import { waiting } from "./words.js";
 
 const LABELS = {
@@ -13,7 +14,8 @@ const LABELS = {
 const SENT_AGAIN = (count) => `${plural(count, "event")} will be sent again.`;
 
 function plain(fields, use) {
-  const wanted = ({ key, label }) => (key === "http.url" ? use?.url_per_tenant || use?.has_own_url : key in LABELS || label);
+  const wanted = ({ key, label, required }) =>
+    (key === "http.url" ? required || use?.url_per_tenant || use?.has_own_url : key in LABELS || label);
   return fields.filter(wanted).map((field) => ({
     ...field, label: LABELS[field.key] ?? field.label, range: undefined,
     help: field.key === "filter" ? 'Send only the events for which this CEL expression is true, such as `headers.type == "track"`'
@@ -25,10 +27,11 @@ function withPlainForm(change, words) {
   return { ...change, wide: false, fields: (typed, known) => plain(change.fields(typed, known), known.use), ...words };
 }
 
-export const connect = (customer, target) => withPlainForm(tenants.subscribe(customer, target), {
+export const connect = (customer, use) => withPlainForm(tenants.subscribe(customer, use), {
   label: "Connect",
   verb: "Connect",
-  says: ({ values }) => `From now on, your events also go to “${name(values.target)}”.`,
+  says: (form) =>
+    differences(`From now on, your events also go to “${name(form.values.target)}”.`, { warnings: tenants.lacking(form) }),
   did: () => "It is connected.",
 });
 
@@ -39,7 +42,11 @@ export const disconnect = (customer, use) => ({
 });
 
 export const edit = (subject) => withPlainForm(tenants.edit(subject), {
-  says: (form) => (Object.keys(form.changed()).length ? "This applies to waiting events, too." : "Nothing is changed yet."),
+  says(form) {
+    const part = ([key, text]) => `${text ? "sets" : "removes"} ${LABELS[key] ?? key.replace(/^http\.(header|value)s\./, "the $1 ")}`;
+    const parts = Object.entries(form.changed()).map(part);
+    return parts.length ? `This ${visible(parts.join(", "))}. It applies to waiting events, too.` : "Nothing is changed yet.";
+  },
   did: () => "Saved.",
 });
 
@@ -55,7 +62,7 @@ export const rotate = (subject) => ({
 
 export const test = (subject) => ({
   ...sendTest(subject), waits: (copy) => waiting(copy.explanation)[2],
-  says: () => "This sends one sample event, with the header spillway-test. If it fails for a minute, it is given up.",
+  says: () => "This sends one sample event, with the header Spillway-Test. If it fails for a minute, it is given up.",
 });
 
 export const retry = (subject) => ({

@@ -2,6 +2,7 @@
 import { useCall } from "../api.js";
 import { changeButton } from "../changes/dialog.js";
 import { textsOf } from "../changes/settings.js";
+import { useSubscriptionFilter } from "../changes/tenants.js";
 import { History } from "../history.js";
 import { Letters } from "../letters.js";
 import { Heading, Section, facts, loaded } from "../parts.js";
@@ -21,23 +22,23 @@ const Requests = ({ subject }) => html`
   <//>`;
 
 function State({ customer, subject, use }) {
-  const url = textsOf(useCall("GetTenant", subject, { live: false }).data?.tenant ?? {})["http.url"];
+  const { "http.url": url, filter } = textsOf(useCall("GetTenant", subject, { live: false }).data?.tenant ?? {});
+  const filters = [useSubscriptionFilter(use), filter].filter(Boolean);
   const [tone, word, more] = stateOf(use);
-  const connecting = use.subscribed ? changes.disconnect(customer, use)
-    : use.tenant === customer && changes.connect(customer, use.destination);
-  const turning = (use.disabled || (!use.source && use.has_settings)) && changes.turn(subject, use.disabled);
+  const connecting = use.subscribed ? changes.disconnect(customer, use) : use.offered_by && changes.connect(customer, use);
+  const turning = (use.disabled || (!use.offered_by && use.has_settings)) && changes.turn(subject, use.disabled);
   return html`
     <div class="notice ${tone}">
       <strong>${sentence(word)}.</strong> ${more}
       ${facts({
         URL: url && visible(url),
+        "Only events with": filters.length > 0 && html`<code>${visible(filters.join("; "))}</code>`,
         Waiting: use.messages > 0 && plural(use.messages, "event"),
         Failed: use.dead_letters > 0 && plural(use.dead_letters, "event"),
       })}
     </div>
     <div class="row">
-      ${[tone === "bad" && changes.retry(subject), use.keeps_delivered && changes.replay(subject), turning, use.source && connecting]
-        .map(changeButton)}
+      ${[tone === "bad" && changes.retry(subject), use.keeps_delivered && changes.replay(subject), turning, connecting].map(changeButton)}
     </div>`;
 }
 
@@ -56,7 +57,8 @@ export function Integration({ customer, query }) {
     <${History} request=${{ destinations: [subject.destination], tenant: subject.tenant }} />`);
   return html`
     <${Heading} title=${titleOf(customer, subject)} above=${[HOME]}>
-      ${use?.http && [changes.edit, changes.test, ...(use.has_own_url ? [changes.rotate] : [])].map((one) => changeButton(one(subject)))}
+      ${use?.http && (use.url_per_tenant && !use.has_own_url ? changeButton({ ...changes.edit(subject), label: "Set up" })
+        : [changes.edit, changes.test, ...(use.has_own_url ? [changes.rotate] : [])].map((one) => changeButton(one(subject))))}
     <//>
     ${loaded(described, show)}`;
 }

@@ -6,6 +6,7 @@ import { lastWord, name, time, visible } from "../words.js";
 const REASONS = [
   [/^nack policy is skip/, "It is not retried"], [/^older than [\d…]+ ms/, "It failed for too long"],
   [/^its time to live has passed/, "It could not be delivered in time"], [/^given up by an operator/, "We skipped it"],
+  [/mapping\.\w+: line \d+, column \d+: there is no field (\w+).*/, "“$1” is missing in the event, or in the integration's settings"],
   [/\bthe tenant was\b/i, "The integration was"], [/\blease (has )?expired\b/i, "no response in time"],
 ];
 
@@ -43,7 +44,7 @@ export function stateOf(use) {
   if (use.disabled) return ["warn", "turned off", use.disabled_reason ? "It was turned off because its requests kept failing." : ""];
   if (use.url_per_tenant && !use.has_own_url) return ["warn", "needs a URL", "Events wait until you give one."];
   if (use.messages > 0 && use.explanation) return waiting(use.explanation);
-  if (use.source && !use.subscribed) return ["", "disconnected", "It gets no new events."];
+  if (use.offered_by && !use.subscribed) return ["", "not connected", ""];
   if (use.last_attempt?.failed) return ["warn", "last request failed", ""];
   return use.dead_letters > 0 ? ["warn", "some events failed", ""] : ["good", "up to date", ""];
 }
