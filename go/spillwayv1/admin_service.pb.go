@@ -6831,7 +6831,11 @@ type TenantDestination struct {
 	KeepsDelivered bool `protobuf:"varint,18,opt,name=keeps_delivered,json=keepsDelivered,proto3" json:"keeps_delivered,omitempty"`
 	// The entries of `values` that the destination's mapping or wrapper reads, and that the
 	// destination does not set. Each tenant has to give them.
-	ValueNames    []string `protobuf:"bytes,19,rep,name=value_names,json=valueNames,proto3" json:"value_names,omitempty"`
+	ValueNames []string `protobuf:"bytes,19,rep,name=value_names,json=valueNames,proto3" json:"value_names,omitempty"`
+	// The source of a route that offers the destination by subscription; empty if none does.
+	OfferedBy string `protobuf:"bytes,20,opt,name=offered_by,json=offeredBy,proto3" json:"offered_by,omitempty"`
+	// The destination's `tenant_endpoints_max`.
+	EndpointsMax  uint32 `protobuf:"varint,21,opt,name=endpoints_max,json=endpointsMax,proto3" json:"endpoints_max,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6997,6 +7001,20 @@ func (x *TenantDestination) GetValueNames() []string {
 		return x.ValueNames
 	}
 	return nil
+}
+
+func (x *TenantDestination) GetOfferedBy() string {
+	if x != nil {
+		return x.OfferedBy
+	}
+	return ""
+}
+
+func (x *TenantDestination) GetEndpointsMax() uint32 {
+	if x != nil {
+		return x.EndpointsMax
+	}
+	return 0
 }
 
 // Request of ListTopTenants.
@@ -9453,7 +9471,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\fdestinations\x18\x01 \x03(\v2\x1e.spillway.v1.TenantDestinationR\fdestinations\x12\x18\n" +
 	"\asimilar\x18\x02 \x03(\tR\asimilar\x12%\n" +
 	"\x0eshards_missing\x18\x03 \x03(\rR\rshardsMissing\x12\x1c\n" +
-	"\ttruncated\x18\x04 \x01(\bR\ttruncated\"\xc8\x05\n" +
+	"\ttruncated\x18\x04 \x01(\bR\ttruncated\"\x8c\x06\n" +
 	"\x11TenantDestination\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x1a\n" +
@@ -9477,7 +9495,10 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\vhas_own_url\x18\x11 \x01(\bR\thasOwnUrl\x12'\n" +
 	"\x0fkeeps_delivered\x18\x12 \x01(\bR\x0ekeepsDelivered\x12\x1f\n" +
 	"\vvalue_names\x18\x13 \x03(\tR\n" +
-	"valueNames\"w\n" +
+	"valueNames\x12\x1d\n" +
+	"\n" +
+	"offered_by\x18\x14 \x01(\tR\tofferedBy\x12#\n" +
+	"\rendpoints_max\x18\x15 \x01(\rR\fendpointsMax\"w\n" +
 	"\x15ListTopTenantsRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12\x1b\n" +

@@ -113,7 +113,7 @@ def test_a_link_opens_nothing_of_another_customer_or_of_the_console(page, server
     follow(page, "analytics")
     shows(page, "acme-8")
     page.goto(f"http://{server.address}/portal#/show?destination=analytics&tenant=globex")
-    shows(page, "Not available")
+    shows(page, "There is no such integration")
     assert "user is missing" not in page.content()
     token = link.partition("token=")[2]
     for name, subject in (("customer", {"tenant": "globex"}), ("show", {"destination": "analytics", "tenant": "globex"}),

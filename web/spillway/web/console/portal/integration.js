@@ -44,7 +44,7 @@ function State({ customer, subject, use }) {
 
 export function Integration({ customer, query }) {
   const subject = { destination: query.get("destination") ?? "", tenant: query.get("tenant") ?? customer };
-  const described = useCall("DescribeTenant", { tenant: subject.tenant, destinations: [subject.destination] });
+  const described = useCall("DescribeTenant", { tenant: customer, destinations: [subject.destination] });
   const use = described.data?.destinations.find((one) => one.tenant === subject.tenant);
   const show = () => (!use ? html`<p>There is no such integration.</p>` : html`
     <${State} customer=${customer} subject=${subject} use=${use} />
