@@ -43,6 +43,10 @@ class Tools(BaseHTTPRequestHandler):
         pass
 
 
+class Receivers(ThreadingHTTPServer):
+    request_queue_size = 64  # beyond it, a connection waits for a second
+
+
 def customer(server, name, crm_key="valid"):
     server.call("PatchTenants", destination="events", tenants=[{"name": name, "subscriptions": {
         "crm": {"http": {"headers": {"X-Api-Key": crm_key}}}, "analytics": {"http": {"values": {"api_key": f"key-of-{name}"}}},
@@ -72,7 +76,7 @@ def shell(server, command):
 
 @contextmanager
 def company(directory, *web_flags):
-    with (ThreadingHTTPServer(("127.0.0.1", 0), Tools) as tools,
+    with (Receivers(("127.0.0.1", 0), Tools) as tools,
           running(directory, 1, "--shards", "4", tokens=True, web=web_flags) as server):
         tools.requests = server.requests = []
         threading.Thread(target=tools.serve_forever, daemon=True).start()

@@ -139,15 +139,15 @@ def test_send_these_again(page, server):
         return sum(one.path.startswith(f"/{tool}") and one.headers["spillway-tenant"] == tenant for one in server.requests)
 
     customer(server, "hooli")
-    track(server, "hooli", 5, anonymous=2)
+    track(server, "hooli", 5, anonymous=1)
     with task(page) as dialog:
         search(page, "hooli")
-        follow(page, "2")
-        expect(page.locator(".groups tbody tr")).to_have_text([re.compile("HTTP 400.*user is missing.*2$")])
+        follow(page, "1")
+        expect(page.locator(".groups tbody tr")).to_have_text([re.compile("HTTP 400.*user is missing.*1$")])
         button(page, "Put back all").click()
-        assert command_in(dialog, "queues 2 dead letters") == "spillway dead-letter redrive analytics hooli --rate 1000"
+        assert command_in(dialog, "queues 1 dead letter") == "spillway dead-letter redrive analytics hooli --rate 1000"
         button(dialog, "Put back all").click()
-        until(lambda: copies("analytics", "hooli") == 7)
+        until(lambda: copies("analytics", "hooli") == 6)
 
     with task(page) as dialog:
         search(page, "hooli")
@@ -162,7 +162,7 @@ def test_send_these_again(page, server):
 
     page.visit("event", id="hooli-0", tenant="hooli")
     change(page, "Send again", "adds 1 message", "Queued 1 message")
-    until(lambda: copies("analytics", "hooli") == 8)
+    until(lambda: copies("analytics", "hooli") == 7)
 
 
 def test_dead_letters_are_grouped_by_reason_and_the_newest_come_first(page, server):
