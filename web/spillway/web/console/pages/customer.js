@@ -3,7 +3,7 @@ import { ownerOf } from "../access.js";
 import { useCall } from "../api.js";
 import { erase, makeLink } from "../changes/customers.js";
 import { changeButton } from "../changes/dialog.js";
-import { subscribe, unsubscribe } from "../changes/tenants.js";
+import { subscribe, unsubscribe } from "../changes/subscriptions.js";
 import { History, historyOf } from "../history.js";
 import { Ask, Heading, Section, customerLink, eventLink, facts, href, loaded, table } from "../parts.js";
 import { idOf, statusOf } from "../requests.js";

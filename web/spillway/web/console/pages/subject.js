@@ -3,6 +3,7 @@ import { useCall } from "../api.js";
 import * as changes from "../changes/deliveries.js";
 import * as destinations from "../changes/destinations.js";
 import { changeButton } from "../changes/dialog.js";
+import { useSubscriptionFilter } from "../changes/subscriptions.js";
 import * as tenants from "../changes/tenants.js";
 import { sendTest } from "../changes/trial.js";
 import { History } from "../history.js";
@@ -102,7 +103,7 @@ function Tenant({ subject, access }) {
   const described = useCall("DescribeTenant", { tenant, destinations: [destination] }, { ms: DESCRIBE_MS });
   const use = described.data?.destinations.find((one) => one.tenant === tenant);
   const values = settingsIn(useCall("GetTenant", subject, { live: false }).data);
-  const copied = tenants.useSubscriptionFilter(use);
+  const copied = useSubscriptionFilter(use);
   const replays = use?.keeps_delivered ?? Boolean(described.error); // a cluster before 0.5 does not say
   const unknown = use && use.messages === "0" && use.dead_letters === "0"
     && !(use.has_settings || use.last_attempt || use.source || use.paused);
@@ -119,7 +120,7 @@ function Tenant({ subject, access }) {
       ${[tenants.edit, ...(use?.http ? [sendTest, destinations.tryMapping, tenants.rotate] : [])].map((one) => changeButton(one(subject)))}
     <//>
     <${State} subject=${subject} access=${access} letters=${use?.dead_letters} more=${more}>
-      ${use?.disabled && changeButton(tenants.enable(subject, true))}
+      ${use?.disabled && changeButton(tenants.enable(subject))}
       ${replays && changeButton(changes.replay(subject))}
     <//>
     ${use?.http !== false && html`<${Attempts} subject=${subject} replays=${replays} />`}

@@ -1,6 +1,7 @@
 // Gives the changes that customers may make their own words, and shorter forms; see ../changes/dialog.js.
 import * as deliveries from "../changes/deliveries.js";
 import { differences } from "../changes/settings.js";
+import { lacking, subscribe, unsubscribe } from "../changes/subscriptions.js";
 import * as tenants from "../changes/tenants.js";
 import { sendTest } from "../changes/trial.js";
 import { name, plural, visible } from "../words.js";
@@ -27,16 +28,16 @@ function withPlainForm(change, words) {
   return { ...change, wide: false, fields: (typed, known) => plain(change.fields(typed, known), known.use), ...words };
 }
 
-export const connect = (customer, use) => withPlainForm(tenants.subscribe(customer, use), {
+export const connect = (customer, use) => withPlainForm(subscribe(customer, use), {
   label: "Connect",
   verb: "Connect",
   says: (form) =>
-    differences(`From now on, your events also go to “${name(form.values.target)}”.`, { warnings: tenants.lacking(form) }),
+    differences(`From now on, your events also go to “${name(form.values.target)}”.`, { warnings: lacking(form) }),
   did: () => "It is connected.",
 });
 
 export const disconnect = (customer, use) => ({
-  ...tenants.unsubscribe(customer, use), label: "Disconnect",
+  ...unsubscribe(customer, use), label: "Disconnect",
   says: () => "It gets no new events. Those that wait are still delivered, and its settings stay.",
   did: () => "It is disconnected.",
 });
@@ -51,7 +52,7 @@ export const edit = (subject) => withPlainForm(tenants.edit(subject), {
 });
 
 export const turn = (subject, on) => ({
-  ...tenants.enable(subject, on), label: on ? "Turn on" : "Turn off",
+  ...tenants.disabling(subject, !on), label: on ? "Turn on" : "Turn off",
   says: () => (on ? "Your events are delivered again, also those that wait." : "Your events wait until you turn it on again."),
   did: () => (on ? "It is on." : "It is off."),
 });

@@ -2,7 +2,7 @@
 import { useCall } from "../api.js";
 import { changeButton } from "../changes/dialog.js";
 import { textsOf } from "../changes/settings.js";
-import { useSubscriptionFilter } from "../changes/tenants.js";
+import { useSubscriptionFilter } from "../changes/subscriptions.js";
 import { History } from "../history.js";
 import { Letters } from "../letters.js";
 import { Heading, Section, facts, loaded } from "../parts.js";

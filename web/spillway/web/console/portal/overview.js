@@ -1,7 +1,7 @@
 // Shows a customer all its integrations: the first page of the portal.
 import { call, useCall } from "../api.js";
 import { changeButton } from "../changes/dialog.js";
-import { offers } from "../changes/tenants.js";
+import { offers } from "../changes/subscriptions.js";
 import { History, historyOf } from "../history.js";
 import { Ask, Heading, Section, href, loaded, table } from "../parts.js";
 import { statusOf } from "../requests.js";
