@@ -3700,8 +3700,14 @@ class DescribeTenantRequest(_message.Message):
 
     TENANT_FIELD_NUMBER: _builtins.int
     DESTINATIONS_FIELD_NUMBER: _builtins.int
+    QUICK_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """The tenant's name. Its further endpoints are included."""
+    quick: _builtins.bool
+    """Of many destinations that routes reach only by subscription, searches only those to which the
+    tenant has one, on or off. That is much cheaper, too, but misses what was sent straight to the
+    others, or is left of a deleted subscription.
+    """
     @_builtins.property
     def destinations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Shows only these destinations, also if they do not know the tenant; up to 100. That is much
@@ -3713,10 +3719,11 @@ class DescribeTenantRequest(_message.Message):
         *,
         tenant: _builtins.str = ...,
         destinations: _abc.Iterable[_builtins.str] | None = ...,
+        quick: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["destinations", b"destinations", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destinations", b"destinations", "quick", b"quick", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3732,10 +3739,13 @@ class DescribeTenantResponse(_message.Message):
     SIMILAR_FIELD_NUMBER: _builtins.int
     SHARDS_MISSING_FIELD_NUMBER: _builtins.int
     TRUNCATED_FIELD_NUMBER: _builtins.int
+    SKIPPED_FIELD_NUMBER: _builtins.int
     truncated: _builtins.bool
     """Some destinations were not searched, or did not fit into the response. Name them in
     `destinations`.
     """
+    skipped: _builtins.int
+    """Number of destinations that were not searched because of `quick`."""
     @_builtins.property
     def destinations(self) -> _containers.RepeatedCompositeFieldContainer[Global___TenantDestination]:
         """The destinations in which the tenant has messages, dead letters, settings, attempts, a closed
@@ -3759,10 +3769,11 @@ class DescribeTenantResponse(_message.Message):
         similar: _abc.Iterable[_builtins.str] | None = ...,
         shards_missing: _abc.Iterable[_builtins.int] | None = ...,
         truncated: _builtins.bool = ...,
+        skipped: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["destinations", b"destinations", "shards_missing", b"shards_missing", "similar", b"similar", "truncated", b"truncated"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destinations", b"destinations", "shards_missing", b"shards_missing", "similar", b"similar", "skipped", b"skipped", "truncated", b"truncated"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

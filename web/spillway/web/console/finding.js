@@ -2,12 +2,21 @@
 import { call, news } from "./api.js";
 import { loaded } from "./parts.js";
 import { html, useLayoutEffect, useState } from "./ui.js";
+import { likelyTools } from "./uses.js";
 import { number } from "./words.js";
 
 const SEARCH_MS = 30_000; // then the viewer decides whether it goes on
 const COPIES_MAX = 100; // the same
+const LIKELY_MAX = 8; // destinations that get a search of their own
 
 export const copyId = (copy) => JSON.stringify([copy.destination, copy.shard, copy.sequence]);
+
+/** Returns copies that are quick to find. The search that follows finds them again, and reports any error. */
+async function likelyCopies(request, options) {
+  const tools = await likelyTools(request.tenant, options);
+  const pages = tools.slice(0, LIKELY_MAX).map((destination) => call("SearchMessages", { ...request, destination }, options));
+  return (await Promise.all(pages)).flatMap((page) => page.messages);
+}
 
 /** Without a tenant it stops when it has the copies of one event, because the rest of the cluster seldom has the same id. */
 function useCopies(request) {
@@ -18,6 +27,11 @@ function useCopies(request) {
       stop?.abort();
       const { signal } = (stop = new AbortController());
       const [end, had] = [Date.now() + SEARCH_MS, before.copies.size];
+      if (!before.token && request.tenant !== undefined && request.key === undefined) {
+        for (const one of await likelyCopies(request, { signal }).catch(() => [])) before.copies.set(copyId(one), one);
+        if (signal.aborted) return;
+        if (before.copies.size) setState({ data: { ...before, busy: true } });
+      }
       for (let data = before, enough = false; !enough;) {
         const page = await call("SearchMessages", { ...request, page_token: data.token }, { signal }).catch((error) => ({ error }));
         if (signal.aborted) return;
@@ -46,7 +60,7 @@ function useCopies(request) {
 export function Finding({ request, show, nothing }) {
   return loaded(useCopies(request), ({ copies, token, busy, searched, goOn }) => html`
     ${copies.size > 0 ? show([...copies.values()].sort((a, b) => a.destination.localeCompare(b.destination))) : !token && nothing}
-    ${token && html`
+    ${(token || busy) && html`
       <p class="muted ${busy ? "searching" : ""}">
         ${busy ? `Searching … ${number(searched)} events so far. ` : `Searched ${number(searched)} events; there are more. `}
         ${request.tenant === undefined && "On a customer's page it is faster. "}

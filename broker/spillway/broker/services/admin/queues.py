@@ -39,7 +39,7 @@ class Queues:
         after = _place_of_token(request.page_token)
         seen = seen_in(request.destination, context, self._shards.peer)
         found: list[pb.WaitingQueue] = []
-        for runtime in self._shards.shards.led():
+        for runtime in await self._with_messages(request):
             found += await self._listed(runtime, request, seen, after, size + 1)  # one more tells whether there are others
         elsewhere, more = await self._shards.list_elsewhere("ListQueues", request, response, LIST_SECONDS, seen)
         found += elsewhere
@@ -49,6 +49,17 @@ class Queues:
             since, name = _place(request, response.queues[-1])
             response.next_page_token = token(since.to_bytes(8, "big") + name)
         return response
+
+    async def _with_messages(self, request: pb.ListQueuesRequest) -> list[ShardRuntime]:
+        """Returns the shards that are worth a scan: a tenant is in few, and each page waits for its turn."""
+        led = self._shards.shards.led()
+        if not request.HasField("tenant"):
+            return led
+        subject, found = f"{request.destination}\0{request.tenant}".encode(), []
+        for i in range(0, len(led), SCAN_PAGE):
+            async with self._shards.page():
+                found += [runtime for runtime in led[i:i + SCAN_PAGE] if runtime.leading and runtime.state.tenant(subject)[0]]
+        return found
 
     async def _listed(self, runtime: ShardRuntime, request: pb.ListQueuesRequest, seen: Seen, after: Place,
                       size: int) -> list[pb.WaitingQueue]:

@@ -57,7 +57,7 @@ class StuckQueues:
         after = _place_of_token(request.page_token)
         seen = seen_in(request.destination, context, self._shards.peer)
         found: list[pb.StuckQueue] = []
-        for runtime in self._shards.shards.led():
+        for runtime in [one for one in self._shards.shards.led() if one.stuck.count(request.destination.encode())]:
             async with self._shards.page():
                 if runtime.leading:
                     found += _listed(runtime, request, seen, after, size + 1)  # one more tells whether there are others

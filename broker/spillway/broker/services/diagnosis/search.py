@@ -143,7 +143,8 @@ class _Page:
         cursor, request = self._cursor, self._request
         follows = not request.HasField("key") and len(cursor.users) < USERS_MAX
         blind = not request.HasField("tenant")  # it will not end on this page, so the first hit is worth following at once
-        found = await self._sweep(request, cursor.progress, 1 if follows and blind else COPIES_MAX, blind and bool(request.page_token))
+        patient = bool(request.page_token) and not request.HasField("key")
+        found = await self._sweep(request, cursor.progress, 1 if follows and blind else COPIES_MAX, patient)
         known = set(cursor.users)
         for copy in found:
             owner = owner_of(self._context.policy(copy.destination.encode()), copy.tenant) if blind else request.tenant

@@ -32,6 +32,7 @@ from spillway.v1 import admin_service_pb2 as pb
 
 NAMED_MAX = 100
 SEARCHED_MAX = 2000  # destinations, and as many routes. Beyond them, only those are found to which the tenant has a subscription
+SKIPPED_MIN = 16  # destinations. To search fewer costs less than to ask the leaders twice
 SEARCH_SECONDS, SIMILAR_SECONDS = 3.0, 0.1
 SEARCH = "spillway-search"  # metadata of a call between nodes; one of the following
 NAMED, ALL, SIMILAR = "named", "all", "similar"
@@ -59,6 +60,8 @@ class TenantOverview:
         self._check(request)
         named = set(request.destinations)
         names, sources = self._places(request, response)
+        skipped = self._only_by_subscription(names, sources) if request.quick and not named else set()
+        names = [name for name in names if name not in skipped]
         parts: defaultdict[tuple[str, str], list[pb.TenantDestination]] = defaultdict(list)
         for one in await self._ask(tenant, names + sources, NAMED if named else ALL, context, response):
             if self._may_read(one.destination, one.tenant) and self._meta.get(one.destination) and (one.destination in named or not named):
@@ -69,6 +72,7 @@ class TenantOverview:
                     parts[one.destination, one.tenant].append(one)
         for key in (*self._held(tenant, names), *((name, tenant) for name in names if named)):
             parts.setdefault(key, [])
+        response.skipped = len(skipped.difference(beyond))
 
         response.truncated |= not await self._shards.look(self._add_entries(parts, sources, response), SEARCH_SECONDS)
         if tenant and not parts and not named:
@@ -102,13 +106,24 @@ class TenantOverview:
         response.truncated = max(len(names), len(sources)) > SEARCHED_MAX
         return [name for name in names[:SEARCHED_MAX] if self._may_read(name, request.tenant)], sources[:SEARCHED_MAX]
 
+    def _only_by_subscription(self, names: list[str], sources: list[str]) -> set[str]:
+        """Returns the destinations that only subscriptions on these sources lead to; none if they are few."""
+        offered: set[str] = set()
+        others: set[str] = set()
+        searched = set(sources)
+        for source, route in self._meta.directory.routes.items():
+            for target in route.targets:
+                (offered if target.by_subscription and source in searched else others).add(target.destination)
+        found = offered.intersection(names) - others
+        return found if len(found) >= SKIPPED_MIN else set()
+
     async def _ask(self, tenant: str, names: list[str], search: str, context: Any,
                    response: pb.DescribeTenantResponse) -> list[pb.TenantDestination]:
         """Returns what all leaders find. Notes in the response what is missing."""
         async def here(led: list[ShardRuntime]) -> pb.DescribeTenantResponse:
             run = TenantSearch(self._meta, self._shards, self._explain, self._gates, self._now_ms, led, tenant)
             done = await (self._shards.look(run.similar_steps(names), SIMILAR_SECONDS) if search == SIMILAR else
-                          self._shards.look(run.steps(names, search == ALL), SEARCH_SECONDS))
+                          self._shards.look(run.steps(names, search == ALL), SEARCH_SECONDS, patient=len(names) > NAMED_MAX))
             page, more = take_page(sorted(run.found), PAGE_MAX, run.found.__getitem__)
             return pb.DescribeTenantResponse(destinations=page, truncated=more or not done,
                                              shards_missing=[runtime.number for runtime in led if not runtime.leading])

@@ -169,3 +169,26 @@ def test_values_are_found_only_where_they_are_read() -> None:
     body = """values["a-b"] + values[?'c'].orValue("values.no") + event.values.no + event.?values.no + values.size() // values.no
               + 'it\\'s values.no' + values.d"""
     assert values_read_by(HttpMapping(body=body, path="values.e")) == ["a-b", "c", "d", "e"]
+
+
+async def test_a_quick_look_skips_many_destinations_that_only_other_subscriptions_lead_to(leader: World) -> None:
+    async def quick() -> tuple[dict[str, int], int]:
+        response = await leader.admin("DescribeTenant", pb.DescribeTenantRequest(tenant="acme", quick=True))
+        return {one.destination: one.messages for one in response.destinations}, response.skipped
+
+    tools = [f"tool{number}" for number in range(tenant_overview.SKIPPED_MIN + 1)]
+    for name in (*tools, "alone"):
+        await leader.admin("CreateDestination", pb.CreateDestinationRequest(destination={"name": name}))
+    await leader.admin("CreateRoute", pb.CreateRouteRequest(route={"source": "in", "targets": [
+        {"destination": name, "by_subscription": True} for name in tools]}))
+    await leader.admin("CreateRoute", pb.CreateRouteRequest(route={"source": "plain", "targets": [{"destination": "tool2"}]}))
+    await leader.admin("UpdateTenants", pb.UpdateTenantsRequest(destination="in", tenants=[
+        {"name": "acme", "subscriptions": {"tool0": {}, "tool1": {"disabled": True}}}]))
+    everywhere = dict.fromkeys(("alone", "tool0", "tool1", "tool2", "tool3"), 1)
+    for name in everywhere:
+        await leader.put(name, b"x", tenant="acme", key="k")
+
+    assert await quick() == ({name: 1 for name in everywhere if name != "tool3"}, len(tools) - 3)
+    assert {one.destination: one.messages for one in (await described(leader)).destinations} == everywhere
+    await leader.admin("CreateRoute", pb.CreateRouteRequest(route={"source": "more", "targets": [{"destination": "tool4"}]}))
+    assert await quick() == (everywhere, 0)

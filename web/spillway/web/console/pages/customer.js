@@ -1,6 +1,5 @@
 // Shows one customer in all its tools.
 import { ownerOf } from "../access.js";
-import { useCall } from "../api.js";
 import { erase, makeLink } from "../changes/customers.js";
 import { changeButton } from "../changes/dialog.js";
 import { subscribe, unsubscribe } from "../changes/subscriptions.js";
@@ -8,12 +7,11 @@ import { History, historyOf } from "../history.js";
 import { Ask, Heading, Section, customerLink, eventLink, facts, href, loaded, table } from "../parts.js";
 import { idOf, statusOf } from "../requests.js";
 import { html } from "../ui.js";
+import { useCustomer } from "../uses.js";
 import { age, name, number, visible } from "../words.js";
 import { lettersLink, state, stateOfUse } from "./states.js";
 
-const POLL_MS = 5000;
-
-export const useCustomer = (tenant) => useCall("DescribeTenant", { tenant }, { ms: POLL_MS });
+const searching = ({ skipped }) => html`<p class="muted searching">Looking in ${number(skipped)} other tools …</p>`;
 
 /** Shows an answer of DescribeTenant. With `switches`, tools can be switched off and on. */
 export function Tools({ tenant, answer, switches }) {
@@ -32,6 +30,7 @@ export function Tools({ tenant, answer, switches }) {
         lettersLink(subjectOf(use), use.dead_letters, number(use.dead_letters) + (use.dead_letters_incomplete ? "+" : "")),
       ...(switches && answer.destinations.some((use) => use.source || use.offered_by) && { Action: action }),
     })}
+    ${answer.searching && searching(answer)}
     ${answer.truncated && html`<p class="notice warn">There are more destinations than one look covers.</p>`}`;
 }
 
@@ -52,7 +51,8 @@ function Known({ tenant, answer }) {
 export function Customer({ query }) {
   const tenant = query.get("tenant") ?? "";
   const described = useCustomer(tenant);
-  const show = (answer) => (answer.destinations.length ? html`<${Known} tenant=${tenant} answer=${answer} />` : html`
+  const show = (answer) => (answer.destinations.length ? html`<${Known} tenant=${tenant} answer=${answer} />`
+    : answer.searching ? searching(answer) : html`
     <div class="notice warn">
       <strong>No destination knows this customer.</strong> It has no messages, requests, settings or subscriptions.
       ${similar(answer.similar)}

@@ -5,24 +5,37 @@ import { changeButton } from "../changes/dialog.js";
 import { textsOf } from "../changes/settings.js";
 import { Ask, Folded, Message, Paged, Section, badge, facts, href, link, loaded, table } from "../parts.js";
 import { attemptsTable, idOf } from "../requests.js";
-import { html } from "../ui.js";
+import { html, useState } from "../ui.js";
 import { age, bytes, number, time, visible } from "../words.js";
 
 const TENANTS = 20;
+const RANKED_QUEUES_MAX = 4000; // with more, tenants are ranked only on request: a node has to read a row for each
 
 const open = (subject) => (location.hash = href("show", subject));
 const reason = (one) => visible(one.reason || one.last_failure?.reason || "");
 
-export function Tenants({ subject, access }) {
+function Ranking({ subject, access, live }) {
   // The node ranks all tenants before it leaves out those of others.
-  const answer = useCall("ListTopTenants", { ...subject, limit: access.whole(subject.destination) ? TENANTS : 1000 });
+  const answer = useCall("ListTopTenants", { ...subject, limit: access.whole(subject.destination) ? TENANTS : 1000 }, { live });
+  return loaded(answer, ({ tenants }) => table(tenants.slice(0, TENANTS), (one) => one.tenant, "No tenant has messages.", {
+    Tenant: ({ tenant }) => link({ ...subject, tenant }),
+    "Waiting#": (one) => number(one.messages),
+    "Size#": (one) => bytes(one.message_bytes),
+  }));
+}
+
+/** `queues` counts those of the destination, if that is known. */
+export function Tenants({ subject, access, queues }) {
+  const [asked, setAsked] = useState(0);
+  const many = queues > RANKED_QUEUES_MAX;
   return html`
     <${Section} title="Tenants with the most messages">
-      ${loaded(answer, ({ tenants }) => table(tenants.slice(0, TENANTS), (one) => one.tenant, "No tenant has messages.", {
-        Tenant: ({ tenant }) => link({ ...subject, tenant }),
-        "Waiting#": (one) => number(one.messages),
-        "Size#": (one) => bytes(one.message_bytes),
-      }))}
+      ${(!many || asked > 0) && html`<${Ranking} key=${asked} subject=${subject} access=${access} live=${!many} />`}
+      ${many && html`
+        <p class="muted">
+          ${number(queues)} queues have messages, so this takes a moment.${" "}
+          <button onClick=${() => setAsked(asked + 1)}>${asked ? "Count again" : "Count them"}</button>
+        </p>`}
       <${Ask} label="Any tenant" button="Open" then=${(tenant) => open({ ...subject, tenant })} />
     <//>`;
 }

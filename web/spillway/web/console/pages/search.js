@@ -3,8 +3,9 @@ import { useCall } from "../api.js";
 import { Finding, copyId } from "../finding.js";
 import { Heading, Section, customerLink, eventLink, href, loaded, table } from "../parts.js";
 import { html, useState } from "../ui.js";
+import { useCustomer } from "../uses.js";
 import { name, number, time } from "../words.js";
-import { Tools, similar, useCustomer } from "./customer.js";
+import { Tools, similar } from "./customer.js";
 import { DestinationTable } from "./destinations.js";
 import { NOWHERE, fateBadge, whyOfCopy } from "./event.js";
 

@@ -6,11 +6,11 @@ import { History, historyOf } from "../history.js";
 import { Ask, Heading, Section, href, loaded, table } from "../parts.js";
 import { statusOf } from "../requests.js";
 import { html } from "../ui.js";
+import { useCustomer } from "../uses.js";
 import { age, name, number } from "../words.js";
 import { connect } from "./changes.js";
 import { state, stateOf, titleOf } from "./words.js";
 
-const POLL_MS = 5000;
 const OFFERED = 1000;
 
 const pageOf = ({ destination, tenant }) => href("show", { destination, tenant });
@@ -50,5 +50,5 @@ export function Overview({ customer }) {
     <${Heading} title="Your integrations">
       ${offered?.targets.length > 0 && changeButton({ ...connect(customer), label: "Add an integration" })}
     <//>
-    ${loaded(useCall("DescribeTenant", { tenant: customer }, { ms: POLL_MS }), show)}`;
+    ${loaded(useCustomer(customer), show)}`;
 }

@@ -1,0 +1,62 @@
+"""Tests in Chromium what pages do otherwise once there are many tools or queues."""
+from __future__ import annotations
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.web.browser import NEEDS_CHROMIUM, button, chromium, shows, tab
+from tests.web.server import running, until
+
+pytestmark = [pytest.mark.xdist_group("web-large"), NEEDS_CHROMIUM]
+
+TOOLS = [f"tool{number}" for number in range(20)]
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with running(tmp_path_factory.mktemp("large"), 1, "--shards", "2", tokens=True) as made:
+        until(lambda: made.call("GetClusterStatus")["feature_level"] >= 5)
+        for name in TOOLS:
+            made.call("CreateDestination", destination={"name": name})
+        made.call("CreateRoute", route={"source": "events", "targets": [{"destination": name, "by_subscription": True} for name in TOOLS]})
+        yield made
+
+
+@pytest.fixture(scope="module")
+def page(server):
+    with chromium() as browser, tab(browser, server) as made:
+        yield made
+
+
+def test_a_customers_subscribed_tools_come_first_and_the_others_follow(server, page):
+    server.call("PatchTenants", destination="events", tenants=[{"name": "acme", "subscriptions": {"tool1": {}}}])
+    server.call("send", records=[{"destination": name, "tenant": tenant, "message": {"id": "evt", "text": "x"}}
+                                 for name, tenant in (("tool1", "acme"), ("tool2", "acme"), ("tool2", "straight"))])
+    page.visit("customer", tenant="straight")
+    shows(page, "tool2")
+
+    for address, call, narrow, place in (("customer?tenant=acme", "DescribeTenant", "quick", "td a"),
+                                         ("event?tenant=acme&id=evt", "SearchMessages", "destination", "h2 a")):
+        held = []
+        page.route(f"**/{call}", lambda route, _, held=held, narrow=narrow:
+                   route.continue_() if narrow in route.request.post_data_json else held.append(route))
+        with page.expect_request(lambda one, call=call, narrow=narrow: one.url.endswith(call) and narrow not in one.post_data_json):
+            page.evaluate("(address) => { location.hash = `#/${address}`; }", address)
+        expect(page.locator(place)).to_have_text(["tool1"])
+        expect(page.locator(".searching")).to_be_visible()
+        until(lambda held=held: page.title() and held)
+        held[0].continue_()
+        page.unroute(f"**/{call}")
+        expect(page.locator(place)).to_have_text(["tool1", "tool2"])
+        expect(page.locator(".searching")).to_have_count(0)
+
+
+def test_the_tenants_of_thousands_of_queues_are_ranked_only_on_request(server, page):
+    for tenant, count in ("small", 1), *((f"large{number}", 1000) for number in range(4)):
+        server.call("send", records=[{"destination": "tool9", "tenant": tenant, "key": f"k{key}", "message": {"text": "x"}}
+                                     for key in range(count)])
+    page.visit("show", destination="tool9")
+    shows(page, "4,001 queues have messages")
+    expect(page.get_by_role("link", name="large0")).to_have_count(0)
+    button(page, "Count them").click()
+    expect(page.get_by_role("row").filter(has_text="large0")).to_contain_text("1,000")

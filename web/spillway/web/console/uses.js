@@ -1,0 +1,25 @@
+// Finds the tools that a customer uses. To search hundreds of them takes a while, so those with a subscription come first.
+import { call, useCall } from "./api.js";
+
+const POLL_MS = 5000;
+const POLL_ALL_MS = 60_000;
+
+const nothing = async () => undefined;
+
+/** Works as `useCall` for DescribeTenant. While the answer is `searching`, further destinations may come. */
+export function useCustomer(tenant) {
+  const quick = useCall("DescribeTenant", { tenant, quick: true }, { ms: POLL_MS });
+  const more = quick.data?.skipped > 0;
+  const all = useCall("DescribeTenant", { tenant }, { ms: POLL_ALL_MS, fetcher: more ? call : nothing, after: more });
+  if (!more) return quick;
+  const known = quick.data.destinations;
+  const others = all.data?.destinations.filter((one) => !known.some((use) => use.destination === one.destination)) ?? [];
+  const truncated = quick.data.truncated || all.data?.truncated;
+  return { error: quick.error ?? all.error, data: { ...quick.data, destinations: [...known, ...others], truncated, searching: !all.data } };
+}
+
+/** Returns the destinations in which to look first for something of a customer; none if it is as quick to look in all. */
+export async function likelyTools(tenant, options) {
+  const { destinations, skipped } = await call("DescribeTenant", { tenant, quick: true }, { ...options, recent: true });
+  return skipped > destinations.length ? [...new Set(destinations.map((one) => one.destination))] : [];
+}
