@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.archive import workload as archive
+from bench.console import workload as console
 from bench.go import comparison as go
 from bench.harness import limits, machine
 from bench.harness.medians import medians
@@ -152,11 +153,6 @@ def http_calls(directory: Path, quick: bool) -> list[dict[str, Any]]:
     return web.calls(directory / "r", 4.0 if quick else 10.0)
 
 
-def console(directory: Path, quick: bool) -> dict[str, Any]:
-    """Runs workload s: the console."""
-    return web.console(directory / "s", 1_000, 100_000, 10.0 if quick else 60.0)
-
-
 def real_job(directory: Path, quick: bool) -> dict[str, Any]:
     """Runs workload t: the real job."""
     return job.measure(directory / "t", job.QUICK if quick else job.FULL)
@@ -191,10 +187,10 @@ WORKLOADS: dict[str, Callable[[Path, bool], Any]] = {
     "a": throughputs, "b": round_trips, "c": noisy_neighbour, "d": memories, "e": fail_over,
     "f": picks, "g": isolations, "h": all_changes, "i": transfers, "j": tracings,
     "k": slow_neighbour, "l": dispatches, "m": filtered, "n": several_processes, "o": large_clusters, "p": own_urls, "q": batches,
-    "r": http_calls, "s": console, "t": real_job, "u": slow_urls, "w": hot_tenant, "x": subscriptions,
+    "r": http_calls, "s": console.measure, "t": real_job, "u": slow_urls, "w": hot_tenant, "x": subscriptions,
     "y": customers_token, "z": mappings, "archive": archive.measure}
 REPEATED = ("a", "b", "c", "n", "p", "q", "r", "peers")  # the workloads that --rounds repeats; v and go have rounds of their own
-WITHOUT_LIMITS = {"v", "w", "x", "y", "z", "go", "archive"}  # workloads that have their yardstick in themselves
+WITHOUT_LIMITS = {"s", "v", "w", "x", "y", "z", "go", "archive"}  # workloads that have their yardstick in themselves
 
 
 def main(argv: list[str]) -> int:
@@ -285,7 +281,7 @@ def main(argv: list[str]) -> int:
         if failures := errors(results["peers"]):
             results["failed"]["peers"] = "\n".join(failures)
 
-    for letter in ("v", "w", "x", "go"):
+    for letter in ("s", "v", "w", "x", "go"):
         if failures := results.get(letter, {}).get("errors"):
             results["failed"][letter] = "\n".join(failures)
 

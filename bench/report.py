@@ -5,6 +5,7 @@ from statistics import median
 from typing import Any
 
 from bench.archive.report import render_archive
+from bench.console.report import render_console
 from bench.go.report import render_go
 from bench.job_report import render_hot_tenant, render_job, render_slow_urls, render_soak, render_subscriptions
 from bench.mapping_report import render_mapping
@@ -19,7 +20,7 @@ def render(results: dict[str, Any]) -> str:
     for letter, section in (("a", _throughput), ("b", _round_trip), ("c", _neighbour), ("d", _memory), ("e", _failover),
                             ("f", _pick), ("g", _isolation), ("h", _changes), ("i", _transfer), ("j", _tracing),
                             ("k", _slow_receiver), ("l", _dispatch), ("m", _filters), ("n", _processes), ("o", _large),
-                            ("p", _own_urls), ("q", _batches), ("r", _http_calls), ("s", _console), ("t", render_job),
+                            ("p", _own_urls), ("q", _batches), ("r", _http_calls), ("s", render_console), ("t", render_job),
                             ("u", render_slow_urls), ("v", render_release), ("w", render_hot_tenant), ("x", render_subscriptions),
                             ("y", _customer), ("z", render_mapping), ("go", render_go), ("archive", render_archive),
                             ("soak", render_soak), ("peers", render_peers)):
@@ -274,12 +275,3 @@ def _http_calls(results: dict[str, Any]) -> str:
     rows = [(names[r["kind"]].format(r["size"]), r["requests_per_second"], r["events_per_second"], *r["cpu_us_per_event"].values())
             for r in results["r"]]
     return "r  HTTP calls through one `spillway web` to one node\n" + table(("", "requests/s", "events/s", "web us each", "node's"), rows)
-
-
-def _console(results: dict[str, Any]) -> str:
-    r = results["s"]
-    rows = [(page, ms["first"], ms["later"]) for page, ms in r["pages_ms"].items()]
-    return (f"s  The console, with {r['destinations']:,} destinations and {r['tenants']:,} tenants\n"
-            + table(("page", "first answer ms", "later ones"), rows)
-            + f"\nThe node takes {r['node_percent']['alone']} % of a core, and {r['node_percent']['watched']} % "
-              f"with {r['viewers']} viewers.")

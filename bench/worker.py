@@ -25,7 +25,7 @@ ROLES = {
     "fill": "bench.roles.transfer", "filtered": "bench.roles.filters",
     **dict.fromkeys(("slow_receiver", "quick_receiver", "flood", "backlog", "destination"), "bench.roles.webhooks"),
     **dict.fromkeys(("configure", "store", "count_events"), "bench.roles.integrations"),
-    **dict.fromkeys(("make_calls", "fill_tenants", "look_once", "keep_looking"), "bench.roles.web"),
+    "make_calls": "bench.roles.web", "fill_company": "bench.console.company", "watch_company": "bench.console.viewers",
     "real_job": "bench.roles.job", "slow_urls": "bench.roles.job", "come_and_go": "bench.roles.soak",
     **dict.fromkeys(("full_speed", "hot_tenant"), "bench.roles.plain_job"),
     "subscribed": "bench.roles.subscriptions",

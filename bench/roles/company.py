@@ -24,7 +24,8 @@ _OTHER_USERS = 1 << 40  # users of imports and histories begin here: order holds
 class Company:
     """Sends as Segment's libraries do: each server of a customer has one request under way, and repeats it until it is taken."""
 
-    def __init__(self, client: Client, tools: Tools, web_port: int, tasks: asyncio.TaskGroup) -> None:
+    def __init__(self, client: Client, tools: Tools, web_port: int, tasks: asyncio.TaskGroup, token: str = "") -> None:
+        self._login = f"Authorization: Bearer {token}\r\n" if token else ""
         self.imported = self.replayed = 0  # events
         self._client, self._tools, self._port, self._tasks = client, tools, web_port, tasks
         self._idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
@@ -86,7 +87,7 @@ class Company:
             self._tasks.create_task(job(due))
 
     async def _post(self, customer: Customer, path: str, body: bytes, server: int = 0) -> None:
-        request = (f"POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
+        request = (f"POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n{self._login}"
                    f"Content-Length: {len(body)}\r\n\r\n").encode() + body
         async with self._turns.setdefault((customer.number, server), asyncio.Lock()):
             while not await self._ask(request):

@@ -1,4 +1,4 @@
-"""Workloads r and s: measure the HTTP calls, and what the console costs."""
+"""Workload r: measures the HTTP calls."""
 from __future__ import annotations
 
 import time
@@ -13,8 +13,6 @@ from demo.ports import free_ports
 
 # (kind, events in a request, connections). Receiving takes what was sent before, so it runs for half as long.
 CASES = (("nothing", 0, 128), ("send", 1, 128), ("send", 100, 32), ("receive", 1, 128), ("receive", 100, 16))
-VIEWERS = 10
-REST_SECONDS = 20.0  # for the node to finish writing
 
 
 class _Served:
@@ -57,20 +55,3 @@ def calls(directory: Path, seconds: float) -> list[dict[str, Any]]:
                           "events_per_second": round(events / length),
                           "cpu_us_per_event": {name: round(one / (events or requests) * 1e6, 1) for name, one in used.items()}})
     return found
-
-
-def console(directory: Path, destinations: int, tenants: int, seconds: float) -> dict[str, Any]:
-    """Times the calls of each page. Then compares the node's CPU time without and with open pages."""
-    counters = Counters()
-    with Children() as children:
-        served = _Served(directory, children)
-        served.start("fill_tenants", counters, addresses=served.nodes.addresses, destinations=destinations, tenants=tenants).result(600)
-        time.sleep(REST_SECONDS)
-        pages = served.start("look_once", counters, port=served.port).result(120)
-        alone = served.used_within(seconds)["node"]
-        viewers = served.start("keep_looking", counters, port=served.port, viewers=VIEWERS)
-        watched = served.used_within(seconds)["node"]
-        counters[STOP] = 1
-        viewers.result(60)
-    return {"destinations": destinations, "tenants": tenants, "pages_ms": pages, "viewers": VIEWERS,
-            "node_percent": {"alone": round(100 * alone / seconds, 2), "watched": round(100 * watched / seconds, 2)}}

@@ -1,0 +1,1 @@
+"""Workload s: the console and the portal of a large company."""
