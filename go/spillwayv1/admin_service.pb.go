@@ -6665,7 +6665,11 @@ type DescribeTenantRequest struct {
 	Tenant string `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	// Shows only these destinations, also if they do not know the tenant; up to 100. That is much
 	// cheaper than to search all of them. Those that do not exist are left out.
-	Destinations  []string `protobuf:"bytes,2,rep,name=destinations,proto3" json:"destinations,omitempty"`
+	Destinations []string `protobuf:"bytes,2,rep,name=destinations,proto3" json:"destinations,omitempty"`
+	// Of many destinations that routes reach only by subscription, searches only those to which the
+	// tenant has one, on or off. That is much cheaper, too, but misses what was sent straight to the
+	// others, or is left of a deleted subscription.
+	Quick         bool `protobuf:"varint,3,opt,name=quick,proto3" json:"quick,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6714,6 +6718,13 @@ func (x *DescribeTenantRequest) GetDestinations() []string {
 	return nil
 }
 
+func (x *DescribeTenantRequest) GetQuick() bool {
+	if x != nil {
+		return x.Quick
+	}
+	return false
+}
+
 // Response of DescribeTenant.
 type DescribeTenantResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -6727,7 +6738,9 @@ type DescribeTenantResponse struct {
 	ShardsMissing []uint32 `protobuf:"varint,3,rep,packed,name=shards_missing,json=shardsMissing,proto3" json:"shards_missing,omitempty"`
 	// Some destinations were not searched, or did not fit into the response. Name them in
 	// `destinations`.
-	Truncated     bool `protobuf:"varint,4,opt,name=truncated,proto3" json:"truncated,omitempty"`
+	Truncated bool `protobuf:"varint,4,opt,name=truncated,proto3" json:"truncated,omitempty"`
+	// Number of destinations that were not searched because of `quick`.
+	Skipped       uint32 `protobuf:"varint,5,opt,name=skipped,proto3" json:"skipped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6788,6 +6801,13 @@ func (x *DescribeTenantResponse) GetTruncated() bool {
 		return x.Truncated
 	}
 	return false
+}
+
+func (x *DescribeTenantResponse) GetSkipped() uint32 {
+	if x != nil {
+		return x.Skipped
+	}
+	return 0
 }
 
 // Says how a tenant, or one of its further endpoints, stands in one destination.
@@ -9463,15 +9483,17 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\fqueues_stuck\x18\n" +
 	" \x01(\x04R\vqueuesStuck\x12\x1d\n" +
 	"\n" +
-	"slots_full\x18\v \x01(\bR\tslotsFull\"S\n" +
+	"slots_full\x18\v \x01(\bR\tslotsFull\"i\n" +
 	"\x15DescribeTenantRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\"\n" +
-	"\fdestinations\x18\x02 \x03(\tR\fdestinations\"\xbb\x01\n" +
+	"\fdestinations\x18\x02 \x03(\tR\fdestinations\x12\x14\n" +
+	"\x05quick\x18\x03 \x01(\bR\x05quick\"\xd5\x01\n" +
 	"\x16DescribeTenantResponse\x12B\n" +
 	"\fdestinations\x18\x01 \x03(\v2\x1e.spillway.v1.TenantDestinationR\fdestinations\x12\x18\n" +
 	"\asimilar\x18\x02 \x03(\tR\asimilar\x12%\n" +
 	"\x0eshards_missing\x18\x03 \x03(\rR\rshardsMissing\x12\x1c\n" +
-	"\ttruncated\x18\x04 \x01(\bR\ttruncated\"\x8c\x06\n" +
+	"\ttruncated\x18\x04 \x01(\bR\ttruncated\x12\x18\n" +
+	"\askipped\x18\x05 \x01(\rR\askipped\"\x8c\x06\n" +
 	"\x11TenantDestination\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x1a\n" +
