@@ -158,6 +158,7 @@ async def test_the_parts_of_leaders_are_added_up(known: World) -> None:
 
 
 async def test_what_a_customer_has_to_give(leader: World) -> None:
+    leader.clock_runs = True  # a thread checks the mapping
     await leader.change(policy={"keep_delivered": {"seconds": 60}}, http={
         "url_per_tenant": True, "values": {"shared": "x"}, "batch": {"wrapper": '{"k": "${key}", "t": ${tenant}, "e": ${events}}'},
         "mapping": {"body": '{"a": values.shared, "b": values.?pixel.orValue("")}'}})
