@@ -133,6 +133,8 @@ class TenantCalls(Calls):
         """Returns a tenant's last 20 HTTP requests that succeeded and the last 20 that failed, the newest first."""
         request = history_pb2.ListAttemptsRequest(destination=destination, tenant=tenant)
         response = await self._call(lambda stub, seconds: stub.ListAttempts(request, timeout=seconds), timeout)
+        for one in response.attempts:  # nodes before 0.5.0 leave it out
+            one.tenant = tenant
         return [attempt_from_pb(one) for one in response.attempts]
 
     async def attempts_of_all(self, destination: str, *, timeout: float = TIMEOUT_SECONDS) -> list[Attempt]:
