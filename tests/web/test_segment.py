@@ -17,8 +17,8 @@ from spillway.web.incoming.cors import Cors
 from spillway.web.incoming.segment_api import TYPES
 
 from demo.ports import free_ports
+from tests.web.browser import CHROMIUM
 from tests.web.server import SECONDS_MAX, running, serving
-from tests.web.test_console import CHROMIUM
 
 pytestmark = pytest.mark.xdist_group("web-segment")
 

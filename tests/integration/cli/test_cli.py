@@ -392,7 +392,7 @@ def test_commands_and_options_are_completed(run: Run) -> None:
 
     assert completed("spillway des") == ["destination"]
     assert completed("spillway ser") == ["serve"]
-    assert completed("spillway dead-letter re") == ["redrive"]
+    assert completed("spillway dead-letter re") == ["reasons", "redrive"]
     assert completed("spillway top --sor") == ["--sort"]
     assert set(completed("spillway top --sort ")) >= {"age", "backlog", "rate", "name"}
     assert completed("spillway top --context p") == completed("spillway context show ") == ["prod"]
