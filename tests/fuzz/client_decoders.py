@@ -293,7 +293,9 @@ def _admin_samples() -> tuple[bytes, ...]:
     found.dead_time.FromMilliseconds(NOW)
     report = pb.ListDestinationStatsResponse(shards_missing=[1])
     report.destinations.add(name="d", stats=stats.stats)
-    made = (destination_sample(), route_sample(), stats, dead, gate, told, peeked, report, stuck, found, waiting, token, status)
+    copy = pb.FoundMessage(destination="d", tenant="t", key="k", fate=pb.MESSAGE_FATE_WAITING, explanation=told, message=message)
+    copy.enqueue_time.FromMilliseconds(NOW)
+    made = (destination_sample(), route_sample(), stats, dead, gate, told, peeked, report, stuck, copy, found, waiting, token, status)
     return tuple(bytes((number,)) + one.SerializeToString() for number, one in enumerate(made))
 
 

@@ -9,6 +9,7 @@ from spillway.broker.core.diagnosis.history_rows import ACCEPTED, DELIVERED, PLA
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.subjects import destination_of, tenant_subject_of
 
+from tests.properties.order_history import Acked
 from tests.simulation.cluster.violation import Violation
 
 if TYPE_CHECKING:
@@ -27,10 +28,11 @@ class Histories:
         """Checks that nothing was counted twice, and that nothing is missing without a reason."""
         happened: Counter[tuple[bytes, int]] = Counter()
         for observer in world.observers.values():
+            delivered = {sequence for one in observer.history if isinstance(one, Acked) and not one.skipped for sequence in one.sequences}
             for sequence, (queue, _) in observer.bodies.items():
                 for subject in (EVERYTHING, destination_of(queue), tenant_subject_of(queue)) if queue != OUTBOX else ():
                     happened[subject, ACCEPTED] += 1
-                    happened[subject, DELIVERED] += sequence in observer.acked_by
+                    happened[subject, DELIVERED] += sequence in delivered
 
         exact = self.whole and not world.changing and "clock" not in world.options.faults
         for (subject, place), wanted in happened.items():
