@@ -11,7 +11,8 @@ PAUSES = 2  # a pause is this many times as long as the work before it
 GLANCE_PAUSES = 1  # the same for glances, which somebody waits for
 BUSY_PART = 0.2  # of the time. If other work takes more, the event loop is busy
 BUSY_STEP_SECONDS = 0.05  # between looks at that
-BUSY_SHARE = 0.05  # of a busy event loop, for all glances together
+BUSY_SHARE = 0.1  # of the time that other work leaves in a busy event loop, for all glances together
+SHARE_MIN, SHARE_MAX = 0.02, 0.05  # of all time
 BURST_SECONDS = 0.025  # of that share can be saved up
 REST_SECONDS_MAX = 0.1  # before a glance: slower work waited for the disk, or the process stood still
 
@@ -26,6 +27,11 @@ class SpareTime:
         self._glance_turns = {False: asyncio.Lock(), True: asyncio.Lock()}  # by whether they are patient
         self._turn = asyncio.Lock()
         self._worked = 0.0  # seconds spent on pages since the last pause
+
+    @property
+    def busy(self) -> bool:
+        """Whether the last glance found the event loop busy."""
+        return self._share.is_busy
 
     def begin(self, steps: Iterator[None]) -> bool:
         """Runs steps for up to AT_ONCE_SECONDS. Returns whether all of them are done."""
@@ -51,8 +57,8 @@ class SpareTime:
     @asynccontextmanager
     async def glance(self, patient: bool = False) -> AsyncIterator[None]:
         """Is like `page`, for scans that only show something and can stop anywhere. They get half of an idle event loop, and together
-        BUSY_SHARE of a busy one. So a glance may have to wait long: look at the clock between two, and return a part. Work that must end
-        in time takes `page`.
+        at most SHARE_MAX of a busy one. So a glance may have to wait long: look at the clock between two, and return a part. Work that
+        must end in time takes `page`.
 
         A share that was not used is saved up, so that a short scan is quick in a busy process, too. A long scan is `patient`: it leaves
         what is saved up to the others."""
@@ -82,7 +88,8 @@ class _Share:
 
     def __init__(self, busy: Callable[[], float]) -> None:
         self._busy = busy
-        self._is_busy = False
+        self.is_busy = False
+        self._share = SHARE_MAX
         self._looked_at = self._filled_at = 0.0
         self._excused = 0.0  # what `busy` would return if only scans had run since the last look
         self._saved = BURST_SECONDS
@@ -94,19 +101,20 @@ class _Share:
     def charge(self, seconds: float) -> None:
         """Counts the work of a glance."""
         self._excused += seconds
-        if self._is_busy:
+        if self.is_busy:
             self._saved = max(-BURST_SECONDS, self._saved - seconds)
 
     def rest(self, now: float, reserve: float) -> float:
         """Returns for how long a glance must wait until `reserve` seconds are saved up."""
         if now - self._looked_at >= BUSY_STEP_SECONDS:
             busy = self._busy()
-            self._is_busy = busy - self._excused > BUSY_PART * (now - self._looked_at)
+            load = (busy - self._excused) / (now - self._looked_at)
+            self.is_busy, self._share = load > BUSY_PART, min(SHARE_MAX, max(SHARE_MIN, BUSY_SHARE * (1 - load)))
             self._looked_at, self._excused = now, busy
         self.fill(now)
-        return min(REST_SECONDS_MAX, max(0.0, reserve - self._saved) / BUSY_SHARE) if self._is_busy else 0.0
+        return min(REST_SECONDS_MAX, max(0.0, reserve - self._saved) / self._share) if self.is_busy else 0.0
 
     def fill(self, now: float) -> None:
         """Adds the share of the time that has passed."""
-        self._saved = min(BURST_SECONDS, self._saved + BUSY_SHARE * (now - self._filled_at))
+        self._saved = min(BURST_SECONDS, self._saved + self._share * (now - self._filled_at))
         self._filled_at = now

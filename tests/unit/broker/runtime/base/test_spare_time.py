@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from spillway.broker.core.directory import Target
 from spillway.broker.runtime.base.calls import Call, RecordBatch
-from spillway.broker.runtime.base.spare_time import AT_ONCE_SECONDS, BURST_SECONDS, BUSY_SHARE, SpareTime
+from spillway.broker.runtime.base.spare_time import AT_ONCE_SECONDS, BURST_SECONDS, SpareTime
 from spillway.broker.runtime.peers import reroute
 from spillway.broker.services.traffic.fanout import FILTERS_MICROSECONDS_MAX, Fanout
 from spillway.broker.serving import intake_of
@@ -73,7 +73,7 @@ class Loop(Clock):
 
 
 @pytest.mark.parametrize("patient", [False, True])
-@pytest.mark.parametrize(("traffic", "share"), [(0.0, 1 / 2), (0.1, 1 / 2), (0.6, BUSY_SHARE), (1.0, BUSY_SHARE)])
+@pytest.mark.parametrize(("traffic", "share"), [(0.0, 1 / 2), (0.1, 1 / 2), (0.4, 1 / 20), (0.7, 1 / 30), (1.0, 1 / 50)])
 async def test_glances_yield_to_traffic(monkeypatch: pytest.MonkeyPatch, traffic: float, share: float, patient: bool) -> None:
     loop = Loop(monkeypatch, traffic)
     assert await loop.share(1.0, patient) == pytest.approx(share, rel=0.1)

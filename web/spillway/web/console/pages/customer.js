@@ -31,7 +31,7 @@ export function Tools({ tenant, answer, switches }) {
       ...(switches && answer.destinations.some((use) => use.source || use.offered_by) && { Action: action }),
     })}
     ${answer.searching && searching(answer)}
-    ${answer.truncated && html`<p class="notice warn">There are more destinations than one look covers.</p>`}`;
+    ${answer.truncated && html`<p class="notice warn">Some tools were not searched: there are too many, or the nodes are busy.</p>`}`;
 }
 
 export const similar = (names) => names.length > 0 && html`<p>Did you mean: ${names.map((one) => html`${customerLink(one)} `)}</p>`;
