@@ -128,7 +128,9 @@ class Tabs:
         for _ in range(rounds):
             for portal in False, True:
                 tab = await self._tab()
-                times[f"cold load of /{'portal' * portal}"].append(await self._load(tab, portal, "#/"))
+                for visit in "first", "later":
+                    await tab.goto("about:blank")
+                    times[f"{visit} load of /{'portal' * portal}"].append(await self._load(tab, portal, "#/"))
                 if not portal:
                     await tab.evaluate(_SETTLE, [f"#/routes?token={await self._subjects.operator()}"])
                 subject = await self._subjects.next(portal)
@@ -172,7 +174,7 @@ class Tabs:
         tab = await self._browser.new_page(viewport={"width": 1280, "height": 800})
         await tab.add_init_script(_COUNT_CALLS)
         # A tenant without settings is not found.
-        tab.on("response", lambda response: None if response.status in (200, 404) else self._refused.append(response.url))
+        tab.on("response", lambda response: None if response.status in (200, 304, 404) else self._refused.append(response.url))
         return tab
 
     async def _load(self, tab: Page, portal: bool, address: str) -> list[float]:

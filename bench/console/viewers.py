@@ -26,6 +26,7 @@ from bench.roles.plain_job import AFTER_SECONDS, TOOLS, USERS, Job, Load, Server
 
 VIEWERS = 10
 LIGHT_COPIES_PER_SECOND = 100.0
+WARM_UP_TURNS = 3  # a rested store has nothing to compact yet, which would favour the first turn
 LEAD_IN_SECONDS = STAY_SECONDS  # within which the viewers arrive
 
 
@@ -67,6 +68,7 @@ async def watch_company(counters: Counters, addresses: list[str], token: str, we
                     "copies_per_second": round(one["neighbours"] / one["seconds"]), "waits": summary(waits[name]),
                     "cores": {program: round(one[program] / one["seconds"], 2) for program in job.pids}} for name, one in used.items()}}
 
+            await job.run(job.flat_out(quiet), 0.0, WARM_UP_TURNS * seconds)
             full = await in_turns(None)
             half = await in_turns(full["alone"]["copies_per_second"] / 2)
     return {"pages": pages, "viewers": VIEWERS, "full": full, "half": half, **job.account()}

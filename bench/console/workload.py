@@ -29,7 +29,7 @@ def measure(directory: Path, quick: bool) -> dict[str, Any]:
     """Runs workload s: the console of a large company."""
     if not (CHROMIUM and find_spec("playwright")):
         return {"skipped": "it needs Chromium and playwright: apt-get install chromium; make dev"}
-    scale, (rounds, seconds, turns) = (QUICK, (1, 3.0, 1)) if quick else (FULL, (7, 10.0, 4))
+    scale, (rounds, seconds, turns) = (QUICK, (1, 3.0, 1)) if quick else (FULL, (7, 10.0, 6))
     with Children() as children:
         running = Running(directory, children, scale, secrets.token_hex(32), *free_ports(2))
         filled = running.run("fill_company")
