@@ -9,7 +9,7 @@ import { failure, milliseconds, number, time } from "./words.js";
 const POLL_MS = 10_000;
 const STEPS = { 60: "Per minute", 3600: "Per hour" };
 
-const compact = (value) => value.toLocaleString("en-US", { notation: "compact" });
+const { format: compact } = new Intl.NumberFormat("en-US", { notation: "compact" });
 
 /** Never rounds up to 100 %, nor down to 0 %. */
 function success({ delivered, failed }) {

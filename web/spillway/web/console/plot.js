@@ -9,7 +9,7 @@ const clock = (at) => new Date(at * 1000).toISOString().slice(11, 16);
 const alone = ({ data }, series) =>
   data[series].flatMap((value, i, all) => (value !== null && (all[i - 1] ?? all[i + 1] ?? null) === null ? [i] : []));
 
-function options(series, format, point) {
+function options(series, format, point, width) {
   const colour = (name) => () => getComputedStyle(document.body).getPropertyValue(`--${name}`);
   const axis = { stroke: colour("muted"), grid: { stroke: colour("line"), width: 1 }, ticks: { show: false } };
   const style = ({ tone, bars, dashed }) => bars
@@ -17,7 +17,7 @@ function options(series, format, point) {
     : { stroke: colour(tone), width: 2, dash: dashed ? [5, 4] : [],
       points: { show: false, filter: alone, size: 6, fill: colour(tone), width: 0 } };
   return {
-    width: 100,
+    width,
     height: HEIGHT,
     padding: [8, 22, 0, 0],
     legend: { show: false },
@@ -42,8 +42,9 @@ export function Plot({ title, times, series, format, summary }) {
   const plot = useRef();
   const [at, point] = useState(null);
   useEffect(() => {
-    plot.current = new uPlot(options(series, format, point), null, box.current);
-    const resizing = new ResizeObserver(([{ contentRect }]) => plot.current.setSize({ width: contentRect.width, height: HEIGHT }));
+    plot.current = new uPlot(options(series, format, point, box.current.clientWidth), null, box.current);
+    const fit = (width) => width !== plot.current.width && plot.current.setSize({ width, height: HEIGHT });
+    const resizing = new ResizeObserver(([{ target }]) => fit(target.clientWidth));
     resizing.observe(box.current);
     const [scheme, redraw] = [matchMedia("(prefers-color-scheme: dark)"), () => plot.current.redraw()];
     scheme.addEventListener("change", redraw);

@@ -1,6 +1,8 @@
 // Writes numbers, times and names for people.
 
-export const number = (value) => Number(value).toLocaleString("en-US", { maximumFractionDigits: value < 10 ? 1 : 0 });
+const [WHOLE, TENTHS] = [0, 1].map((digits) => new Intl.NumberFormat("en-US", { maximumFractionDigits: digits }));
+
+export const number = (value) => (value < 10 ? TENTHS : WHOLE).format(Number(value));
 export const plural = (count, what) => `${number(count)} ${what}${Number(count) === 1 ? "" : "s"}`;
 
 /** Begins a text with a capital, unless it begins with the name of a field. */

@@ -78,11 +78,12 @@ export function Queues({ subject }) {
     <//>`;
 }
 
-export function Attempts({ subject, replays }) {
+/** With `hidden` it shows nothing, but has its answer at once when that ends. */
+export function Attempts({ subject, replays, hidden }) {
   const answer = useCall("ListAttempts", { ...subject, all_tenants: subject.tenant === undefined || undefined });
   const again = (one) => !one.failed && one.messages === 1 && changeButton(changes.sendAgain({ ...subject, key: one.key }, idOf(one)));
   const show = ({ attempts }) => attemptsTable(attempts, "There was no HTTP request lately.", subject, replays && again);
-  return html`<${Section} title="Last requests">${loaded(answer, show)}<//>`;
+  return !hidden && html`<${Section} title="Last requests">${loaded(answer, show)}<//>`;
 }
 
 const filledPage = filling("tenants");

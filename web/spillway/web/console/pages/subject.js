@@ -87,8 +87,8 @@ function Destination({ subject, access }) {
       ${values.keep_delivered && changeButton(changes.replay(subject))}
     <//>
     <${History} request=${{ destinations: [destination] }} />
-    ${[stopped && Gates, counts.queues_stuck > 0 && Failing, http && Attempts, stats && Tenants, Configured]
-      .map((Part) => Part && html`<${Part} subject=${subject} access=${access} queues=${counts.queues} />`)}
+    ${[stopped && Gates, counts.queues_stuck > 0 && Failing, (http || !known) && Attempts, stats && Tenants, Configured]
+      .map((Part) => Part && html`<${Part} subject=${subject} access=${access} queues=${counts.queues} hidden=${!known} />`)}
     ${known && html`<${Settings} values=${values} otherwise="All have their defaults." />`}`;
 }
 
