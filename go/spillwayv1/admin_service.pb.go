@@ -5289,8 +5289,7 @@ type SearchMessagesRequest struct {
 	// Where to search; empty: everywhere that the token covers. The source of a route stands for the
 	// destinations that it leads to.
 	Destination string `protobuf:"bytes,2,opt,name=destination,proto3" json:"destination,omitempty"`
-	// The message's tenant, if you know it; this makes the search far shorter. It includes its further
-	// endpoints.
+	// The message's tenant, if you know it. It includes its further endpoints.
 	Tenant *string `protobuf:"bytes,3,opt,name=tenant,proto3,oneof" json:"tenant,omitempty"`
 	// With a tenant: the message's key, if you know it.
 	Key *string `protobuf:"bytes,4,opt,name=key,proto3,oneof" json:"key,omitempty"`

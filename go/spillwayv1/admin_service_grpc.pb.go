@@ -143,9 +143,9 @@ type AdminServiceClient interface {
 	// if the destination does not exist. Since 0.4.0.
 	FindMessage(ctx context.Context, in *FindMessageRequest, opts ...grpc.CallOption) (*FindMessageResponse, error)
 	// Finds the copies of a message by its id: in queues, among dead letters and kept messages, and in
-	// the last attempts. There is no index, so each page searches for about 0.1 s, and may be empty.
-	// With a tenant, one page is usually enough. NOT_FOUND if the destination does not exist.
-	// UNAVAILABLE below feature level 5. Since 0.5.0.
+	// the last attempts. Each page searches for about 0.1 s, and may be empty. One is usually enough,
+	// unless the node is busy, or has not indexed its backlog yet. NOT_FOUND if the destination does
+	// not exist. UNAVAILABLE below feature level 5. Since 0.5.0.
 	SearchMessages(ctx context.Context, in *SearchMessagesRequest, opts ...grpc.CallOption) (*SearchMessagesResponse, error)
 	// Permanently deletes the messages of a destination, a tenant or a queue, and ends their leases.
 	// NOT_FOUND if the destination does not exist.
@@ -901,9 +901,9 @@ type AdminServiceServer interface {
 	// if the destination does not exist. Since 0.4.0.
 	FindMessage(context.Context, *FindMessageRequest) (*FindMessageResponse, error)
 	// Finds the copies of a message by its id: in queues, among dead letters and kept messages, and in
-	// the last attempts. There is no index, so each page searches for about 0.1 s, and may be empty.
-	// With a tenant, one page is usually enough. NOT_FOUND if the destination does not exist.
-	// UNAVAILABLE below feature level 5. Since 0.5.0.
+	// the last attempts. Each page searches for about 0.1 s, and may be empty. One is usually enough,
+	// unless the node is busy, or has not indexed its backlog yet. NOT_FOUND if the destination does
+	// not exist. UNAVAILABLE below feature level 5. Since 0.5.0.
 	SearchMessages(context.Context, *SearchMessagesRequest) (*SearchMessagesResponse, error)
 	// Permanently deletes the messages of a destination, a tenant or a queue, and ends their leases.
 	// NOT_FOUND if the destination does not exist.

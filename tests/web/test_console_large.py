@@ -1,6 +1,8 @@
 """Tests in Chromium what pages do otherwise once there are many tools or queues."""
 from __future__ import annotations
 
+from urllib.request import urlopen
+
 import pytest
 from playwright.sync_api import expect
 
@@ -34,21 +36,37 @@ def test_a_customers_subscribed_tools_come_first_and_the_others_follow(server, p
                                  for name, tenant in (("tool1", "acme"), ("tool2", "acme"), ("tool2", "straight"))])
     page.visit("customer", tenant="straight")
     shows(page, "tool2")
+    page.visit("search", q="straight")
+    shows(page, "tool2")
 
-    for address, call, narrow, place in (("customer?tenant=acme", "DescribeTenant", "quick", "td a"),
-                                         ("event?tenant=acme&id=evt", "SearchMessages", "destination", "h2 a")):
-        held = []
-        page.route(f"**/{call}", lambda route, _, held=held, narrow=narrow:
-                   route.continue_() if narrow in route.request.post_data_json else held.append(route))
-        with page.expect_request(lambda one, call=call, narrow=narrow: one.url.endswith(call) and narrow not in one.post_data_json):
-            page.evaluate("(address) => { location.hash = `#/${address}`; }", address)
-        expect(page.locator(place)).to_have_text(["tool1"])
-        expect(page.locator(".searching")).to_be_visible()
-        until(lambda held=held: page.title() and held)
-        held[0].continue_()
-        page.unroute(f"**/{call}")
-        expect(page.locator(place)).to_have_text(["tool1", "tool2"])
-        expect(page.locator(".searching")).to_have_count(0)
+    held = []
+    page.route("**/DescribeTenant", lambda route: route.continue_() if "quick" in route.request.post_data_json else held.append(route))
+    page.evaluate("() => { location.hash = '#/customer?tenant=acme'; }")
+    expect(page.locator("td a")).to_have_text(["tool1"])
+    expect(page.locator(".searching")).to_be_visible()
+    until(lambda: page.title() and held)
+    held.pop().continue_()
+    expect(page.locator("td a")).to_have_text(["tool1", "tool2"])
+    expect(page.locator(".searching")).to_have_count(0)
+
+    page.visit("search", q="evt")
+    expect(page.locator("tbody tr")).to_have_count(3)
+    assert not held  # an event that is found spares the nodes the look through all tools
+    page.unroute("**/DescribeTenant")
+
+
+def test_a_browser_fetches_the_files_at_once_and_only_once(server, page):
+    with tab(page.context.browser, server) as fresh:
+        for _ in "first", "again":
+            fresh.goto("about:blank")
+            fresh.visit()
+        loaded = fresh.evaluate("performance.getEntriesByType('resource').map((one) => one.toJSON())")
+        named = fresh.evaluate("[...document.querySelectorAll('link, script')].map((one) => one.href ?? one.src)")
+    scripts = [one for one in loaded if one["name"].endswith(".js")]
+    assert len(scripts) > 30 and {one["name"] for one in scripts} <= set(named) and not any(one["transferSize"] for one in scripts)
+
+    with urlopen(f"http://{server.address}/console/@other/app.js") as response:  # the page of another version must not keep this one
+        assert response.headers["Cache-Control"] == "no-cache"
 
 
 def test_the_tenants_of_thousands_of_queues_are_ranked_only_on_request(server, page):

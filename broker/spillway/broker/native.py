@@ -11,7 +11,7 @@ _PACKAGES = {
     "broker.runtime.base": "calls lease_buffers lease_frames linger",
     "broker.runtime.leasing": "bundling granting on_demand pacing runs",
     "broker.runtime.peers": "copies",
-    "broker.runtime.replica": "arrivals bundle chores inbox leases outbox_copier settling shard side_rows",
+    "broker.runtime.replica": "arrivals bundle chores id_index inbox leases outbox_copier settling shard side_rows",
     "broker.services.traffic": "acks fast_parse record_checks route_copies rules sorting",
     "cluster.raft": "group guard journal outgoing progress wire",
 }

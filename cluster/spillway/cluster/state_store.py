@@ -64,6 +64,8 @@ BLOCK_CACHE_BYTES = 16 << 20
 BLOB_BYTES_MIN = 16 << 10  # values from this size on are kept apart, so that compactions need not write them again
 _BUFFERS_MAX = 4  # one is filled while others are written; only a disk that is too slow needs more than two
 _BUFFER_BYTES_FACTOR = 4  # RocksDB's own limit for a buffer is this many times ours, so that it is never reached
+_DELETIONS_WINDOW = 4096  # entries of a file, of which half must be deletions for it to be compacted soon
+_SKIPS_MAX = 2 * _DELETIONS_WINDOW  # so what `first_rows` gives up on will be
 _FORMAT_KEY = b"F"
 _SCRUBBED_KEY = b"S"
 _FLUSH_SECONDS, _FLUSH_LOOKS_MAX = 0.05, 1200  # a busy store may never be without a flush
@@ -477,14 +479,39 @@ class GroupRows:
             step()
         self._store.check(rows)
 
+    def first_rows(self, start: bytes, end: bytes, limit: int, bytes_max: int) -> list[tuple[bytes, bytes]] | None:
+        """Returns what an uncached `scan` yields, up to the row with which the values have `bytes_max`; `limit` is at least 1. Returns None
+        if many deleted rows lie before one: to skip them cannot be interrupted. Raises StorageFailed."""
+        read: Any = ReadOptions()
+        read.set_iterate_upper_bound(self.prefix + end)
+        read.fill_cache(False)
+        read.set_max_skippable_internal_keys(_SKIPS_MAX)
+        rows: Any = self._store.db.iter(read)
+        rows.seek(self.prefix + start)
+
+        found, cut = [], len(self.prefix)
+        while rows.valid():
+            found.append((rows.key()[cut:], value := rows.value()))
+            if len(found) == limit or (bytes_max := bytes_max - len(value)) <= 0:
+                return found
+            rows.next()
+        try:
+            rows.status()
+        except Exception as error:
+            if "Too many internal keys skipped" in str(error):
+                return None
+        self._store.check(rows)
+        return found
+
     def having(self, prefixes: list[bytes]) -> list[bytes]:
         """Returns those prefixes with which the key of a row begins. They must be sorted, and none may begin with another. Seeks only where
         rows lie between two of them. Raises StorageFailed."""
         found: list[bytes] = []
         if not prefixes:
             return found
-        read = ReadOptions()
+        read: Any = ReadOptions()
         read.set_iterate_upper_bound(self.prefix + prefixes[-1][:-1] + bytes((prefixes[-1][-1] + 1,)))
+        read.fill_cache(False)  # the rows that it meets are of no use to anybody
         rows: Any = self._store.db.iter(read)
         key = b""
         for prefix in prefixes:
@@ -572,7 +599,7 @@ def _options(write_buffer_bytes: int) -> Options:
     options.set_target_file_size_base(8 << 20)
     options.set_max_bytes_for_level_base(64 << 20)
     # Compacts a file soon if it has mostly deletions, so that scans over acknowledged messages stay cheap.
-    options.add_compact_on_deletion_collector_factory(4096, 2048, 0.5)
+    options.add_compact_on_deletion_collector_factory(_DELETIONS_WINDOW, _DELETIONS_WINDOW // 2, 0.5)
 
     options.set_enable_blob_files(True)
     options.set_min_blob_size(BLOB_BYTES_MIN)

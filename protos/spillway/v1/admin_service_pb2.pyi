@@ -3000,9 +3000,7 @@ class SearchMessagesRequest(_message.Message):
     destinations that it leads to.
     """
     tenant: _builtins.str
-    """The message's tenant, if you know it; this makes the search far shorter. It includes its further
-    endpoints.
-    """
+    """The message's tenant, if you know it. It includes its further endpoints."""
     key: _builtins.str
     """With a tenant: the message's key, if you know it."""
     payloads: _builtins.bool

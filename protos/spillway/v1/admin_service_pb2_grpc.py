@@ -481,9 +481,9 @@ class AdminServiceServicer:
 
     def SearchMessages(self, request, context):
         """Finds the copies of a message by its id: in queues, among dead letters and kept messages, and in
-        the last attempts. There is no index, so each page searches for about 0.1 s, and may be empty.
-        With a tenant, one page is usually enough. NOT_FOUND if the destination does not exist.
-        UNAVAILABLE below feature level 5. Since 0.5.0.
+        the last attempts. Each page searches for about 0.1 s, and may be empty. One is usually enough,
+        unless the node is busy, or has not indexed its backlog yet. NOT_FOUND if the destination does
+        not exist. UNAVAILABLE below feature level 5. Since 0.5.0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -115,9 +115,9 @@ class AdminServiceStub:
     """
     SearchMessages: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.SearchMessagesRequest, _admin_service_pb2.SearchMessagesResponse]
     """Finds the copies of a message by its id: in queues, among dead letters and kept messages, and in
-    the last attempts. There is no index, so each page searches for about 0.1 s, and may be empty.
-    With a tenant, one page is usually enough. NOT_FOUND if the destination does not exist.
-    UNAVAILABLE below feature level 5. Since 0.5.0.
+    the last attempts. Each page searches for about 0.1 s, and may be empty. One is usually enough,
+    unless the node is busy, or has not indexed its backlog yet. NOT_FOUND if the destination does
+    not exist. UNAVAILABLE below feature level 5. Since 0.5.0.
     """
     PurgeMessages: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.PurgeMessagesRequest, _admin_service_pb2.PurgeMessagesResponse]
     """Permanently deletes the messages of a destination, a tenant or a queue, and ends their leases.
@@ -332,9 +332,9 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """
     SearchMessages: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.SearchMessagesRequest, _admin_service_pb2.SearchMessagesResponse]  # type: ignore[assignment]
     """Finds the copies of a message by its id: in queues, among dead letters and kept messages, and in
-    the last attempts. There is no index, so each page searches for about 0.1 s, and may be empty.
-    With a tenant, one page is usually enough. NOT_FOUND if the destination does not exist.
-    UNAVAILABLE below feature level 5. Since 0.5.0.
+    the last attempts. Each page searches for about 0.1 s, and may be empty. One is usually enough,
+    unless the node is busy, or has not indexed its backlog yet. NOT_FOUND if the destination does
+    not exist. UNAVAILABLE below feature level 5. Since 0.5.0.
     """
     PurgeMessages: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.PurgeMessagesRequest, _admin_service_pb2.PurgeMessagesResponse]  # type: ignore[assignment]
     """Permanently deletes the messages of a destination, a tenant or a queue, and ends their leases.
@@ -660,9 +660,9 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_service_pb2.SearchMessagesResponse, _abc.Awaitable[_admin_service_pb2.SearchMessagesResponse]]:
         """Finds the copies of a message by its id: in queues, among dead letters and kept messages, and in
-        the last attempts. There is no index, so each page searches for about 0.1 s, and may be empty.
-        With a tenant, one page is usually enough. NOT_FOUND if the destination does not exist.
-        UNAVAILABLE below feature level 5. Since 0.5.0.
+        the last attempts. Each page searches for about 0.1 s, and may be empty. One is usually enough,
+        unless the node is busy, or has not indexed its backlog yet. NOT_FOUND if the destination does
+        not exist. UNAVAILABLE below feature level 5. Since 0.5.0.
         """
 
     @_abc_1.abstractmethod

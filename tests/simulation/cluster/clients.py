@@ -125,6 +125,8 @@ class Source(Client):
         destination, tenant, key = rnd.choice(self.queues)
         payload = f"{destination}/{self.process.name}/{self.serial}".encode() + b"." * rnd.choice((0, 0, 20, 300))
         record = ProduceRecord(destination=destination, tenant=tenant, key=key, message=Message(payload=payload))
+        if world.options.searches:
+            record.message.id = f"{self.process.name}-{self.serial}"
         if self.lane == "bulk":
             record.lane = LANE_BULK
         if rnd.random() < world.options.delayed:

@@ -18,12 +18,13 @@ from spillway.broker.core.features import LEVEL_MIN, PROCESSES
 from spillway.broker.core.shard import counts, erasure_changes
 from spillway.broker.core.shard import queues as queues_module
 from spillway.broker.runtime.base import disk, linger
-from spillway.broker.runtime.jobs import upkeep
+from spillway.broker.runtime.jobs import id_indexes, upkeep
 from spillway.broker.runtime.jobs.erasure import feed
 from spillway.broker.runtime.leasing import pacing
 from spillway.broker.runtime.node import Node
 from spillway.broker.runtime.peers import lease_proxy, links
 from spillway.broker.runtime.peers.members import Members
+from spillway.broker.runtime.replica import id_index
 from spillway.broker.runtime.replica import shard as shard_module
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.auth.admission import Admission
@@ -570,6 +571,9 @@ def underneath(world: World) -> Iterator[None]:
         stack.enter_context(patch.object(subscriptions, "secrets", Secrets(world.rnd)))
         stack.enter_context(patch.multiple(feed, LISTED_MAX=2, SCAN_ROWS=2, SCAN_PAGE=2))  # so that a few erasures make pages and scans
         stack.enter_context(patch.object(erasure_changes, "BYTES_MAX", 2000))
+        if options.searches:  # so that a few messages split and join blocks
+            stack.enter_context(patch.multiple(id_index, BLOCK_IDS=3, FEW_ROWS=2))
+            stack.enter_context(patch.multiple(id_indexes, LOOK_SECONDS=0.2, TIDY_SECONDS=1.0))
         if not options.shared_names:  # so many faults can make a name look shared, and its leases would then last beyond the run
             stack.enter_context(patch.object(workers, "CLASHES_MIN", 1 << 30))
         for module in (links, lease_proxy):

@@ -47,6 +47,9 @@ class ReadOptions:
     def fill_cache(self, yes: bool) -> None:
         """Does nothing, as there is no cache."""
 
+    def set_max_skippable_internal_keys(self, count: int) -> None:
+        """Does nothing, as deleted rows leave no trace."""
+
     def set_readahead_size(self, size: int) -> None:
         """Does nothing, as there is nothing to read ahead."""
 

@@ -1,4 +1,4 @@
-"""Runs an operator who searches for messages by their shard and sequence, and holds the answers against the logs."""
+"""Runs an operator who searches for messages by their id, or by shard and sequence, and holds the answers against the logs."""
 from __future__ import annotations
 
 import asyncio
@@ -39,7 +39,9 @@ class Searcher(Operator):
         world = self.world
         queue, body = observer.bodies[sequence]
         destination, tenant, key = names = names_of(queue)
-        request = pb.SearchMessagesRequest(message_id=f"{observer.shard}-{sequence}", payloads=True, **self.rnd.choice((
+        place = f"{observer.shard}-{sequence}"
+        message_id = self.rnd.choice((place, Message.FromString(body).id or place))
+        request = pb.SearchMessagesRequest(message_id=message_id, payloads=True, **self.rnd.choice((
             {}, {"destination": destination}, {"tenant": tenant}, {"tenant": tenant, "key": key})))
         await asyncio.sleep(0.1)  # until its leader has applied it
         waited, found = sequence not in observer.gone, None

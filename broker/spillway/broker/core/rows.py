@@ -69,9 +69,9 @@ from spillway.broker.core.row_values import TenantRow as TenantRow
 from spillway.broker.core.tenant_settings import UNSET, TenantSettings
 
 QUEUE: Final = b"q"
-MESSAGE: Final = b"m"
+MESSAGE: Final[bytes] = b"m"
 LEASE: Final = b"l"
-DEAD: Final = b"d"
+DEAD: Final[bytes] = b"d"
 PRODUCER: Final = b"p"
 STATS: Final = b"s"
 GATE: Final = b"g"
@@ -83,12 +83,12 @@ COPIER: Final = b"c"
 SETTINGS: Final = b"n"
 SETTINGS_REVISION: Final = b"o"
 LOGIN: Final = b"L"
-ATTEMPTS: Final = b"a"
+ATTEMPTS: Final[bytes] = b"a"
 COUNTS: Final = b"b"
 COUNTS_JOURNAL: Final = b"b\0"
 HEALTH: Final = b"b\1"
 COUNTS_DAYS: Final = b"b\2"  # rows of days come after this key, as names have no control characters
-KEPT: Final = b"k"
+KEPT: Final[bytes] = b"k"
 KEPT_ORDER: Final = b"j"
 KEPT_SPAN: Final = b"h"
 KEPT_TENANT_ORDER: Final = b"i"
@@ -232,6 +232,11 @@ def encode_message(message: Message) -> bytes:
     if message.expire_ms:
         return _MESSAGE_2.pack(2, message.enqueue_ms, message.deliver_ms, message.expire_ms) + message.body
     return _pack_message(_MESSAGE_VERSION, message.enqueue_ms, message.deliver_ms) + message.body
+
+
+def body_offset(value: bytes) -> int:
+    """Returns where the body begins in the value of a message's row."""
+    return _MESSAGE_BYTES if value[0] == _MESSAGE_VERSION else _MESSAGE_2.size
 
 
 def decode_message(key: bytes, value: bytes) -> Message:

@@ -3,7 +3,10 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Iterator
+from itertools import accumulate
 from typing import Protocol
+
+from spillway.broker.core.entry import Attempted
 
 
 class View(Protocol):
@@ -16,6 +19,10 @@ class View(Protocol):
         """Returns the rows of [start, end) in key order, at most `limit`. Unless they are to be `cached`, they push no others out of the
         store's cache."""
 
+    def first_rows(self, start: bytes, end: bytes, limit: int, bytes_max: int) -> list[tuple[bytes, bytes]] | None:
+        """Does what an uncached `scan` does, up to the row with which the values have `bytes_max`. Takes little time: it returns None
+        rather than skip thousands of deleted rows, which the store drops before long."""
+
     def get_many(self, keys: list[bytes]) -> list[bytes | None]:
         """Does what `get` does for each key, but faster."""
 
@@ -27,12 +34,13 @@ class Checkpoint:
     """Changes that bring the store to the applied index, in one atomic commit. First ranges are deleted, then keys, then rows are put. The
     order matters, because a queue that vanished and came back is in both `deletes` and `puts`."""
 
-    __slots__ = ("deletes", "puts", "ranges")
+    __slots__ = ("attempted", "deletes", "puts", "ranges")
 
     def __init__(self) -> None:
         self.puts: list[tuple[bytes, bytes]] = []
         self.deletes: list[bytes] = []
         self.ranges: list[tuple[bytes, bytes]] = []
+        self.attempted: list[Attempted] = []  # what is new in the rows of attempts
 
 
 class MemoryView:
@@ -50,6 +58,11 @@ class MemoryView:
         """Returns the rows of [start, end) in key order, at most `limit`. Later commits do not change them."""
         keys = self._keys[bisect_left(self._keys, start):bisect_left(self._keys, end)]
         return iter([(k, self.rows[k]) for k in keys[:limit]])
+
+    def first_rows(self, start: bytes, end: bytes, limit: int, bytes_max: int) -> list[tuple[bytes, bytes]] | None:
+        """See View."""
+        found = list(self.scan(start, end, limit))
+        return found[:bisect_left(list(accumulate(len(value) for _, value in found)), bytes_max) + 1]
 
     def get_many(self, keys: list[bytes]) -> list[bytes | None]:
         """See View."""

@@ -29,6 +29,7 @@ from spillway.broker.runtime.jobs.erasure.feed import Feed
 from spillway.broker.runtime.jobs.erasure.scrubber import Scrubber
 from spillway.broker.runtime.jobs.erasure.steps import Steps
 from spillway.broker.runtime.jobs.history import HistoryUpkeep
+from spillway.broker.runtime.jobs.id_indexes import IdIndexes
 from spillway.broker.runtime.jobs.upkeep import Upkeep
 from spillway.broker.runtime.leasing.granting import Granting
 from spillway.broker.runtime.leasing.on_demand import OnDemand
@@ -143,6 +144,7 @@ class Node:
         self.erasure_feed = Feed(context, host, shards, members, leaders, links)
         self.scrubber = Scrubber(context, store, host, shards, self.checkpoints, self.disk)
         self.history_upkeep = HistoryUpkeep(context, meta, shards, members)
+        self.id_indexes = IdIndexes(context, shards)
         self.upkeep = Upkeep(context, store, host, meta, shards, scheduler, self.timers, self.granting, self.on_demand, self.checkpoints,
                              self.disk, self.disk_share, gates)
 
@@ -203,7 +205,7 @@ class Node:
         self.freshness.start()
         for one in (self.upkeep.tick(), self.upkeep.run(), self.backlog_sizes.watch_ages(self.context.idle_timer), self.reports.run(),
                     self.balance.run(), self.settings.run(), self.subscribed.run(), self.freshness.run(), self.erasures.run(),
-                    self.scrubber.run(), self.history_upkeep.run()):
+                    self.scrubber.run(), self.history_upkeep.run(), self.id_indexes.run()):
             self._go(one)
 
     def _go(self, work: Coroutine[Any, Any, None]) -> None:

@@ -53,7 +53,7 @@ def find(
 ) -> None:
     """Finds a message that is missing, by its id or receipt. Says where it waits and why, who has leased it, or how it ended.
 
-    DESTINATION may be the source of a route. TENANT and KEY make the search faster. Without TENANT, --id reads all that the nodes store.
+    DESTINATION may be the source of a route. TENANT and KEY make the search faster.
 
     Exit code 3 if no message has the id, and 4 if the cluster cannot tell now."""
     if (receipt is None) == (message_id is None):

@@ -6,20 +6,17 @@ const POLL_ALL_MS = 60_000;
 
 const nothing = async () => undefined;
 
-/** Works as `useCall` for DescribeTenant. While the answer is `searching`, further destinations may come. */
-export function useCustomer(tenant) {
+/**
+ * Works as `useCall` for DescribeTenant. While the answer is `searching`, further destinations may come. Unless it is `thorough`,
+ * it looks only for customers that have a subscription or a tool that needs none.
+ */
+export function useCustomer(tenant, thorough = true) {
   const quick = useCall("DescribeTenant", { tenant, quick: true }, { ms: POLL_MS });
-  const more = quick.data?.skipped > 0;
+  const more = quick.data?.skipped > 0 && (thorough || quick.data.destinations.length > 0);
   const all = useCall("DescribeTenant", { tenant }, { ms: POLL_ALL_MS, fetcher: more ? call : nothing, after: more });
   if (!more) return quick;
   const known = quick.data.destinations;
   const others = all.data?.destinations.filter((one) => !known.some((use) => use.destination === one.destination)) ?? [];
   const truncated = quick.data.truncated || all.data?.truncated;
   return { error: quick.error ?? all.error, data: { ...quick.data, destinations: [...known, ...others], truncated, searching: !all.data } };
-}
-
-/** Returns the destinations in which to look first for something of a customer; none if it is as quick to look in all. */
-export async function likelyTools(tenant, options) {
-  const { destinations, skipped } = await call("DescribeTenant", { tenant, quick: true }, { ...options, recent: true });
-  return skipped > destinations.length ? [...new Set(destinations.map((one) => one.destination))] : [];
 }

@@ -21,14 +21,21 @@ class Attempts:
         self._rows = overlay
         self._created = 0  # rows since the last sweep
         self._swept = b""  # key at which the next sweep goes on
+        self._unsaved: list[Attempted] = []
 
     def add(self, new: Attempted, now: int, spare_tests: bool = False) -> None:
         """Adds attempts, and forgets the oldest ones. Replicas before feature level 5 do not spare those of test events."""
         check_subject(new.subject)
         succeeded, failed = self.of(new.subject, now)
         self._created += not succeeded and not failed
+        self._unsaved.append(new)
         self._rows.put(rows.ATTEMPTS + new.subject, rows.encode_row(rows.AttemptsRow(
             rows.VERSION, now, _last(succeeded + new.succeeded, spare_tests), _last(failed + new.failed, spare_tests))))
+
+    def take_unsaved(self) -> list[Attempted]:
+        """Returns what was added since this was last called."""
+        unsaved, self._unsaved = self._unsaved, []
+        return unsaved
 
     def remove(self, subject: bytes, attempt: bytes, now: int) -> bool:
         """Removes one of a tenant's attempts, also if it is too old to be shown. Returns whether it was shown."""

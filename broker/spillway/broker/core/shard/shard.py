@@ -203,6 +203,7 @@ class Shard:
         self._usage.keep_tenants(self.queues.values())
         self._dedup_ids.save(made, self.now_ms)
         self.attempts.sweep(self.now_ms)
+        made.attempted = self.attempts.take_unsaved()
         self.counts.save(made, self.now_ms)
         self._overlay.save(made)
         self._indexes.save(made)

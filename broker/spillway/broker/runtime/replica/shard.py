@@ -40,6 +40,7 @@ from spillway.broker.runtime.replica.checkpoints import Checkpoints
 from spillway.broker.runtime.replica.chores import Chores, Flight
 from spillway.broker.runtime.replica.erasing import Erasing
 from spillway.broker.runtime.replica.gates import Gates
+from spillway.broker.runtime.replica.id_index import IdIndex
 from spillway.broker.runtime.replica.inbox import Inbox
 from spillway.broker.runtime.replica.leases import Leases
 from spillway.broker.runtime.replica.message_ages import Ages
@@ -144,6 +145,7 @@ class ShardRuntime:
         self._linger = shared.linger
         self.stuck = Stuck(lambda: self.state.failures, context.now_ms)
         self.ages = Ages(self.state, self.leads, context.now_ms, context.searches, context.age_search)
+        self.ids = IdIndex(rows)
         self.chores = Chores(self.state, self.leads, context.policy, shared.ttl_destinations)
         self.side_rows = SideRows(self.state, context)
         self.erasing = Erasing(self.state, context.policy)
@@ -420,6 +422,7 @@ class ShardRuntime:
             self._shared.gates.close(subject, until, step)
         self.rebuild = self.state.ready_queues(self.stuck.failed)
         self._shared.unscheduled.append(self)
+        self.ids.open()
 
         self.led_since_ms, self.led_since = context.now_ms(), context.clock.monotonic()
         self._samples.clear()
@@ -477,6 +480,7 @@ class ShardRuntime:
         self.chores.clear()
         self.stuck.clear()
         self.ages.clear()
+        self.ids.close()
         self.copier.stop()
         for queue in self.state.queues.values():
             queue.granting = False
@@ -695,6 +699,7 @@ class ShardRuntime:
         """Commits the state as of the applied index to the store; durable once the store is synced. Raises StorageFailed; the node ends
         then, and no turn comes before that: memory has let go of what the store was to hold."""
         made = self.state.checkpoint()
+        self.ids.note(made)
         try:
             self.rows.commit(self.applied, self.applied_term, made.puts, made.deletes, made.ranges)
         except StorageFailed as error:

@@ -4,7 +4,7 @@ A page has two halves, and in both all leaders work at once (`search_leader`). F
 the copies that they meet. Then each copy is described as it is now: its state by the leader of its shard, and its attempts by the leader of
 its tenant's. So an entry is complete, wherever the copy was met.
 
-The copies of an event have the same tenant and key. Once one is found, a sweep for these alone finds the others at once.
+The copies of an event have the same tenant and key. If a sweep has found one and is not done, one for these alone finds the others at once.
 """
 from __future__ import annotations
 
@@ -142,9 +142,9 @@ class _Page:
     async def _sweep_for_all(self) -> None:
         cursor, request = self._cursor, self._request
         follows = not request.HasField("key") and len(cursor.users) < USERS_MAX
-        blind = not request.HasField("tenant")  # it will not end on this page, so the first hit is worth following at once
+        blind = not request.HasField("tenant")
         patient = bool(request.page_token) and not request.HasField("key")
-        found = await self._sweep(request, cursor.progress, 1 if follows and blind else COPIES_MAX, patient)
+        found = await self._sweep(request, cursor.progress, patient)
         known = set(cursor.users)
         for copy in found:
             owner = owner_of(self._context.policy(copy.destination.encode()), copy.tenant) if blind else request.tenant
@@ -158,7 +158,7 @@ class _Page:
         cursor, request = self._cursor, pb.SearchMessagesRequest()
         request.CopyFrom(self._request)
         request.tenant, request.key = cursor.users[-len(cursor.sweeps)]
-        for copy in await self._sweep(request, cursor.sweeps[0], COPIES_MAX, patient=False):
+        for copy in await self._sweep(request, cursor.sweeps[0], patient=False):
             self._add(copy)
         if not cursor.sweeps[0].left():
             del cursor.sweeps[0]
@@ -167,7 +167,7 @@ class _Page:
         if copy not in self._cursor.copies:
             self._cursor.copies.append(copy)
 
-    async def _sweep(self, request: pb.SearchMessagesRequest, progress: Progress, limit: int, patient: bool) -> list[Copy]:
+    async def _sweep(self, request: pb.SearchMessagesRequest, progress: Progress, patient: bool) -> list[Copy]:
         """Lets the leaders go on with a sweep, and returns what they meet. A shard without a leader waits until the others are done."""
         plan: dict[str | None, list[int]] = {}
         for number in progress.left():
@@ -178,7 +178,7 @@ class _Page:
 
         seconds = self._until - self._context.clock.monotonic()
         answers = await asyncio.gather(*(self._ask(leader, request, Order(
-            self._scopes, seconds, limit, patient, plan[leader], Progress(bytearray(progress.stages), dict(progress.starts))))
+            self._scopes, seconds, COPIES_MAX, patient, plan[leader], Progress(bytearray(progress.stages), dict(progress.starts))))
             for leader in leaders))
         if not any(answers):
             await self._give_up(progress, [number for leader in (None, *leaders) for number in plan.get(leader, ())], bool(leaders))

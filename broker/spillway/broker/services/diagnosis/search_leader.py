@@ -74,9 +74,9 @@ class Part:
         sweeps: dict[int, Sweep] = {}
         try:
             for number in self._in_turn(progress):
-                state, stage = self._shards.led_here(number).state, progress.stages[number - 1]
+                runtime, stage = self._shards.led_here(number), progress.stages[number - 1]
                 if number not in sweeps:
-                    sweeps[number] = Sweep(self._wanted, number, state, self._context.now_ms(), copies)
+                    sweeps[number] = Sweep(self._wanted, number, runtime.state, runtime.ids, self._context.now_ms(), copies)
                 with closing(sweeps[number].steps(stage, progress.starts.get(number, b""))) as steps:
                     for start in steps:
                         if start and (self._late or len(copies) >= self._order.limit):

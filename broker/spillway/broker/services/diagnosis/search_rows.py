@@ -1,8 +1,8 @@
 """Looks through one shard for messages with an id. Pure.
 
-There is no index by id, as every message would pay for it. So this reads rows, and parses only those that contain the id's bytes. A message
-keeps its row until it is gone, and one without a row is in memory. So each stage looks at memory first, and at the store after that. What
-it finds may be gone by now: rows are deleted only with the next checkpoint.
+It reads the rows that the index by id cannot rule out, and parses only those that contain the id's bytes. A message keeps its row until it
+is gone, and one without a row is in memory. So each stage looks at memory first, and at the index and the store after that. What it finds
+may be gone by now: rows are deleted only with the next checkpoint.
 """
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator
 from heapq import merge
+from operator import itemgetter
 from typing import NamedTuple
 
 from spillway.broker.core import outbox, rows
@@ -19,6 +20,7 @@ from spillway.broker.core.bounds import NUMBER_MAX
 from spillway.broker.core.policy import Policy, endpoints_of, owner_of
 from spillway.broker.core.search import names_of
 from spillway.broker.core.shard import Shard
+from spillway.broker.runtime.replica.id_index import IdIndex
 from spillway.broker.services.diagnosis import search_token as stages
 from spillway.broker.services.diagnosis.search_token import Copy
 from spillway.contract.hashing import shard_of, shard_of_tenant
@@ -34,6 +36,7 @@ _KINDS = {stages.OUTBOX: rows.MESSAGE, stages.ATTEMPTS: rows.ATTEMPTS, stages.DE
           stages.DEAD_AGAIN: rows.DEAD, stages.KEPT: rows.KEPT, stages.ATTEMPTS_AGAIN: rows.ATTEMPTS}
 
 Row = tuple[bytes, bytes]
+Range = tuple[bytes, bytes]  # of keys, without its end
 
 
 class Span(NamedTuple):
@@ -58,10 +61,15 @@ class Wanted:
         self.place = (int(place[1]), int(place[2])) if place else (0, 0)
         """The shard and sequence that the id may stand for."""
         self.needle = Message(id=request.message_id).SerializeToString()[1:]  # its length and bytes, as an Attempt has them, too
+        self.tenants: set[str] = set()
+        """Those whose messages are wanted, after `plan`; empty for all."""
+        self.indexed = True
+        """Whether the index may be asked. Unless the caller sees everything, it must be asked about named tenants."""
+        self._sees_all = grants is None or grants.everything[READ]
         self._destinations = dict.fromkeys(destinations)
         self._grants = grants
         self._policy = policy
-        self._everything = not request.destination and self.tenant is None and (grants is None or grants.everything[READ])
+        self._everything = not request.destination and self.tenant is None and self._sees_all
         self._messages: defaultdict[int, list[Span]] = defaultdict(list)  # by shard; under 0 those of every shard
         self._attempts: defaultdict[int, list[Span]] = defaultdict(list)
 
@@ -87,6 +95,8 @@ class Wanted:
         for destination in self._destinations:
             name = destination.encode()
             tenants, prefixes = self._tenants_in(destination, name)
+            self.tenants.update(tenants)
+            self.indexed &= not prefixes
             if len(tenants) == 1 and not prefixes:  # as nearly always, and each page has to do this
                 subject = b"%b\0%b" % (name, tenants[0].encode())
                 span = Span(subject + b"\0", name, subject)
@@ -97,6 +107,7 @@ class Wanted:
             elif self.tenant is None and self.covers(destination, ANY):
                 messages[0].append(span := Span(name + b"\0", name))
                 attempts[0].append(span)
+                self.indexed &= self._sees_all
             if (work := work + 1 + len(tenants)) >= STEP_SPANS:
                 work = 0
                 yield
@@ -142,17 +153,19 @@ def _spans(destination: bytes, subjects: list[bytes], prefixes: list[bytes]) -> 
 class Sweep:
     """Takes the stages of one shard. Entries may be applied between two steps."""
 
-    def __init__(self, wanted: Wanted, number: int, state: Shard, now_ms: int, found: dict[Copy, None]) -> None:
+    def __init__(self, wanted: Wanted, number: int, state: Shard, ids: IdIndex, now_ms: int, found: dict[Copy, None]) -> None:
         """Adds to `found`. The steps of `wanted.plan` must have been taken."""
         self.searched = 0
         """Rows of wanted tenants that were looked at."""
         self._wanted = wanted
         self._number = number
         self._state = state
+        self._ids = ids
         self._now_ms = now_ms
         self._found = found
         self._kind = self._sequence = b""  # of the present stage; and the place's sequence as its rows have it, if they can
-        self._unsaved: list[Row] | None = None
+        self._unsaved: list[Row] = []
+        self._ranges: list[Range] = []  # in which the store may have the id, in order
         self._dead_lettered: dict[bytes, int] | None = None  # by destination, when this object began with the dead letters
         self._saw_attempts = False
 
@@ -163,9 +176,20 @@ class Sweep:
         self._kind = kind = _KINDS[stage]
         self._sequence = (sequence.to_bytes(8, "little") if shard and kind == rows.ATTEMPTS else
                           sequence.to_bytes(8, "big") if shard == self._number else b"")
-        self._unsaved = None
         spans = self._spans(stage, anew=not start)
-        spans = spans[bisect_right(spans, start, key=lambda span: rows.prefix_end(kind + span.prefix)):]
+        if not (spans := spans[bisect_right(spans, start, key=self._end_of):]):
+            return
+
+        self._unsaved = sorted(self._only_in_memory())
+        begin, end = max(start, kind + (spans[0].subject or spans[0].prefix)), self._end_of(spans[-1])
+        if self._sequence or not self._wanted.indexed:  # the index knows no sequences
+            self._ranges = [(begin, end)]
+        else:
+            self._ranges = []
+            for found in self._ids.ranges(self._wanted.message_id, self._wanted.tenants, begin, end):
+                self._ranges += found
+                yield b""
+            spans = self._meeting(spans, [*self._ranges, *((key, key + b"\0") for key, _ in self._unsaved)])
 
         for at in range(0, len(spans), STEP_SPANS):
             some = spans[at:at + STEP_SPANS]
@@ -174,8 +198,21 @@ class Sweep:
                     self.searched += self._look_at_attempts(span.subject)
                 else:
                     yield from self._look_through(span, start)
-                yield rows.prefix_end(kind + span.prefix)
-            yield rows.prefix_end(kind + some[-1].prefix)
+                yield self._end_of(span)
+            yield self._end_of(some[-1])
+
+    def _end_of(self, span: Span) -> bytes:
+        return rows.prefix_end(self._kind + span.prefix)
+
+    def _meeting(self, spans: list[Span], ranges: list[Range]) -> list[Span]:
+        """Returns the spans that may have a row in one of some ranges. A tenant's attempts come just before the prefix of its span."""
+        met: set[int] = set()
+        for start, end in ranges:
+            at = bisect_right(spans, start, key=self._end_of)
+            while at < len(spans) and self._kind + (spans[at].subject or spans[at].prefix) < end:
+                met.add(at)
+                at += 1
+        return [spans[at] for at in sorted(met)]
 
     def _spans(self, stage: int, anew: bool) -> list[Span]:
         """Returns the spans of a stage, without those in which counters or an earlier stage show that there is nothing."""
@@ -212,7 +249,7 @@ class Sweep:
 
     def _look_through(self, span: Span, start: bytes) -> Iterator[bytes]:
         wanted, kind, sequence = self._wanted, self._kind, self._sequence
-        begin, end = kind + span.prefix, rows.prefix_end(kind + span.prefix)
+        begin, end = kind + span.prefix, self._end_of(span)
         if kind == rows.MESSAGE and span.subject and wanted.key is not None:  # the queue and its parts
             begin, end = begin + wanted.key.encode() + b"\0", begin + wanted.key.encode() + b"\2"
         needle, mixed, counts = wanted.needle, span.mixed, span.destination != outbox.DESTINATION
@@ -237,11 +274,16 @@ class Sweep:
                     yield key + b"\0"
 
     def _rows(self, start: bytes, end: bytes) -> Iterable[Row]:
-        if self._unsaved is None:
-            self._unsaved = sorted(self._only_in_memory())
-        stored = self._state.view.scan(start, end, cached=False)
+        stored = self._stored(start, end)
         unsaved = self._unsaved[bisect_left(self._unsaved, (start,)):bisect_left(self._unsaved, (end,))]
         return merge(unsaved, stored) if unsaved else stored
+
+    def _stored(self, start: bytes, end: bytes) -> Iterator[Row]:
+        for at in range(bisect_right(self._ranges, start, key=itemgetter(1)), len(self._ranges)):
+            begin, stop = self._ranges[at]
+            if begin >= end:
+                return
+            yield from self._state.view.scan(max(start, begin), min(end, stop), cached=False)
 
     def _only_in_memory(self) -> list[Row]:
         """Returns the rows that the next checkpoint will write, as far as they may have the id. A checkpoint is due at half a MiB."""

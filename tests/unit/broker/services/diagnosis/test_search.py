@@ -16,12 +16,15 @@ from spillway.broker.core.access import READ, RESEND, Grants, Link, Scope
 from spillway.broker.core.directory import Target
 from spillway.broker.core.policy import Policy
 from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.jobs import id_indexes
+from spillway.broker.runtime.replica import id_index
 from spillway.broker.services.diagnosis import search as search_module
 from spillway.broker.services.diagnosis import search_leader
 from spillway.broker.services.diagnosis.search_token import Copy, Cursor, Order, Progress, Report, read, written
 from spillway.broker.services.rpc.pages import token_bytes
 from spillway.broker.services.rpc.principal import Principal, enter
 from spillway.broker.serving import admin_service
+from spillway.cluster.machine import Role
 from spillway.contract.hashing import digest_of, queue_key, shard_of, shard_of_tenant
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import history_pb2
@@ -198,8 +201,76 @@ async def test_siblings_come_before_the_blind_search_goes_on(world: World, monke
     found = await pages(world)
     end = next(i for i, page in enumerate(found) if any(one.messages for one in found[:i + 1]) and not page.copies_follow)
     assert {f"{one.destination}/{one.tenant}/{one.key}" for page in found[:end + 1] for one in page.messages} == wanted
-    assert sum(page.searched for page in found[:end + 1]) < 70 < 120 < sum(page.searched for page in found)
+    assert sum(page.searched for page in found[:end + 1]) < 80 < 120 < sum(page.searched for page in found)
     assert not any(page.messages for page in found[end + 1:])
+
+
+async def test_the_index_spares_a_search_the_backlog(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(id_index, "BLOCK_IDS", 8)
+
+    async def searched(message_id: str, *queues: str) -> int:
+        found = await pages(world, message_id)
+        assert {f"{one.destination}/{one.tenant}/{one.key}" for page in found for one in page.messages} == set(queues)
+        return sum(page.searched for page in found)
+
+    for i in range(10):
+        await put(world, *(f"e/t{i}/k{key}" for key in range(40)), message_id="other")
+    await put(world, "e/t5/k")
+    save(world)
+    assert await searched("none") == 401
+    await world.node.id_indexes.look()
+    assert await searched("none") == 0 and 0 < await searched("evt", "e/t5/k") < 20
+
+    sequence, = await put(world, "d/t/k", message_id="new")
+    await attempt(world, "f/t/k", sequence + 1, OUTCOME_ACK, message_id="delivered")
+    for _ in "in memory", "in the store":
+        assert await searched("new", "d/t/k") < 20 and await searched("delivered", "f/t/k") < 20
+        save(world)
+
+    for runtime in world.node.shards.values():  # a follower notes nothing, so its index must not outlive its term
+        runtime.role_changed(Role.FOLLOWER, runtime.term, None)
+        assert not len(runtime.ids)
+
+
+async def test_an_index_without_room_leaves_the_rest_to_be_read(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(id_index, "BLOCK_IDS", 8)
+    monkeypatch.setattr(id_indexes, "BLOCKS_MAX", 30)
+    await put(world, *(f"e/t/k{key}" for key in range(400)), message_id="other")
+    await put(world, "f/t/k")
+    save(world)
+    await world.node.id_indexes.look()
+    assert 30 <= sum(len(runtime.ids) for runtime in world.node.shards.values()) < 32
+    assert (await copies(world)).keys() == {"f/t/k"} and sum(page.searched for page in await pages(world, "none")) > 100
+
+    monkeypatch.setattr(id_indexes, "BLOCKS_MAX", 100)
+    world.node.id_indexes._tidied_at -= id_indexes.TIDY_SECONDS + 1
+    await world.node.id_indexes.look()
+    assert not sum(page.searched for page in await pages(world, "none"))
+
+
+async def test_a_damaged_row_ends_no_leader(world: World, caplog: pytest.LogCaptureFixture) -> None:
+    runtime = world.node.shards[1]
+    runtime.rows.commit(runtime.applied, runtime.applied_term, [(b"ke\0t\0" + bytes(8), b"\xc1")], [], [])
+    await world.node.id_indexes.look()
+    assert "KeptRow of 1 bytes does not decode" in caplog.text
+
+
+@pytest.mark.parametrize(("scope", "fields"), [(Scope(READ, "e", "me"), {"tenant": "me"}), (Scope(READ, "e", "me"), {}),
+                                               (Scope(READ, "e", "m*"), {}), (Scope(READ, "e", "*"), {})])
+async def test_the_pages_of_a_search_tell_no_id_of_others(world: World, monkeypatch: pytest.MonkeyPatch, scope: Scope,
+                                                          fields: dict[str, str]) -> None:
+    """Their rows share a block of the index with the caller's."""
+    await put(world, *(f"{'f' if scope.tenants == '*' else 'e'}/rival/k{i}" for i in range(6)), message_id="order-4711")
+    await put(world, *(f"e/me/k{i}" for i in range(6)), message_id="mine")
+    save(world)
+    await world.node.id_indexes.look()
+    use_token(world, scope)
+    assert len(await copies(world, "mine", **fields)) == 6
+    told = []
+    for message_id in "order-4711", "order-4712":
+        hurry(world, monkeypatch)
+        told.append(await pages(world, message_id, **fields))
+    assert told[0] == told[1]
 
 
 async def test_pages_are_bounded(world: World) -> None:

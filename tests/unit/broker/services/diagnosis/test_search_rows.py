@@ -11,6 +11,7 @@ from spillway.broker.core.policy import Policy, owner_of
 from spillway.broker.core.rows import sequence_of
 from spillway.broker.core.search import names_of
 from spillway.broker.core.shard import queues
+from spillway.broker.runtime.replica import id_index
 from spillway.broker.services.diagnosis import search_rows
 from spillway.broker.services.diagnosis.search_rows import Sweep, Wanted
 from spillway.broker.services.diagnosis.search_token import DONE, Copy
@@ -34,6 +35,7 @@ class Model:
         self.chance = random.Random(seed)
         self.log = Log()
         self.log.version_of_notes = VERSION_OF_SHARES
+        self.index = id_index.IdIndex(self.log.view)
         self.ids: dict[Copy, str] = {}
         self.lost: set[int] = set()  # sequences of which nothing is left
         self.redriven: set[int] = set()
@@ -41,7 +43,7 @@ class Model:
     def act(self) -> None:
         chance, log, shard = self.chance, self.log, self.log.shard
         destination = chance.choice((b"d", b"e"))
-        match chance.randrange(7):
+        match chance.randrange(9):
             case 0 | 1:
                 names = destination.decode(), chance.choice(TENANTS), chance.choice(("", "k", "kk"))
                 ids = chance.choices(IDS, k=chance.choice((1, 3, 18)))
@@ -54,7 +56,24 @@ class Model:
                 log.apply(redrives=[key := chance.choice(letters)[0]])
                 self.redriven.add(sequence_of(key))
             case 6:
-                log.checkpoint()
+                self.index.note(made := shard.checkpoint())
+                log.view.commit(made)
+            case 7 | 8:
+                self._look_after_index()
+
+    def _look_after_index(self) -> None:
+        chance, index = self.chance, self.index
+        if chance.random() < 0.05:
+            index.close()
+        elif not len(index):
+            index.open()
+        if chance.random() < 0.3:
+            start = b""
+            while start := index.tidy(start):
+                pass
+        for _ in range(chance.choice((1, 100))):
+            if index.due:
+                index.read(may_grow=chance.random() < 0.9)
 
     def _settle(self, name: bytes, outcome: int) -> None:
         """Destination d keeps what is delivered. Of the other, an attempt may be left."""
@@ -65,7 +84,7 @@ class Model:
             self.lost.add(sequence)
             if self.chance.random() < 0.5:
                 attempt = Attempt(key=copy.key, message_id=self.ids[copy], shard=1, sequence=sequence).SerializeToString()
-                attempts = [Attempted(f"e\0{copy.tenant}".encode(), [attempt], [])]
+                attempts = [Attempted(f"e\0{copy.tenant}".encode(), *self.chance.sample(([attempt], []), 2))]
         log.apply(settles=[Settle(token, int(outcome == ACK), sequence, outcome, 0, "")],
                   notes=Notes(settings=[], attempts=attempts, keeps=[KEEP]))
 
@@ -78,7 +97,7 @@ class Model:
         list(wanted.plan())
         found: dict[Copy, None] = {}
         starts, stage, start = [], 0, b""
-        sweep = Sweep(wanted, 1, self.log.shard, NOW, found)
+        sweep = Sweep(wanted, 1, self.log.shard, self.index, NOW, found)
         while stage < DONE:
             with closing(sweep.steps(stage, start)) as steps:
                 for at in steps:
@@ -88,23 +107,27 @@ class Model:
                         self.act()
                     if at and self.chance.random() < 0.2:
                         assert at > start
-                        start, sweep = at, Sweep(wanted, 1, self.log.shard, NOW, found)
+                        start, sweep = at, Sweep(wanted, 1, self.log.shard, self.index, NOW, found)
                         break
                 else:
                     stage, start = stage + 1, b""
         return set(found), starts
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(16))
 def test_whatever_has_happened(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     """Every wanted message of which something is left is found, unless a redrive has hidden it. Nothing else is, but what has gone."""
     monkeypatch.setattr(search_rows, "STEP_BYTES", 3000)
     monkeypatch.setattr(search_rows, "STEP_SPANS", 2)
     monkeypatch.setattr(queues, "CACHE_BYTES_MAX", seed % 2 << 20)
+    monkeypatch.setattr(id_index, "BLOCK_IDS", 2 + seed % 3 * 4)
+    monkeypatch.setattr(id_index, "FEW_ROWS", 2)
+    monkeypatch.setattr(id_index, "READ_BYTES", 150)
+    monkeypatch.setattr(id_index, "LOOK_BLOCKS", 2)
     model = Model(seed)
     chance, hits = model.chance, 0
     for _ in range(15):
-        for _ in range(5):
+        for _ in range(7):
             model.act()
         if not model.ids:
             continue

@@ -11,7 +11,7 @@ import { NOWHERE, fateBadge, whyOfCopy } from "./event.js";
 
 const DESTINATIONS = 20;
 
-function Events({ id }) {
+function Events({ id, missed }) {
   const show = (copies) => table(copies, copyId, "", {
     Event: (copy) => eventLink(id, copy),
     Customer: (copy) => customerLink(copy.tenant),
@@ -19,18 +19,20 @@ function Events({ id }) {
     State: (copy) => html`${fateBadge(copy)} <span class="muted">${whyOfCopy(copy)}</span>`,
     Accepted: (copy) => copy.enqueue_time && html`<time>${time(copy.enqueue_time)}</time>`,
   });
-  return html`<${Section} title="Events"><${Finding} request=${{ message_id: id }} show=${show} nothing=${NOWHERE} /><//>`;
+  return html`
+    <${Section} title="Events"><${Finding} request=${{ message_id: id }} show=${show} nothing=${NOWHERE} missed=${missed} /><//>`;
 }
 
 export function Search({ query }) {
   const text = query.get("q") ?? "";
   const [insists, setInsists] = useState(false);
-  const customer = useCustomer(text);
+  const [missed, setMissed] = useState(false); // to look in all tools takes long, and the name of an event is seldom a customer's
   const pattern = `*${text.replace(/[[?]/g, "[$&]")}*`;
   const destinations = useCall("ListDestinationStats", { pattern, order: "messages", page_size: DESTINATIONS, quick: true });
-  const isCustomer = customer.data?.destinations.length > 0;
   const named = destinations.data?.destinations ?? [];
-  // Only the search for an event reads the backlog, so it waits until the others have found nothing.
+  const customer = useCustomer(text, missed || named.length > 0);
+  const isCustomer = customer.data?.destinations.length > 0;
+  // The search for an event may have to read the backlog, so it waits until the others have found nothing.
   const settled = [customer, destinations].every((one) => one.data || one.error);
   const unnamed = settled && !isCustomer && !named.length;
   const events = insists || unnamed;
@@ -48,9 +50,9 @@ export function Search({ query }) {
         <${DestinationTable} answer=${answer} />
         ${more(answer) > 0 && html`<p class="muted">And ${number(more(answer))} more.</p>`}
       <//>`)}
-    ${events && html`<${Events} id=${text} />`}
+    ${events && html`<${Events} id=${text} missed=${() => setMissed(true)} />`}
     ${settled && !events && html`<button onClick=${() => setInsists(true)}>Find an event with this id</button>`}
-    ${unnamed && html`
+    ${unnamed && missed && html`
       <p class="muted">
         No customer or destination has this name.${" "}
         ${!foreign && html`<a href=${href("customer", { tenant: text })}>Set up such a customer</a>`}
