@@ -23,6 +23,7 @@ from spillway.broker.services.auth.customer_limits import (
     CALLS_PER_SECOND,
     CHANGES_MAX,
     CHANGES_PER_SECOND,
+    LINKS_PER_SECOND,
     RESENDING,
     RESENDS_MAX,
     RESENT_PER_SECOND,
@@ -42,6 +43,7 @@ from spillway.broker.services.rpc.redaction import ClientContext
 from spillway.broker.services.rpc.status import abort
 from spillway.broker.services.rpc.unhurried import slow_down
 from spillway.broker.services.rpc.visible_tenants import for_own_tenants, names_tenant
+from spillway.contract.limits import NAME_BYTES_MAX
 
 HEALTH = "/grpc.health.v1.Health/"  # needs no token
 # What errors call the scopes that allow an action.
@@ -174,6 +176,7 @@ class Authorize:
         self._resends = ScanLimit(RESENDS_MAX)
         self._calls = Pace("calls", CALLS_PER_SECOND, CALLS_MAX)
         self._changes = Pace("changes", CHANGES_PER_SECOND, CHANGES_MAX)
+        self._links = Pace("requests for links", LINKS_PER_SECOND, CHANGES_MAX)
 
     def guarded(self, handler: Any, method: str) -> Any:
         """Returns the handler for all calls of a method."""
@@ -222,6 +225,8 @@ class Authorize:
         if rule.action == MANAGE and grants is not None and manages_as_customer(grants):
             await turn.enter_async_context(self._changes.turn(caller, cost_of_change(request)))  # bounds what `check` looks through
         check(method, request, caller)
+        if method.endswith("/CreatePortalLink"):
+            await turn.enter_async_context(self._links.turn(Principal(f"tenant {request.tenant[:NAME_BYTES_MAX]!r}"), 1))
         if rule.action == RESEND and grants is not None and hasattr(request, "destination"):
             await self._admit_resend(method, request, grants, turn)
         dry_run = not rule.reads and not rule.traffic and getattr(request, "validate_only", False)

@@ -22,6 +22,7 @@ from spillway.contract.http.sealed import listed_secrets
 
 CALLS_PER_SECOND, CALLS_MAX = 100.0, 256  # plain reads; calls that wait. A portal's page can ask for all of 100 tools at once
 CHANGES_PER_SECOND, CHANGES_MAX = 5.0, 32  # small changes, each of which takes two commits; calls that run or wait
+LINKS_PER_SECOND = 10.0  # made for one tenant, by whatever token: its users may reload a page that asks for one
 HELD_MAX, HELD_SECONDS = 256, 1.0  # further ones get their refusal late, so that a client which retries at once does not spin
 RESENDS_MAX, RESENT_PER_SECOND = 2, 100
 ROWS_MAX = 16  # that one call changes: its tenants, and subscriptions with a URL or credentials

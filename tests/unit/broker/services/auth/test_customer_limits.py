@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import AsyncExitStack
 from functools import partial
 from unittest.mock import AsyncMock, Mock
 
@@ -17,6 +18,7 @@ from spillway.broker.services.rpc.principal import Principal, enter
 from spillway.v1.admin_service_pb2 import GetTenantRequest, PatchTenantsRequest, UpdateTenantsRequest
 from spillway.v1.counts_pb2 import ListDeliveryCountsRequest
 from spillway.v1.erasure_pb2 import EraseRequest, GetErasuresRequest
+from spillway.v1.portal_pb2 import CreatePortalLinkRequest
 from spillway.v1.simple_service_pb2 import SendRequest
 
 SMALL = PatchTenantsRequest(tenants=[{"name": "acme", "disabled": True}])
@@ -112,3 +114,17 @@ def test_filters_and_subscriptions_cost_more():
 def test_a_large_call_is_refused(tenants):
     with pytest.raises(RequestError, match="make several calls"):
         cost_of_change(PatchTenantsRequest(tenants=tenants))
+
+
+async def test_a_customer_who_reloads_cannot_have_links_made_without_end(monkeypatch):
+    """The company's backend makes them all with one token, whose other customers must not wait."""
+    monkeypatch.setattr(access, "Pace", partial(Pace, clock=lambda: 0.0))
+    authorize = access.Authorize(Mock(Audit))
+    enter(Principal("backend", Grants([Scope(ADMIN)]), "backend"))
+    calls = [asyncio.create_task(authorize._admit("/spillway.v1.AdminService/CreatePortalLink", CreatePortalLinkRequest(tenant=tenant),
+                                                  AsyncExitStack())) for tenant in ["noisy"] * 20 + ["quiet"]]
+    await asyncio.sleep(0)
+    assert [call.done() for call in calls] == [True] * 11 + [False] * 9 + [True]
+    for call in calls:
+        call.cancel()
+    await asyncio.wait(calls)
