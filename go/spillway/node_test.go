@@ -240,7 +240,7 @@ func TestBrokenConnectionsLoseAndRepeatNothing(t *testing.T) {
 			return &brittle{Conn: connection, left: 12_000, broken: &broken}, err
 		})}
 	})
-	const keys, count = 5, 2000
+	const keys, count = 5, 3100 // at 8 bytes of response each, enough to break one of the producer's two connections
 	for i := 0; i < count; i += 100 {
 		var texts []string
 		for n := i; n < i+100; n++ {
