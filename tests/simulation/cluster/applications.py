@@ -202,7 +202,7 @@ class ProducingApplication(Source, _Application):
         """Returns the arguments that all ways to send have in common."""
         record = sent.record
         return {"destination": record.destination, "payload": record.message.payload, "tenant": record.tenant, "key": record.key,
-                "delay": record.delay.ToTimedelta().total_seconds() if record.HasField("delay") else None,
+                "id": record.message.id, "delay": record.delay.ToTimedelta().total_seconds() if record.HasField("delay") else None,
                 "ttl": record.ttl.ToTimedelta().total_seconds() if record.HasField("ttl") else None, "dedup_id": record.dedup_id}
 
     async def _send(self, producer: Producer, sent: Sent, timeout: float | None) -> None:

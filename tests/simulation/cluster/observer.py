@@ -199,7 +199,7 @@ class Observer:
         for name, body in self.bodies.values():
             if body.endswith(REPLAYED):
                 copy = Message.FromString(body)
-                original = int(copy.id.partition("-")[2])
+                original = self._original_of(name, copy.id, copied)
                 if original in copied:
                     raise Violation("I5", f"shard {self.shard} replays message {original} twice for one request")
                 copied.add(original)
@@ -208,6 +208,14 @@ class Observer:
                         or (queue.partition(PART)[0], True) != (name.partition(PART)[0], BULK in name)):
                     raise Violation("I1", f"shard {self.shard} replays {copy.payload!r} into {name!r}, and did not deliver that there")
         return len(copied)
+
+    def _original_of(self, name: bytes, message_id: str, copied: set[int]) -> int:
+        """Returns the sequence that a replayed copy stands for. Its id is that of the original, or else says where that was."""
+        if message_id[0].isdigit():
+            return int(message_id.partition("-")[2])
+        same = [sequence for sequence, (queue, body) in self.bodies.items() if queue.partition(PART)[0] == name.partition(PART)[0]
+                and not body.endswith(REPLAYED) and Message.FromString(body).id == message_id]
+        return min(same, key=lambda sequence: (sequence not in self.acked_by, sequence in copied))
 
     # What others see
 

@@ -15,7 +15,7 @@ log = logging.getLogger(__name__)
 LOOK_SECONDS = 5.0
 PAUSE_SECONDS_MAX = 1.0
 TIDY_SECONDS = 600.0
-BLOCKS_MAX = 20_000  # of all shards together: for 5 million ids or more, in 30 to 90 MB
+BLOCKS_MAX = 20_000  # of all shards together: for 5 million ids or more, in 30 to 100 MB
 BYTES_PER_SECOND = 64 << 20  # that are read at most
 BUSY_PAUSES = 49  # in a busy process, a pause is this many times as long as the work before it
 
