@@ -105,11 +105,12 @@ class Receiver(Client):
     async def _loop(self, worker: str, own_name: bool) -> None:
         rnd, world = self.rnd, self.world
         in_one_call, run_max = rnd.random() < 0.6, rnd.choice((0, 3, 20))
+        long = 120 if world.options.erasures else 3600  # an erasure waits until the leases that it ends would have run out
         entries: list[_Entry] = []
         while True:
             most = 200 if world.calm else rnd.choice((1, 5, 40))
             request = pb.ReceiveRequest(destination=self.pattern, messages_max=most, run_messages_max=run_max, worker=worker,
-                                        wait={"seconds": rnd.choice((0, 3))}, lease_duration={"seconds": 3600 if own_name else 2})
+                                        wait={"seconds": rnd.choice((0, 3))}, lease_duration={"seconds": long if own_name else 2})
             if in_one_call:
                 response = await _call(self, "SettleAndReceive", pb.SettleAndReceiveRequest(settle=map(_request, entries), receive=request))
             else:
