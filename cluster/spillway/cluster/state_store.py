@@ -65,7 +65,7 @@ BLOB_BYTES_MIN = 16 << 10  # values from this size on are kept apart, so that co
 _BUFFERS_MAX = 4  # one is filled while others are written; only a disk that is too slow needs more than two
 _BUFFER_BYTES_FACTOR = 4  # RocksDB's own limit for a buffer is this many times ours, so that it is never reached
 _DELETIONS_WINDOW = 4096  # entries of a file, of which half must be deletions for it to be compacted soon
-_SKIPS_MAX = 2 * _DELETIONS_WINDOW  # so what `first_rows` gives up on will be
+_SKIPS_MAX = 2 * _DELETIONS_WINDOW  # a run of deletions that stops `first_rows` is long enough to be compacted
 _FORMAT_KEY = b"F"
 _SCRUBBED_KEY = b"S"
 _FLUSH_SECONDS, _FLUSH_LOOKS_MAX = 0.05, 1200  # a busy store may never be without a flush
@@ -480,8 +480,8 @@ class GroupRows:
         self._store.check(rows)
 
     def first_rows(self, start: bytes, end: bytes, limit: int, bytes_max: int) -> list[tuple[bytes, bytes]] | None:
-        """Returns what an uncached `scan` yields, up to the row with which the values have `bytes_max`; `limit` is at least 1. Returns None
-        if many deleted rows lie before one: to skip them cannot be interrupted. Raises StorageFailed."""
+        """Returns what an uncached `scan` yields, until the values add up to `bytes_max`; `limit` is at least 1. Returns None
+        if it meets a long run of deleted rows, because skipping those cannot be interrupted. Raises StorageFailed."""
         read: Any = ReadOptions()
         read.set_iterate_upper_bound(self.prefix + end)
         read.fill_cache(False)

@@ -28,7 +28,7 @@ def routes(portal: Portal) -> Iterator[web.RouteDef]:
     version = _digest(b"".join(files.values()))
 
     def page(text: str) -> bytes:
-        """Also names all modules at once. Else the browser would learn of them level by level."""
+        """Adds the version to the URLs, and preloads all modules. Otherwise the browser would discover them one import at a time."""
         links = "".join(f'  <link rel="modulepreload" href="{name}">\n' for name in _modules(_MAIN.findall(text), files))
         head, end, body = text.partition("</head>")
         return (_NAMED.sub(rf"\g<0>@{version}/", head + links) + end + body).encode()

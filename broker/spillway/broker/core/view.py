@@ -20,8 +20,8 @@ class View(Protocol):
         store's cache."""
 
     def first_rows(self, start: bytes, end: bytes, limit: int, bytes_max: int) -> list[tuple[bytes, bytes]] | None:
-        """Does what an uncached `scan` does, up to the row with which the values have `bytes_max`. Takes little time: it returns None
-        rather than skip thousands of deleted rows, which the store drops before long."""
+        """Works like an uncached `scan`, but stops once the values add up to `bytes_max`. Returns None instead of skipping thousands of
+        deleted rows, so it is always quick. The store drops such rows before long."""
 
     def get_many(self, keys: list[bytes]) -> list[bytes | None]:
         """Does what `get` does for each key, but faster."""

@@ -11,7 +11,7 @@ PAUSES = 2  # a pause is this many times as long as the work before it
 GLANCE_PAUSES = 1  # the same for glances, which somebody waits for
 BUSY_PART = 0.2  # of the time. If other work takes more, the event loop is busy
 BUSY_STEP_SECONDS = 0.05  # between looks at that
-BUSY_SHARE = 0.1  # of the time that other work leaves in a busy event loop, for all glances together
+FREE_TIME_SHARE = 0.1  # of the time that other work leaves in a busy event loop, for all glances together
 SHARE_MIN, SHARE_MAX = 0.02, 0.05  # of all time
 BURST_SECONDS = 0.025  # of that share can be saved up
 REST_SECONDS_MAX = 0.1  # before a glance: slower work waited for the disk, or the process stood still
@@ -109,7 +109,7 @@ class _Share:
         if now - self._looked_at >= BUSY_STEP_SECONDS:
             busy = self._busy()
             load = (busy - self._excused) / (now - self._looked_at)
-            self.is_busy, self._share = load > BUSY_PART, min(SHARE_MAX, max(SHARE_MIN, BUSY_SHARE * (1 - load)))
+            self.is_busy, self._share = load > BUSY_PART, min(SHARE_MAX, max(SHARE_MIN, FREE_TIME_SHARE * (1 - load)))
             self._looked_at, self._excused = now, busy
         self.fill(now)
         return min(REST_SECONDS_MAX, max(0.0, reserve - self._saved) / self._share) if self.is_busy else 0.0

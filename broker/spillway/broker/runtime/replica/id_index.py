@@ -20,7 +20,7 @@ from spillway.v1.history_pb2 import Attempt
 from spillway.v1.message_pb2 import Message
 
 BLOCK_IDS = 256  # that a block has after it was read
-GROWTH = 3  # at this many times as much it is read again
+GROWTH = 3  # a block is read again once it has this many times as many
 FEW_ROWS = 8  # a block with fewer is worth reading again, and joining with the next
 READ_ROWS, READ_BYTES = 128, 256 << 10  # of one step
 LOOK_BLOCKS = 256  # that one step of a search looks at
@@ -60,7 +60,7 @@ class IdIndex:
         self._firsts: list[bytes] = []  # of the blocks, sorted. Those that begin where a kind of rows ends stay unknown
         self._blocks: list[Block] = []
         self._due: dict[bytes, None] = {}  # first keys of the blocks to read
-        self._later: dict[bytes, None] = {}
+        self._later: dict[bytes, None] = {}  # the same for those that wait for `retry`
 
     def __len__(self) -> int:
         return len(self._blocks)

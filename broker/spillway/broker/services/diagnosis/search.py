@@ -4,7 +4,7 @@ A page has two halves, and in both all leaders work at once (`search_leader`). F
 the copies that they meet. Then each copy is described as it is now: its state by the leader of its shard, and its attempts by the leader of
 its tenant's. So an entry is complete, wherever the copy was met.
 
-The copies of an event have the same tenant and key. If a sweep has found one and is not done, one for these alone finds the others at once.
+The copies of an event have the same tenant and key. If an unfinished sweep has found one, a sweep for that tenant and key finds the rest.
 """
 from __future__ import annotations
 

@@ -201,7 +201,7 @@ async def test_siblings_come_before_the_blind_search_goes_on(world: World, monke
     found = await pages(world)
     end = next(i for i, page in enumerate(found) if any(one.messages for one in found[:i + 1]) and not page.copies_follow)
     assert {f"{one.destination}/{one.tenant}/{one.key}" for page in found[:end + 1] for one in page.messages} == wanted
-    assert sum(page.searched for page in found[:end + 1]) < 80 < 120 < sum(page.searched for page in found)
+    assert sum(page.searched for page in found[:end + 1]) <= 72 < 120 < sum(page.searched for page in found)
     assert not any(page.messages for page in found[end + 1:])
 
 

@@ -78,7 +78,7 @@ export function Queues({ subject }) {
     <//>`;
 }
 
-/** With `hidden` it shows nothing, but has its answer at once when that ends. */
+/** While `hidden`, it already fetches its answer, but shows nothing. */
 export function Attempts({ subject, replays, hidden }) {
   const answer = useCall("ListAttempts", { ...subject, all_tenants: subject.tenant === undefined || undefined });
   const again = (one) => !one.failed && one.messages === 1 && changeButton(changes.sendAgain({ ...subject, key: one.key }, idOf(one)));

@@ -26,7 +26,7 @@ function Events({ id, missed }) {
 export function Search({ query }) {
   const text = query.get("q") ?? "";
   const [insists, setInsists] = useState(false);
-  const [missed, setMissed] = useState(false); // to look in all tools takes long, and the name of an event is seldom a customer's
+  const [missed, setMissed] = useState(false); // searching all tools is slow, so it waits until no event has matched
   const pattern = `*${text.replace(/[[?]/g, "[$&]")}*`;
   const destinations = useCall("ListDestinationStats", { pattern, order: "messages", page_size: DESTINATIONS, quick: true });
   const named = destinations.data?.destinations ?? [];
