@@ -1,8 +1,8 @@
 """`spillway restore`: makes the data directory of a new cluster's first node from a backup. No node runs meanwhile.
 
-It takes over all of the backup except who the nodes were and where shards belonged: `serve` decides that anew, as for a cluster that is
-founded. The new cluster gets an identity of its own, and notes which cluster it continues. The directory becomes valid only when all of it
-is written and synced (see `datadir`).
+It takes over all of the backup except customers' links, who the nodes were and where shards belonged: `serve` places them anew, as for a
+cluster that is founded. The new cluster gets an identity of its own, and notes which cluster it continues. The directory becomes valid only
+when all of it is written and synced (see `datadir`).
 """
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pathlib import Path
 
 from spillway.broker import datadir
 from spillway.broker.config import NodeConfig
-from spillway.broker.core.directory import Directory, names_nodes, succeeds
+from spillway.broker.core.directory import Directory, is_restored, succeeds
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.errors import ConfigError, DataDirError
 from spillway.broker.runtime.base.meta_group import DIRECTORY_ROWS
@@ -56,7 +56,7 @@ def restore_into(config: NodeConfig, backup: Path | Bucket, manifest: Manifest) 
             try:
                 groups = [(group.group, asyncio.run(_install(store, backup, group))) for group in manifest.groups]
                 cluster_id = secrets.token_hex(8)
-                filled.level = _forget_nodes(store.group(META_GROUP), cluster_id, where(backup, file_name(META_GROUP)))
+                filled.level = _forget_cluster(store.group(META_GROUP), cluster_id, where(backup, file_name(META_GROUP)))
                 above = restored.jump(int(elapsed.total_seconds() * 1000))
                 restored.found(journal, groups, max(group.term for group in manifest.groups) + above, above, cluster_id)
                 store.sync_now()
@@ -80,14 +80,14 @@ async def _install(store: StateStore, backup: Path | Bucket, group: GroupFile) -
     return store.group(group.group)
 
 
-def _forget_nodes(rows: GroupRows, cluster_id: str, file: str) -> int:
-    """Removes the old cluster's nodes, and where shards belonged, from the rows. Returns the old cluster's feature level."""
+def _forget_cluster(rows: GroupRows, cluster_id: str, file: str) -> int:
+    """Removes the old cluster's nodes and links, and where shards belonged, from the rows. Returns the old cluster's feature level."""
     directory = Directory()
     try:
         directory.load(rows.scan(*DIRECTORY_ROWS))  # a row that does not decode is refused now, not only by `serve`
     except CorruptEntry as error:
         raise BackupInvalid(f"{file} cannot be restored: {error}") from None
-    nodes = [key for key, _ in rows.scan(*DIRECTORY_ROWS) if names_nodes(key)]
+    stale = [key for key, _ in rows.scan(*DIRECTORY_ROWS) if not is_restored(key)]
     identity = [] if directory.identity is None else [succeeds(directory.identity, cluster_id)]
-    rows.commit(rows.applied_index, rows.applied_term, identity, nodes, [])
+    rows.commit(rows.applied_index, rows.applied_term, identity, stale, [])
     return directory.level

@@ -13,7 +13,8 @@ import pytest
 import pytest_asyncio
 from spillway.broker import main, restore
 from spillway.broker.config import NodeConfig, load
-from spillway.broker.core.directory import Home, Member, PlaceShards, encode_command
+from spillway.broker.core.access import Link
+from spillway.broker.core.directory import Home, Member, PlaceShards, PutLink, encode_command
 from spillway.broker.core.shard import Shard
 from spillway.broker.datadir import FILE, RESTORING, claim
 from spillway.broker.errors import DataDirError
@@ -58,7 +59,7 @@ async def backup(tmp_path: Path) -> Path:
     world.host.lead()
     founding = PlaceShards("x", 1, (Home(1, 0, ("a", "b")), Home(2, 0, ("b", "c"))),
                       tuple(Member(n, 0, f"{n}:1", f"{n}:2") for n in "abc"), first=True, cluster_id="old")
-    world.node.meta.apply(1, 1, encode_command([founding]))
+    world.node.meta.apply(1, 1, encode_command([founding, PutLink("x", 2, Link("id", bytes(32), "t", (), False, 1 << 42))]))
     world.host.indexes[0] = 1
     world.know("d")
     for key in ("k1", "k2", "k3", "k4"):
@@ -126,6 +127,7 @@ def test_a_directory_is_made_that_serve_takes(backup: Path, tmp_path: Path, caps
     assert sum(len(shard.leases) for shard in shards) == 1
     meta = MetaRuntime("n9", store.group(0), lambda: None)
     assert not meta.directory.members and not meta.directory.homes
+    assert not meta.directory.links.by_id  # it may have been revoked since
     assert meta.directory.identity is not None and meta.directory.identity.former == ("old",)
     assert meta.directory.cluster_id == node.cluster_id != ""
     store.close()

@@ -50,7 +50,7 @@ from spillway.broker.core.directory.records import (
     Route,
     Target,
     destination,
-    names_nodes,
+    is_restored,
     succeeds,
 )
 
@@ -60,5 +60,5 @@ __all__ = [
     "Change", "Command", "Destination", "DestinationV1", "DestinationV2", "Directory", "DropDestination", "DropMember", "DropRoute",
     "DropToken", "ExpireLinks", "Hold", "Home", "HttpTarget", "HttpTargetV2", "Identity", "Level", "Member", "PlaceShards",
     "PutDestination", "PutLink", "PutMember", "PutRoute", "PutToken", "PutV1", "PutV2", "Raise", "Route", "SetHold", "Target",
-    "destination", "encode_command", "names_nodes", "succeeds",
+    "destination", "encode_command", "is_restored", "succeeds",
 ]

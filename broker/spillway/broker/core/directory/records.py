@@ -283,9 +283,9 @@ def _newer(key: bytes, value: bytes) -> str:
     return f". It has version {version}, and this node reads up to {newest}{RUN_NEWER}" if version is not None and version > newest else ""
 
 
-def names_nodes(key: bytes) -> bool:
-    """Returns whether a row says who a node is, or where a shard belongs. A cluster made from a backup must not believe these."""
-    return key.startswith((_MEMBER, _HOME))
+def is_restored(key: bytes) -> bool:
+    """Returns whether a cluster made from a backup keeps a row. It has other nodes, and cannot know which links were revoked since."""
+    return not key.startswith((_MEMBER, _HOME, _LINK))
 
 
 def succeeds(old: Identity, cluster_id: str) -> tuple[bytes, bytes]:
