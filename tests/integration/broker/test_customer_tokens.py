@@ -378,6 +378,13 @@ def test_a_link_works_at_once_everywhere_until_it_is_revoked(cluster, command_li
     with refused("was revoked", grpc.StatusCode.UNAUTHENTICATED):
         cluster.call(token, "GetCaller", node)
 
+    maker = cluster.token("manage * *", "resend * *")
+    token = run("token", "link", name, "-o", "json", token=maker)["url"].partition("&token=")[2]
+    assert cluster.call(token, "GetCaller", node).link_tenant == name
+    cluster.call(ADMIN_TOKEN, "RevokeToken", node, token_id=maker.split("_")[1])
+    with refused("was revoked", grpc.StatusCode.UNAUTHENTICATED):
+        cluster.call(token, "GetCaller", node)
+
     token = run("token", "link", name, "-o", "json")["url"].partition("&token=")[2]
     cluster.call(ADMIN_TOKEN, "Erase", node, tenant=name, whole_tenant=True)
     with refused("was revoked", grpc.StatusCode.UNAUTHENTICATED):

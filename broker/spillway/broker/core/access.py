@@ -66,6 +66,7 @@ class Link(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknow
     destinations: tuple[Name, ...]  # patterns; none: OFFERED
     read_only: bool
     expires_ms: Time
+    maker: str = ""  # with which it ends: the id of a stored token, or "file:" or "key:" and the SHA-256 of a token or a JWT's key in hex
 
     @property
     def scopes(self) -> tuple[Scope, ...]:

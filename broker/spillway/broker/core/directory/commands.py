@@ -136,7 +136,7 @@ class PutTokenV2(Proposed, tag=16):
 
 
 class DropToken(Proposed, tag=11):
-    """Revokes a token or a link."""
+    """Revokes a link, or a token with the links that it has made."""
 
     token_id: Name
 

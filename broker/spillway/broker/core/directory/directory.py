@@ -362,6 +362,9 @@ class Directory:
             return
         if isinstance(old, Link):
             self.links.remove(old)
+        else:
+            for link in self.links.remove_made_by(c.token_id):
+                rows.delete(link)
         self.tokens_revision += 1
         rows.delete(old)
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from spillway.broker.core.access import Link
 
 # Replicas apply these limits.
-LINKS_MAX = 100_000  # each costs about 500 bytes in every process
+LINKS_MAX = 100_000  # each costs about 600 bytes in every process
 TENANT_LINKS_MAX = 100  # so that a customer who keeps reloading a page takes no room from the others
 EXPIRED_AT_ONCE = 1024
 
@@ -20,6 +20,9 @@ class Links:
     """Finds links by id, by tenant, and by when they end."""
 
     def __init__(self, links: Iterable[Link] = ()) -> None:
+        self._fill(links)
+
+    def _fill(self, links: Iterable[Link]) -> None:
         self._by_end = sorted(links, key=_end)
         self.by_id = {link.token_id: link for link in self._by_end}
         self._by_tenant: dict[str, list[Link]] = {}
@@ -46,6 +49,12 @@ class Links:
             del links[bisect_left(links, _end(link), key=_end)]
         if not self._by_tenant[link.tenant]:
             del self._by_tenant[link.tenant]
+
+    def remove_made_by(self, token_id: str) -> list[Link]:
+        """Removes the links that a stored token has made, and returns them. Often these are all, so it lists the rest anew."""
+        if made := [link for link in self._by_end if link.maker == token_id]:
+            self._fill(link for link in self._by_end if link.maker != token_id)
+        return made
 
     def of(self, tenant: str) -> list[Link]:
         """Returns a tenant's links."""

@@ -21,6 +21,7 @@ from spillway.v1 import token_pb2 as pb
 from spillway.v1.portal_pb2 import CreatePortalLinkRequest, CreatePortalLinkResponse
 
 TTL_MS_MIN, TTL_MS_MAX = 1000, 3650 * 86_400_000
+MAKER = "spillway-link-maker"  # metadata between nodes, as the leader does not know the caller
 
 
 class Tokens:
@@ -52,11 +53,13 @@ class Tokens:
             return CreatePortalLinkResponse(url=url_of(request, ""), warnings=[NO_TOKENS, *warnings_of(request, self._meta.directory)])
         self._meta.require(features.LINKS)
         token_id, text, digest = make_token()
-        link = Link(token_id, digest, request.tenant, tuple(dict.fromkeys(request.destinations)), request.read_only, now + ttl_ms)
+        maker = dict(context.invocation_metadata() or ()).get(MAKER, "") if self._leader.peer else current().credential
+        link = Link(token_id, digest, request.tenant, tuple(dict.fromkeys(request.destinations)), request.read_only, now + ttl_ms, maker)
         note(scopes=[described(scope) for scope in link.scopes])
         if (stub := await self._leader.stub()) is not None:
             request.ttl.FromMilliseconds(ttl_ms)
-            made: CreatePortalLinkResponse = await self._leader.make(stub.CreatePortalLink(request, timeout=CALL_SECONDS))
+            made: CreatePortalLinkResponse = await self._leader.make(
+                stub.CreatePortalLink(request, timeout=CALL_SECONDS, metadata=((MAKER, maker),)))
         else:
             await self._meta.put_link(link)
             self._leader.made(context)

@@ -13,7 +13,7 @@ from typing import Any
 from spillway.broker.core.access import SCOPES_MAX, Grants, Scope
 from spillway.broker.errors import ConfigError, Unauthenticated
 from spillway.broker.services.auth.listed_scopes import listed_scopes
-from spillway.broker.services.rpc.principal import Principal
+from spillway.broker.services.rpc.principal import Principal, digest_of
 from spillway.contract.files.changes import stamp_of
 from spillway.contract.files.text import text_of
 from spillway.contract.program import how_to_install
@@ -41,7 +41,7 @@ class Keys:
         self._path = Path(path)
         self._issuer = issuer
         self._audience = audience
-        self._keys: dict[str, tuple[Any, str]] = {}  # by id: the key, and its text
+        self._keys: dict[str, tuple[Any, str]] = {}  # by id: the key, and its digest
         self._stamp: object = None
         self.poll()
         if not self._keys:
@@ -64,7 +64,7 @@ class Keys:
         return changed
 
     def _parsed(self, data: bytes) -> dict[str, tuple[Any, str]]:
-        """Returns the keys in the text of a file: id -> (key, its text). Raises ValueError."""
+        """Returns the keys in the text of a file: id -> (key, its digest). Raises ValueError."""
         listed = json.loads(text_of(data))
         if not isinstance(listed, dict) or not isinstance(listed.get("keys"), list) or len(listed["keys"]) > KEYS_MAX:
             raise ValueError(f"it is not a JSON Web Key Set of at most {KEYS_MAX} keys")
@@ -75,7 +75,7 @@ class Keys:
             if one.get("kty") == "oct":
                 raise ValueError(f"the key {one['kid']!r} is a shared secret; give public keys")
             try:
-                out[one["kid"]] = self._jwt.PyJWK.from_dict(one), json.dumps(one, sort_keys=True)
+                out[one["kid"]] = self._jwt.PyJWK.from_dict(one), digest_of(json.dumps(one, sort_keys=True)).hex()
             except (self._jwt.PyJWTError, ValueError, TypeError, KeyError) as error:  # perhaps of a kind that is newer than this program
                 log.warning("jwt_jwks_file %s: the key %r is not used: %s", self._path, one["kid"], error)
         return out
@@ -84,7 +84,7 @@ class Keys:
         """See Claims."""
         jwt = self._jwt
         try:
-            key, text = self._keys[jwt.get_unverified_header(token).get("kid", "")]
+            key, digest = self._keys[jwt.get_unverified_header(token).get("kid", "")]
             claims = jwt.decode(token, key, algorithms=ALGORITHMS, issuer=self._issuer, audience=self._audience, leeway=LEEWAY_SECONDS,
                                 options={"require": ["exp", "iss", "aud"]})
         except KeyError:
@@ -97,11 +97,11 @@ class Keys:
         subject = claims.get("sub")
         name = subject if isinstance(subject, str) else "without sub"
         name = "".join(c if c.isprintable() else "?" for c in name)[:SUBJECT_CHARACTERS_MAX]
-        return Principal(f"jwt {name}", Grants(scopes), f"jwt {name}", text, float(claims["exp"]) + LEEWAY_SECONDS)
+        return Principal(f"jwt {name}", Grants(scopes), f"jwt {name}", digest, float(claims["exp"]) + LEEWAY_SECONDS)
 
-    def still(self, principal: Principal) -> bool:
+    def still(self, mark: object) -> bool:
         """See Claims."""
-        return any(text == principal.mark for _, text in self._keys.values())
+        return any(digest == mark for _, digest in self._keys.values())
 
 
 def scopes_of(claim: object) -> list[Scope]:

@@ -64,6 +64,18 @@ class Principal:
         """Names those who share their rates and limits. Many links must get a customer no more than one."""
         return f"links of {self.link.tenant}" if self.link is not None else self.key or self.name
 
+    @property
+    def credential(self) -> str:
+        """Names what an operator withdraws to lock the caller out, in the form of `Link.maker`."""
+        match self.mark:
+            case bytes() if self.key != "admin_token_file":
+                return self.key
+            case bytes(digest) | (bytes(digest), _):
+                return f"file:{digest.hex()}"
+            case str(key):
+                return f"key:{key}"
+        return ""
+
     def __repr__(self) -> str:
         return f"<Principal {self.name}>"
 
@@ -74,8 +86,8 @@ class Claims(Protocol):
     def principal(self, token: str, now: float) -> Principal:
         """Returns whom a token belongs to. Raises Unauthenticated."""
 
-    def still(self, principal: Principal) -> bool:
-        """Returns whether the key that verified the principal's token is still valid."""
+    def still(self, mark: object) -> bool:
+        """Returns whether the key that a principal's `mark` names is still valid."""
 
 
 class Declared(Protocol):
@@ -195,7 +207,20 @@ class Authenticator:
 
     def _row(self, token_id: str) -> Token | Link | None:
         directory = self._directory()
-        return directory.tokens.get(token_id) or directory.links.by_id.get(token_id)
+        if (link := directory.links.by_id.get(token_id)) is not None and self._accepts(link.maker):
+            return link
+        return directory.tokens.get(token_id)
+
+    def _accepts(self, credential: str) -> bool:
+        """Each node decides this for itself, as files are not replicated."""
+        kind, _, name = credential.rpartition(":")
+        if kind == "key":
+            return self._claims is not None and self._claims.still(name)
+        if kind == "file":
+            digest = bytes.fromhex(name)
+            return (self._admin is not None and self._admin.digest == digest) or (
+                self._declared is not None and self._declared.principal(digest) is not None)
+        return not name or name in self._directory().tokens
 
     async def _stored(self, token: str) -> Principal:
         token_id, _, secret = token.removeprefix(PREFIX).partition("_")
@@ -237,7 +262,7 @@ class Authenticator:
             same = found is not None and (found.key, found.mark) == (principal.key, principal.mark)
             return "" if same else "the token or its scopes were changed"
         if principal.mark is not None and self._claims is not None:
-            return "" if self._claims.still(principal) else "the key of the token is not valid any more"
+            return "" if self._claims.still(principal.mark) else "the key of the token is not valid any more"
         return ""
 
 

@@ -54,7 +54,7 @@ def test_a_token_lets_in_with_its_scopes_until_it_expires(path: Path) -> None:
     keys, until = keys_of(path), int(time.time()) + 60
     for kid in ("e", "d", "r"):
         principal = keys.principal(token(kid, exp=until), 0)
-        assert principal.name == "jwt app" and principal.expires == until + LEEWAY_SECONDS and keys.still(principal)
+        assert principal.name == "jwt app" and principal.expires == until + LEEWAY_SECONDS and keys.still(principal.mark)
         assert principal.grants is not None and principal.grants.allows(PRODUCE, "ab") and not principal.grants.allows(PRODUCE, "b")
     assert keys.principal(token(sub=None), 0).name == "jwt without sub"
     assert keys.principal(token(sub="a\nb" + "x" * 500), 0).name == "jwt a?b" + "x" * 97
@@ -82,9 +82,9 @@ def test_keys_follow_their_file(path: Path, caplog: pytest.LogCaptureFixture) ->
     one, two = keys.principal(token("e"), 0), keys.principal(token("d"), 0)
     assert not keys.poll()
     path.write_bytes(b"{")
-    assert not keys.poll() and not keys.poll() and "keeping the previous contents" in caplog.text and keys.still(one)
+    assert not keys.poll() and not keys.poll() and "keeping the previous contents" in caplog.text and keys.still(one.mark)
     path.write_bytes(published("d", "other"))
-    assert keys.poll() and not keys.still(one) and keys.still(two)
+    assert keys.poll() and not keys.still(one.mark) and keys.still(two.mark)
     with pytest.raises(Unauthenticated, match="a key that is not in"):
         keys.principal(token("e"), 0)
     keys.principal(token("other"), 0)

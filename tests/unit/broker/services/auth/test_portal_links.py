@@ -10,7 +10,8 @@ from spillway.broker.core.access import ADMIN, MANAGE, READ, RESEND, Grants, Sco
 from spillway.broker.core.directory import links
 from spillway.broker.core.tenant_settings import Subscription, TenantSettings
 from spillway.broker.errors import Unauthenticated
-from spillway.broker.services.rpc.principal import TRUSTED, Authenticator, Principal, enter
+from spillway.broker.services.auth.tokens_file import TokensFile
+from spillway.broker.services.rpc.principal import TRUSTED, AdminFile, Authenticator, Principal, enter
 from spillway.broker.services.traffic.rules import Rules
 from spillway.broker.serving import admin_service
 from spillway.v1 import admin_service_pb2 as pb
@@ -19,6 +20,7 @@ from spillway.v1.erasure_pb2 import EraseRequest
 from spillway.v1.portal_pb2 import CreatePortalLinkRequest
 
 from tests.unit.broker.node_world import Context, Refused
+from tests.unit.broker.services.auth.test_jwt import keys_of, published, token
 from tests.unit.broker.several_nodes import finish
 
 OPERATOR = Principal("operator", Grants([Scope(ADMIN)]))
@@ -32,8 +34,8 @@ async def make(world, maker=OPERATOR, tenant="acme", **fields):
         enter(TRUSTED)
 
 
-async def holder(world, link):
-    authenticator = Authenticator(True, lambda: world.node.meta.directory, lambda: world.now / 1000)
+async def holder(world, link, **files):
+    authenticator = Authenticator(True, lambda: world.node.meta.directory, lambda: world.now / 1000, **files)
     return await authenticator.by_header([f"Bearer {parse_qs(link.url.partition('#')[2])['token'][0]}"])
 
 
@@ -162,3 +164,44 @@ async def test_erasing_a_tenant_ends_its_links(leader):
     assert len(known) == 3
     await finish(leader, asyncio.gather(*(asked.Erase(EraseRequest(tenant="acme", whole_tenant=True), Context()) for _ in range(2))))
     assert list(known) == [made[2].token_id]
+
+
+@pytest.mark.parametrize("withdrawn", ["stored", "admin", "declared", "jwt"])
+async def test_it_ends_with_the_token_that_made_it(leader, tmp_path, withdrawn):
+    """Otherwise the thief of a backend's token would keep each customer's page for a week, by links that nobody can list."""
+    stored = await leader.admin("CreateToken", token_pb2.CreateTokenRequest(scopes=[{"action": token_pb2.TOKEN_ACTION_ADMIN}]))
+    texts = {"stored": stored.secret, "admin": "a" * 30, "declared": "d" * 30, "jwt": token(spillway=[{"action": "admin"}], exp=1 << 33)}
+    for name in "admin", "declared":
+        (tmp_path / name).write_text(texts[name])
+    (tmp_path / "jwt").write_bytes(published("e", "d"))
+    (tmp_path / "tokens").write_text('[[token]]\nname = "backend"\nfiles = ["declared"]\nscopes = [{action = "admin"}]')
+    files = {"admin": AdminFile(tmp_path / "admin"), "declared": TokensFile(tmp_path / "tokens"), "claims": keys_of(tmp_path / "jwt")}
+    authenticator = Authenticator(True, lambda: leader.node.meta.directory, lambda: leader.now / 1000, **files)
+    made = {kind: await make(leader, await authenticator.by_header([f"Bearer {text}"])) for kind, text in texts.items()}
+    holders = {kind: await holder(leader, link, **files) for kind, link in made.items()}
+
+    if withdrawn == "stored":
+        await leader.admin("RevokeToken", token_pb2.RevokeTokenRequest(token_id=stored.token.token_id))
+    else:
+        (tmp_path / withdrawn).write_bytes(published("d") if withdrawn == "jwt" else b"n" * 40)
+        assert any(file.poll() for file in files.values())
+    leader.node.meta.reload()
+    assert [kind for kind, one in holders.items() if authenticator.refusal(one)] == [withdrawn]
+    with pytest.raises(Unauthenticated, match="revoked"):
+        await holder(leader, made.pop(withdrawn), **files)
+    for link in made.values():
+        await holder(leader, link, **files)
+
+
+async def test_a_revoked_token_frees_the_room_of_its_links_and_makes_no_more(leader):
+    meta = leader.node.meta
+    stored = await leader.admin("CreateToken", token_pb2.CreateTokenRequest(scopes=[{"action": token_pb2.TOKEN_ACTION_ADMIN}]))
+    maker = await Authenticator(True, lambda: meta.directory, lambda: leader.now / 1000).by_header([f"Bearer {stored.secret}"])
+    *_, other = [await make(leader, who, tenant) for who, tenant in ((maker, "acme"), (maker, "other"), (OPERATOR, "acme"))]
+    await leader.admin("RevokeToken", token_pb2.RevokeTokenRequest(token_id=stored.token.token_id))
+    again = d.Directory()
+    again.load(meta.rows.scan(b"\0", b"\xff"))
+    assert list(meta.directory.links.by_id) == list(again.links.by_id) == [other.token_id] and not meta.directory.links.of("other")
+    late = await make(leader, maker)  # by a call that was let in before
+    with pytest.raises(Unauthenticated, match="revoked"):
+        await holder(leader, late)
