@@ -32,7 +32,7 @@ from spillway.broker.services.peer.erasure import ErasureService
 from spillway.broker.services.peer.process import ProcessService
 from spillway.broker.services.peer.reports import ShareService
 from spillway.broker.services.peer.tenant_settings import SettingsService
-from spillway.broker.services.traffic import produce, subscriptions, workers
+from spillway.broker.services.traffic import produce, subscriptions, trial, workers
 from spillway.broker.serving import admin_service, cluster_service, incident_service, member_service, queue_service, simple_service
 from spillway.cluster import regroup, snapshots, state_store
 from spillway.cluster.errors import StorageFailed, StoreRefused
@@ -568,7 +568,8 @@ def underneath(world: World) -> Iterator[None]:
         stack.enter_context(patch.object(state_store, "_options", lambda size: None))
         stack.enter_context(patch.object(disk, "shutil", Shutil))
         stack.enter_context(patch.object(upkeep, "_malloc_trim", None))
-        stack.enter_context(patch.object(subscriptions, "secrets", Secrets(world.rnd)))
+        for module in subscriptions, trial:
+            stack.enter_context(patch.object(module, "secrets", Secrets(world.rnd)))
         stack.enter_context(patch.multiple(feed, LISTED_MAX=2, SCAN_ROWS=2, SCAN_PAGE=2))  # so that a few erasures make pages and scans
         stack.enter_context(patch.object(erasure_changes, "BYTES_MAX", 2000))
         if options.searches:  # so that a few messages split and join blocks

@@ -46,7 +46,7 @@ def has_notices(seed: int) -> bool:
 class NoticeWorld(World):
     """Has the cluster and the faults of the seed's World."""
 
-    ERASES = False
+    MEDDLES = False
 
     def _plan(self) -> None:
         self.options = replace(self.options, changes=0.0, applications=False, simple=False, subscriptions=False, routes=False, tenants=True,

@@ -40,6 +40,11 @@ def test_a_search_by_id_agrees_with_the_logs(faults: dict[str, float]) -> None:
     assert world.run()["messages found by id"]
 
 
+def test_test_events_are_stored_once_whatever_fails() -> None:
+    world = World(1, Options(trials=True, seconds=6.0, shards=3, messages=10, success=0.5, faults={"kill_leader": 1.0, "alone": 1.0}))
+    assert world.run()["test events"]
+
+
 @pytest.mark.parametrize(("number", "applications"), [(4, False), (5, False), (9, True)])
 def test_a_seed_is_a_run(number: int, applications: bool) -> None:
     """A seed gives exactly the same trace in every process, even if sets are ordered differently there, and whatever seeds ran before. So a

@@ -51,6 +51,7 @@ from tests.simulation.cluster.searches import Searcher
 from tests.simulation.cluster.simple import Receiver, Sender
 from tests.simulation.cluster.switches import Switcher
 from tests.simulation.cluster.tenants import TenantOperator
+from tests.simulation.cluster.trials import Trier, is_trial
 from tests.simulation.cluster.violation import Violation
 from tests.simulation.members import Operator as Members
 from tests.simulation.network import RoughNetwork
@@ -151,6 +152,13 @@ class Options:
     searches: bool = False
     """Whether an operator searches for messages by id."""
 
+    trials: bool = False
+    """Whether an operator sends test events."""
+
+    def with_trials(self, seed: int) -> Options:
+        """As `with_searches`, but they need the feature level; see `with_tenants`."""
+        return replace(self, trials=seed >= 100 and not self.changes and random.Random(f"with trials {seed}").random() < 1 / 4)
+
     def with_searches(self, seed: int) -> Options:
         """Adds them in a quarter of the seeds from 100 on. Tests rely on what happens in the first ones."""
         return replace(self, searches=seed >= 100 and random.Random(f"with searches {seed}").random() < 1 / 4)
@@ -239,7 +247,7 @@ class Options:
 class World:
     """Runs one seed."""
 
-    ERASES = True
+    MEDDLES = True  # whether operators may take away and add messages, by erasures and test events
 
     def __init__(self, seed: int, options: Options | None = None, show: Callable[[str], None] | None = None, nodes: int = 0) -> None:
         self.seed = seed
@@ -247,8 +255,8 @@ class World:
         self.options = options or (
             Options.draw(self.rnd).with_members(seed).with_applications(seed).with_ids(seed).with_processes(seed).with_tenants(seed).with_busy(seed)
             .with_subscriptions(seed).with_searches(seed))
-        if options is None and self.ERASES:
-            self.options = self.options.with_erasures(seed)
+        if options is None and self.MEDDLES:
+            self.options = self.options.with_erasures(seed).with_trials(seed)
         if nodes:
             self.options = self.options.with_nodes(nodes)
         self.counts: Counter[str] = Counter()
@@ -281,6 +289,7 @@ class World:
         sent again."""
         self.given: dict[tuple[int, int], str] = {}  # (shard, fencing token) -> consumer that got the lease
         self._plan()
+        self.trier = Trier(self, "trials")
 
     def replica(self, node_id: str, group: int) -> SimNode:
         """Returns the process in which a node has its replica of a group."""
@@ -542,6 +551,8 @@ class World:
         if self.options.searches:
             searcher = Searcher(self, "searches")
             searcher.start(searcher.run())
+        if self.options.trials:
+            self.trier.start(self.trier.run())
         if self.options.drains:
             self.drainer.start(self.drainer.run())
         if not self.calm:
@@ -558,7 +569,7 @@ class World:
 
     def _at_rest(self) -> bool:
         self._reconcile()
-        operators = self.operator, self.drainer, self.switcher, self.tenants, self.eraser
+        operators = self.operator, self.drainer, self.switcher, self.tenants, self.eraser, self.trier
         return all(one.finished for one in operators) and all(p.done for p in self.producers) and self._empty()
 
     def _empty(self) -> bool:
@@ -645,6 +656,7 @@ class World:
                 raise Violation("I2", f"shard {number}: {wrong[0]}")
         self._fates()
         self._orders()
+        self.trier.check()
         self.histories.check(self)
         self.configurations.final()
         self.counts["runs"] += 1
@@ -672,7 +684,7 @@ class World:
             last: dict[tuple[bytes, str, str], int] = {}
             self.counts["messages replayed"] += observer.check_replays()
             for name, body in (observer.bodies[s] for s in sorted(observer.bodies)):
-                if name == OUTBOX or body.endswith(REPLAYED):
+                if name == OUTBOX or body.endswith(REPLAYED) or is_trial(name):
                     continue
                 queue = name.partition(PART)[0]
                 payload = Message.FromString(body).payload

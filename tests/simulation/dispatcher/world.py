@@ -72,7 +72,7 @@ def world_of(seed: int, show: Callable[[str], None] | None = None, nodes: int = 
 class DispatcherWorld(World):
     """Has the cluster and the faults of the seed's World, with dispatchers in place of its consumers."""
 
-    ERASES = False  # receivers expect every event
+    MEDDLES = False  # receivers expect every event
 
     scene: Scene
 
