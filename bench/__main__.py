@@ -175,7 +175,7 @@ def subscriptions(directory: Path, quick: bool) -> dict[str, Any]:
 
 def customers_token(directory: Path, quick: bool) -> list[dict[str, Any]]:
     """Runs workload y: a customer's token that does its worst."""
-    return customer.measure(directory / "y", 3.0 if quick else 13.0)
+    return customer.measure(directory / "y", *((2.0, 1) if quick else (5.0, 3)))
 
 
 def mappings(directory: Path, quick: bool) -> dict[str, Any]:

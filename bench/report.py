@@ -99,12 +99,13 @@ def _neighbour(results: dict[str, Any]) -> str:
 
 
 def _customer(results: dict[str, Any]) -> str:
-    alone = results["y"][0]
-    rows = [(r["changes"], r["calls"].get("OK", 0), sum(r["calls"].values()) - r["calls"].get("OK", 0), r["per_second"],
-             r["waits"]["p50_ms"], r["waits"]["p99_ms"], round(r["waits"]["p99_ms"] / alone["waits"]["p99_ms"], 2), r["cores"])
-            for r in results["y"]]
+    rows = []
+    for r in results["y"]:
+        made, alone, beside = r["calls"].get("OK", 0), r["alone"]["waits"], r["beside"]["waits"]
+        rows.append((r["changes"], made, sum(r["calls"].values()) - made, r["beside"]["per_second"], beside["p50_ms"], beside["p99_ms"],
+                     alone["p99_ms"], round(beside["p99_ms"] / alone["p99_ms"], 2), r["beside"]["cores"]))
     return ("y  100 quiet tenants beside a customer's token that makes calls without a break\n"
-            + table(("its calls", "made", "refused", "quiet messages/s", "p50 ms", "p99 ms", "p99 ratio", "node's cores"), rows))
+            + table(("its calls", "made", "refused", "quiet messages/s", "p50 ms", "p99 ms", "p99 alone", "ratio", "node's cores"), rows))
 
 
 def _memory(results: dict[str, Any]) -> str:

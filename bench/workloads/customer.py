@@ -4,6 +4,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
+from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
@@ -47,15 +48,16 @@ from bench.roles.customer import (
 from bench.roles.neighbour import DESTINATION, QUIET
 from bench.workloads.neighbour import HANDLER_SECONDS, HANDLERS, PAYLOAD_BYTES, SETTLE_SECONDS, TENANTS
 
-ALONE = "none"
+ALONE, BESIDE = "alone", "beside"
+REST_SECONDS = 1.0  # after a turn with calls, so that their last work does not count as alone
 PER_SECOND = 1.0  # of each quiet tenant; few, as the rounds of a busy node would hide a stall
 
 
-def measure(directory: Path, seconds: float) -> list[dict[str, Any]]:
-    """Measures the quiet tenants of one node for `seconds` alone, and as long beside each kind of calls."""
+def measure(directory: Path, seconds: float, turns: int) -> list[dict[str, Any]]:
+    """Measures the quiet tenants of one node alone and beside each kind of calls. The two take turns, as machines drift."""
     directory.mkdir(parents=True, exist_ok=True)
     (file := directory / "admin.token").write_text(admin := secrets.token_hex(32))
-    counters, spans = Counters(), {}
+    counters, spans = Counters(), defaultdict(list)
     with Children() as children:
         flags = ["--auth", "tokens", "--admin-token-file", str(file), "--seal-public-key", new_key()[1].text]
         nodes = Nodes(directory, 1, children, flags, token=admin)
@@ -70,10 +72,14 @@ def measure(directory: Path, seconds: float) -> list[dict[str, Any]]:
             poll(lambda ready=ready: counters[ready], 60, "the workers", children)
 
         time.sleep(SETTLE_SECONDS)
-        for phase, kind in ((0, ALONE), *enumerate(KINDS, 1), (0, f"{ALONE} again")):  # the last shows how much the machine drifts
-            counters[GO], begin, used = phase, time.monotonic(), cpu_seconds(nodes.pids["n1"])
-            time.sleep(seconds)
-            spans[kind] = begin, time.monotonic(), cpu_seconds(nodes.pids["n1"]) - used
+        for number, kind in enumerate(KINDS, 1):
+            for _ in range(turns):
+                for phase, name in (0, ALONE), (number, BESIDE):
+                    counters[GO], begin, used = phase, time.monotonic(), cpu_seconds(nodes.pids["n1"])
+                    time.sleep(seconds)
+                    spans[kind, name].append((begin, time.monotonic(), cpu_seconds(nodes.pids["n1"]) - used))
+                counters[GO] = 0
+                time.sleep(REST_SECONDS)
 
         counters[STOP] = 1
         calls = customer.result(60)
@@ -84,9 +90,16 @@ def measure(directory: Path, seconds: float) -> list[dict[str, Any]]:
 
     if odd := {kind: ended for kind, ended in calls.items() if ended.keys() - {"OK", REFUSALS.get(kind)}}:
         raise RuntimeError(f"calls failed, so their cost was not measured: {odd}")
-    return [{"changes": kind, "calls": calls.get(kind, {}), "waits": summary([took for at, took in begun if begin <= at < end]),
-             "per_second": round(sum(begin <= at + took < end for at, took in begun) / (end - begin)), "cores": round(cpu / seconds, 2)}
-            for kind, (begin, end, cpu) in spans.items()]
+    return [{"changes": kind, "calls": calls[kind], **{name: _during(spans[kind, name], begun) for name in (ALONE, BESIDE)}}
+            for kind in KINDS]
+
+
+def _during(spans: list[tuple[float, float, float]], begun: list[tuple[float, float]]) -> dict[str, Any]:
+    """Sums up some turns, each with its begin, end and CPU time."""
+    seconds = sum(end - begin for begin, end, _ in spans)
+    return {"waits": summary([took for begin, end, _ in spans for at, took in begun if begin <= at < end]),
+            "per_second": round(sum(begin <= at + took < end for begin, end, _ in spans for at, took in begun) / seconds),
+            "cores": round(sum(cpu for *_, cpu in spans) / seconds, 2)}
 
 
 async def _prepare(addresses: list[str], admin: str) -> list[str]:
