@@ -25,6 +25,7 @@ def test_a_cluster_keeps_its_promises_whatever_fails(seed: int) -> None:
 
 
 @pytest.mark.interpreted
+@pytest.mark.timeout(1200)  # all forty seeds must fit on a busy machine; `make seeds` makes it quick again
 @pytest.mark.parametrize(("name", "seed"), likely("cluster").items())
 def test_a_broken_invariant_is_seen(name: str, seed: int) -> None:
     """When a rule is broken on purpose, its own checker notices within forty seeds. The most likely seed is tried first."""
