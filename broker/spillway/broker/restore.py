@@ -1,7 +1,7 @@
 """`spillway restore`: makes the data directory of a new cluster's first node from a backup. No node runs meanwhile.
 
-It takes over all of the backup except customers' links, who the nodes were and where shards belonged: `serve` places them anew, as for a
-cluster that is founded. The new cluster gets an identity of its own, and notes which cluster it continues. The directory becomes valid only
+It restores everything except customers' links, the list of nodes and the placement of shards. `serve` places the shards, as it does when
+a cluster is founded. The new cluster gets an identity of its own, and notes which cluster it continues. The directory becomes valid only
 when all of it is written and synced (see `datadir`).
 """
 from __future__ import annotations
@@ -56,7 +56,7 @@ def restore_into(config: NodeConfig, backup: Path | Bucket, manifest: Manifest) 
             try:
                 groups = [(group.group, asyncio.run(_install(store, backup, group))) for group in manifest.groups]
                 cluster_id = secrets.token_hex(8)
-                filled.level = _forget_cluster(store.group(META_GROUP), cluster_id, where(backup, file_name(META_GROUP)))
+                filled.level = _adopt_directory(store.group(META_GROUP), cluster_id, where(backup, file_name(META_GROUP)))
                 above = restored.jump(int(elapsed.total_seconds() * 1000))
                 restored.found(journal, groups, max(group.term for group in manifest.groups) + above, above, cluster_id)
                 store.sync_now()
@@ -80,8 +80,8 @@ async def _install(store: StateStore, backup: Path | Bucket, group: GroupFile) -
     return store.group(group.group)
 
 
-def _forget_cluster(rows: GroupRows, cluster_id: str, file: str) -> int:
-    """Removes the old cluster's nodes and links, and where shards belonged, from the rows. Returns the old cluster's feature level."""
+def _adopt_directory(rows: GroupRows, cluster_id: str, file: str) -> int:
+    """Removes the rows that a restore does not keep, and stores the new identity. Returns the old cluster's feature level."""
     directory = Directory()
     try:
         directory.load(rows.scan(*DIRECTORY_ROWS))  # a row that does not decode is refused now, not only by `serve`

@@ -156,7 +156,7 @@ class Options:
     """Whether an operator sends test events."""
 
     def with_trials(self, seed: int) -> Options:
-        """As `with_searches`, but they need the feature level; see `with_tenants`."""
+        """Adds test events in a quarter of the seeds from 100 on. Worlds that change their members stay at too low a feature level."""
         return replace(self, trials=seed >= 100 and not self.changes and random.Random(f"with trials {seed}").random() < 1 / 4)
 
     def with_searches(self, seed: int) -> Options:

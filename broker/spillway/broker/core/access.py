@@ -66,7 +66,8 @@ class Link(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknow
     destinations: tuple[Name, ...]  # patterns; none: OFFERED
     read_only: bool
     expires_ms: Time
-    maker: str = ""  # with which it ends: the id of a stored token, or "file:" or "key:" and the SHA-256 of a token or a JWT's key in hex
+    # The link ends with its maker: a stored token's id, "file:<SHA-256 of a token>" or "key:<SHA-256 of a JWT's signing key>".
+    maker: str = ""
 
     @property
     def scopes(self) -> tuple[Scope, ...]:

@@ -51,7 +51,7 @@ class Links:
             del self._by_tenant[link.tenant]
 
     def remove_made_by(self, token_id: str) -> list[Link]:
-        """Removes the links that a stored token has made, and returns them. Often these are all, so it lists the rest anew."""
+        """Removes and returns the links that a stored token has made. One token often makes all links, so this rebuilds the indexes."""
         if made := [link for link in self._by_end if link.maker == token_id]:
             self._fill(link for link in self._by_end if link.maker != token_id)
         return made

@@ -284,7 +284,7 @@ def _newer(key: bytes, value: bytes) -> str:
 
 
 def is_restored(key: bytes) -> bool:
-    """Returns whether a cluster made from a backup keeps a row. It has other nodes, and cannot know which links were revoked since."""
+    """Returns whether a restore keeps a row. The new cluster has other nodes, and cannot know which links were revoked since."""
     return not key.startswith((_MEMBER, _HOME, _LINK))
 
 

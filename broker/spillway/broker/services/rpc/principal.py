@@ -155,7 +155,7 @@ class AdminFile:
         digest = digest_of(text) if text else None
         changed, self.digest, self._stamp = digest != self.digest, digest, stamp
         if changed and digest is None:
-            log.warning("admin_token_file %s no longer has a token; the previous one is not valid any more", self._path)
+            log.warning("admin_token_file %s no longer has a token; the previous one is now invalid", self._path)
         return changed
 
 
@@ -207,12 +207,11 @@ class Authenticator:
 
     def _row(self, token_id: str) -> Token | Link | None:
         directory = self._directory()
-        if (link := directory.links.by_id.get(token_id)) is not None and self._accepts(link.maker):
-            return link
-        return directory.tokens.get(token_id)
+        row = directory.tokens.get(token_id) or directory.links.by_id.get(token_id)
+        return None if isinstance(row, Link) and not self._accepts(row.maker) else row
 
     def _accepts(self, credential: str) -> bool:
-        """Each node decides this for itself, as files are not replicated."""
+        """Returns whether a link's maker is still valid. Each node decides this for itself, as files are not replicated."""
         kind, _, name = credential.rpartition(":")
         if kind == "key":
             return self._claims is not None and self._claims.still(name)
@@ -262,7 +261,7 @@ class Authenticator:
             same = found is not None and (found.key, found.mark) == (principal.key, principal.mark)
             return "" if same else "the token or its scopes were changed"
         if principal.mark is not None and self._claims is not None:
-            return "" if self._claims.still(principal.mark) else "the key of the token is not valid any more"
+            return "" if self._claims.still(principal.mark) else "the token's signing key is no longer valid"
         return ""
 
 
