@@ -30,8 +30,9 @@ LEVELS = {
                       "are shared between tenants; the limit of a tenant is divided by its own demand; nodes forward requests in "
                       "parcels; erasure; dedup windows of routes; subscriptions, etags and further endpoints of tenants; their hourly "
                       "counts and health; refresh tokens and signed JWTs; skipped messages"),
+    6: Level("0.6.0", "one storage account for each tenant; refused batches whose other messages are stored"),
 }
-LEVEL_MIN, LEVEL_MAX = 1, 5  # at which this version can work
+LEVEL_MIN, LEVEL_MAX = 1, 6  # at which this version can work
 # The level from which on something may be written:
 MEMBERS = 2  # nodes that join, drain and leave
 TOKENS = 3
