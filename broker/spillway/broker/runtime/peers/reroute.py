@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from spillway.broker.core.entry import Option
+from spillway.broker.core.entry import SKIP, Option
 from spillway.broker.core.features import PARCELS
 from spillway.broker.core.outbox import decode_promise
 from spillway.broker.runtime.base.calls import Call, RecordBatch, Release
@@ -31,6 +31,7 @@ from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE, ItemError
 from spillway.v1.queue_service_pb2 import (
     LANE_BULK,
     OUTCOME_RELEASE,
+    OUTCOME_SKIP,
     SETTLEMENT_RESULT_REFUSED,
     AckRequest,
     AckResponse,
@@ -179,7 +180,8 @@ class Reroute:
                 here = self._shards[shard]
                 for index, s in settlements.items():
                     delay = s.delay.ToMilliseconds() if s.HasField("delay") else -1
-                    here.settling.add(call, index, s.fencing_token, s.sequence, s.outcome, delay, s.reason)
+                    outcome = SKIP if s.outcome == OUTCOME_SKIP else s.outcome  # in the log, its public number means DISCARD
+                    here.settling.add(call, index, s.fencing_token, s.sequence, outcome, delay, s.reason)
                 self._context.wake(shard)
                 call.release()
             elif leader not in self._members.processes:

@@ -1,7 +1,10 @@
 """Tests that a skipped message is done, and is not taken for a delivery."""
 from __future__ import annotations
 
+import asyncio
+
 import pytest
+from spillway.cluster.machine import Role
 from spillway.contract.limits import CONCURRENCY
 from spillway.v1.counts_pb2 import ListDeliveryCountsRequest
 from spillway.v1.history_pb2 import ReplayMessagesRequest
@@ -37,6 +40,22 @@ async def test_skipped_messages_count_as_discarded_and_only_once(leader):
     assert (totals.acked, totals.discarded, totals.messages, totals.leases) == (1, 3, 0, 0)
     hour, = (await leader.admin("ListDeliveryCounts", ListDeliveryCountsRequest(destination="d", tenant="t"))).counts
     assert (hour.delivered, hour.discarded, hour.failed) == (1, 3, 0)
+
+
+@pytest.mark.parametrize("position", [0, 1])
+async def test_a_skip_that_waits_for_its_node_to_be_elected_stays_a_skip(leader, position):
+    _, run = await run_of(leader, b"1", b"2", b"3")
+    shard = leader.node.shards[run.shard]
+    shard.role_changed(Role.FOLLOWER, 1, None)
+    call = leader.settle(run, OUTCOME_SKIP, position)
+    assert not call.done.done()
+    shard.role_changed(Role.LEADER, 1, "n1")
+    while not call.done.done():
+        await asyncio.sleep(0)
+        leader.host.turn()
+
+    hour, = (await leader.admin("ListDeliveryCounts", ListDeliveryCountsRequest(destination="d", tenant="t"))).counts
+    assert (hour.discarded, hour.failed, leader.totals("d").leases) == (position + 1, 0, 1) and not call.errors
 
 
 @pytest.mark.parametrize(("outcome", "delivered"), [(OUTCOME_SKIP, False), (OUTCOME_ACK, True)])
