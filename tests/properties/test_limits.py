@@ -98,6 +98,18 @@ def test_what_fails_together_is_one_sign() -> None:
     assert congestion.slots(1.0) == 70
 
 
+def test_a_limit_that_has_fallen_too_far_soon_rises() -> None:
+    """Quick refusals bring it to the floor in a moment. While nothing fails, each step back takes a few round trips at most."""
+    congestion, now = Congestion(), 0
+    while congestion.limit > 1:
+        now += 1
+        congestion.settled(now, now, congestion.slots(1.0) or 16, True)
+    for trip in range(now + 1, now + 17):
+        for _ in range(held := congestion.slots(1.0)):
+            congestion.settled(trip, trip, held, False)
+    assert 8 <= congestion.slots(1.0) <= 10
+
+
 def test_releases_say_nothing_about_a_destination() -> None:
     """A lease that its consumer gave back does not count as a failure."""
     endpoint = Endpoint(Scheduler, 1_000)

@@ -10,6 +10,7 @@ from spillway.broker.core.policy import Adaptive, Limit
 FAILED_FRACTION = 0.25
 WELL_FRACTION = 0.1
 WINDOW_MIN = 20  # deliveries that are judged together; more if more leases are out at a time
+CLEAN_WINDOW_MIN = 5  # if the limit is in use and none fails; at a limit of 2, a whole window would take ten round trips
 DECREASE = 0.7  # as in CUBIC (RFC 9438): on average nearer to what the destination can take than with a half
 UNBINDING = 4.0  # a limit that is this many times what is in use is dropped
 FORGET_MS = 60_000  # a destination's limit is forgotten after this time without deliveries
@@ -117,7 +118,8 @@ class Congestion:
         else:
             self._good += 1
         judged = self._good + self._bad
-        if judged < max(WINDOW_MIN, self._used):
+        clean = not self._bad and self._used + 1 > self.limit
+        if judged < max(CLEAN_WINDOW_MIN if clean else WINDOW_MIN, self._used):
             return
 
         bad, used = self._bad, self._used
