@@ -132,8 +132,8 @@ def incident_service(node: Node) -> IncidentService:
     notices = Notices(context, node.meta, intake_of(node).ingest, explain_of(node).for_event)
     store = TenantStore(context, leader, shards, node.settings, node.subscribed)
     return IncidentService(
-        failing, IncidentEvents(context, node.meta, node.shards, node.members, node.links, failing, notices),
-        TenantWatch(context, node.meta, node.shards, node.scheduler, node.members, node.links, failing, notices, store,
+        failing, IncidentEvents(context, node.meta, node.shards, node.links, failing, notices),
+        TenantWatch(context, node.meta, node.shards, node.scheduler, node.links, failing, notices, store,
                     DeliveryCounts(leader, shards, context.now_ms).delivered_after))
 
 

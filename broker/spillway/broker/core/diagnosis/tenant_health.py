@@ -56,6 +56,7 @@ class Circumstances(NamedTuple):
     # The same of all its tenants, whatever their URL:
     any_crowd: bool = False
     any_ms: int = 0
+    waited_ms: int = 0  # for the slowest process; what the others said is that old, and lacks the deliveries since
 
 
 class TenantHealth:
@@ -106,7 +107,7 @@ class TenantHealth:
     def _counts(self, quiet_ms: int, reach: int, settings: TenantSettings, around: Circumstances, now: int) -> bool:
         """Returns whether a tenant's endpoint is known to be dead just now, `quiet_ms` after its last failure."""
         limit = around.disable_after_ms
-        lately = now - max(min(limit // FINE_PART, HOUR_MS), self._recent_ms)
+        lately = now - around.waited_ms - max(min(limit // FINE_PART, HOUR_MS), self._recent_ms)
         if reach == UNTRIED or (reach != ANSWERED and around.any_crowd and around.any_ms < lately):
             return False  # all fail, so the dispatchers' network is the likelier cause
         return (limit > 0 and around.complete and quiet_ms <= max(limit // GAP_PART, self._recent_ms)

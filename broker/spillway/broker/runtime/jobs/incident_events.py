@@ -20,7 +20,6 @@ from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.jobs.failing_tenants import ASK_SECONDS, FailingTenants, Seen
 from spillway.broker.runtime.jobs.notices import Notices
 from spillway.broker.runtime.peers.links import Links
-from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.peer.v1 import incident_service_pb2 as pb
 
@@ -33,12 +32,11 @@ SLICE = 10_000  # destinations whose dead letters are looked at before others ge
 class IncidentEvents:
     """Looks at how destinations stand, and sends events if this node leads the meta group."""
 
-    def __init__(self, context: Context, meta: MetaRuntime, shards: Shards, members: Members, links: Links, failing: FailingTenants,
+    def __init__(self, context: Context, meta: MetaRuntime, shards: Shards, links: Links, failing: FailingTenants,
                  notices: Notices) -> None:
         self._context = context
         self._meta = meta
         self._shards = shards
-        self._members = members
         self._links = links
         self._failing = failing
         self._notices = notices
@@ -46,7 +44,6 @@ class IncidentEvents:
 
     async def look(self) -> None:
         """Sends the events that are due, if this node leads the meta group."""
-        own = self._members.process_id
         if not self._notices.wanted:
             self._incidents.clear()
             return
@@ -54,7 +51,7 @@ class IncidentEvents:
             return
 
         request = pb.GetStandingsRequest(memory=self._memory())
-        others = [name for name in self._members.processes if name != own and self._links.in_touch(name)]
+        others = self._links.others_alive(self._context.config.shards)
         answers = [answer for answer in await asyncio.gather(self._own(request), *(self._ask(name, request) for name in others)) if answer]
         latest = max((answer.memory for answer in answers), key=lambda memory: memory.looks)
         if self._learn(latest):  # the nodes were not asked about the incidents in there; the next look does that

@@ -31,7 +31,6 @@ from spillway.broker.runtime.jobs.failing_tenants import ASK_SECONDS, FailingTen
 from spillway.broker.runtime.jobs.incident_events import standing_of
 from spillway.broker.runtime.jobs.notices import Notices
 from spillway.broker.runtime.peers.links import Links, raise_own_cancellation
-from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.replica.gates import holds_now
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.runtime.replica.shards import Shards
@@ -80,14 +79,13 @@ class _Watched:
 class TenantWatch:
     """Works for all shards that this process leads."""
 
-    def __init__(self, context: Context, meta: MetaRuntime, shards: Shards, scheduler: Scheduler, members: Members, links: Links,
+    def __init__(self, context: Context, meta: MetaRuntime, shards: Shards, scheduler: Scheduler, links: Links,
                  failing: FailingTenants, notices: Notices, store: Store, delivered_after: Callable[[bytes, int], Awaitable[bool]]) -> None:
         """`delivered_after`: returns whether the hourly counts know of a tenant's delivery after a time."""
         self._context = context
         self._meta = meta
         self._shards = shards
         self._scheduler = scheduler
-        self._members = members
         self._links = links
         self._failing = failing
         self._notices = notices
@@ -112,9 +110,9 @@ class TenantWatch:
             return
 
         request = pb.GetHealthRequest(shards=[shard.number for shard in led], subjects=self._watched)
-        others = [name for name in self._members.processes if name != self._members.process_id and self._links.in_touch(name)]
+        others, asked_at = self._links.others_alive(context.config.shards), context.clock.monotonic()
         answers = [one for one in await asyncio.gather(self.asked(request), *(self._ask(name, request) for name in others)) if one]
-        await context.searches.finish(self._decide(answers, passed_ms))
+        await context.searches.finish(self._decide(answers, passed_ms, int((context.clock.monotonic() - asked_at) * 1000)))
         await self._save()
         await self._act(context.clock.monotonic() + max(self._failing.look_seconds / 2, ACT_SECONDS_MIN))
         await self._save()
@@ -165,7 +163,7 @@ class TenantWatch:
         await self._context.searches.finish(steps())
         return response
 
-    def _decide(self, answers: list[pb.GetHealthResponse], passed_ms: int) -> Iterator[None]:
+    def _decide(self, answers: list[pb.GetHealthResponse], passed_ms: int, waited_ms: int) -> Iterator[None]:
         now, count = self._context.now_ms(), self._context.config.shards  # no time may lie in the future, though a node's clock is ahead
         sightings: dict[bytes, Sighting] = {}
         for answer in answers:
@@ -174,7 +172,7 @@ class TenantWatch:
                 sightings[told.subject] = part.joined(sightings.get(told.subject, part))
                 yield
         places = Counter((one.shard.number, subject.partition(b"\0")[0]) for subject, one in self._watched.items())
-        destinations = self._circumstances(answers, now)
+        destinations = self._circumstances(answers, now, waited_ms)
 
         for subject in {**self._watched, **sightings}:
             yield
@@ -195,10 +193,10 @@ class TenantWatch:
                                           around._replace(paused=True) if self._is_held(subject, now) else around, now, passed_ms)
             one.dead = one.health is not None and tenant_health.is_dead(old, one.health, around.disable_after_ms)
 
-    def _circumstances(self, answers: list[pb.GetHealthResponse], now: int) -> Callable[[bytes], Circumstances | None]:
+    def _circumstances(self, answers: list[pb.GetHealthResponse], now: int, waited_ms: int) -> Callable[[bytes], Circumstances | None]:
         """Returns a function that describes a destination, or returns None if its tenants need no watching."""
         standings = joined(standing_of(one) for answer in answers for one in answer.standings)
-        down, crowds = outages(standings, now, self._after_ms // CALM), failing_tenants(standings)
+        down, crowds = outages(standings, now - waited_ms, self._after_ms // CALM), failing_tenants(standings)
         overall = joined(standing_of(one) for answer in answers for one in answer.overall)
         failing = failing_tenants(overall)
         complete = len({shard for answer in answers for shard in answer.shards}) == self._context.config.shards
@@ -211,7 +209,7 @@ class TenantWatch:
                     known.policy.disable_after_ms, wanted and name not in silent, complete, self._is_held(name, now),
                     self._scheduler.waiting(name).consumers > 0, name in down, len(crowds.get(name, ())) > TENANTS_APART_MAX,
                     min(standings.get(name, Standing(name)).delivered_ms, now), len(failing.get(name, ())) > TENANTS_APART_MAX,
-                    min(overall.get(name, Standing(name)).delivered_ms, now))
+                    min(overall.get(name, Standing(name)).delivered_ms, now), waited_ms)
             around = found.get(name)
             return around if around is not None and (around.tells or around.disable_after_ms) else None
         return of

@@ -324,6 +324,12 @@ class Links:
             link = self._links[node_id] = PeerLink(node_id, member.peer_address, self, self._tls)
         return link
 
+    def others_alive(self, shards: int) -> list[str]:
+        """Returns the other processes that probably respond. `in_touch` knows a node only by those of its processes that share groups
+        with this one. While they are down, another may still lead one of the `shards`."""
+        leaders = {self.leader_of(shard) for shard in range(1, shards + 1)}
+        return [name for name in self._members.processes if name != self._members.process_id and (name in leaders or self.in_touch(name))]
+
     def _follow_members(self) -> None:
         """Closes links to nodes that left the cluster or changed address; what waits there is passed on or fails."""
         for node_id, link in list(self._links.items()):

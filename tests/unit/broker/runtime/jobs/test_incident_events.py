@@ -34,7 +34,7 @@ class Watched(World):
         self.explained: list[tuple[str, str | None]] = []
         self.deleted = False
         node = self.node
-        self.events = IncidentEvents(node.context, node.meta, node.shards, node.members, node.links,
+        self.events = IncidentEvents(node.context, node.meta, node.shards, node.links,
                                      FailingTenants(node.context, node.shards, node.gates, node.settings),
                                      Notices(node.context, node.meta, self.service._intake.ingest, self.explain))
         self.seen: dict[str, int] = {}

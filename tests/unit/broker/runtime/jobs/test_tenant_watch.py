@@ -318,6 +318,38 @@ async def test_nobody_is_disabled_while_many_fail_and_nothing_is_delivered(scene
     assert all([(await scene.tenant(name)).disabled for name in names])
 
 
+@pytest.mark.parametrize("own_urls", [False, True])
+async def test_a_process_that_does_not_respond_hides_no_deliveries(scene: Scene, own_urls: bool) -> None:
+    """Each look waits for it, and what the others have said grows old meanwhile. That is neither an outage nor a broken network."""
+    world, names = scene.world, tuple(f"c{i}" for i in range(4))
+    scene.reason = "connect timeout"
+    await scene.setup(SHARED, (*names, "well") if own_urls else (), events=False, disable_after=LIMIT)
+
+    async def silent(*_: object) -> None:
+        world.now += 5 * LOOK_MS
+
+    world.node.members.processes["n2"] = world.node.members.own
+    world.node.links.in_touch = lambda name: True
+    scene.service.tenants._ask = silent
+    await scene.run(5, well=OUTCOME_ACK, **dict.fromkeys(names, OUTCOME_THROTTLED))
+    assert all([(await scene.tenant(name)).disabled for name in names])
+
+
+async def test_a_leader_is_asked_though_its_node_seems_out_of_touch(scene: Scene) -> None:
+    """The only process of that node which shares groups with this one may be down. Without the leader, no look would be complete."""
+    node, asked = scene.world.node, []
+    await scene.setup(SHARED)
+
+    async def ask(name: str, request: object) -> None:
+        asked.append(name)
+
+    node.members.processes |= dict.fromkeys(("n2", "n2/1"), node.members.own)
+    node.links.in_touch, node.links.leader_of = lambda name: False, {1: "n1", 2: "n2/1"}.get
+    scene.service.tenants._ask = scene.service.destinations._ask = ask
+    await scene.look()
+    assert asked == ["n2/1", "n2/1"]
+
+
 async def test_a_secret_that_the_dispatcher_lacks_is_told_and_disables_nobody(scene: Scene) -> None:
     """The endpoint was not tried. That time does not count later either."""
     await scene.setup({"url_per_tenant": True}, ("t",), disable_after=LIMIT)
