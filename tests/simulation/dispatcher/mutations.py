@@ -24,7 +24,7 @@ from spillway.dispatcher.fair_share import FREE_EACH
 from spillway.dispatcher.http.mapped import TenantMapping
 from spillway.dispatcher.ports import DELIVERED, Action, Outcome
 
-from tests.simulation.dispatcher.scenes import FAR_SECONDS, HANG, Event, Scene, Site, Spell, Tenant
+from tests.simulation.dispatcher.scenes import AUTO, FAR_SECONDS, HANG, Event, Scene, Site, Spell, Tenant
 
 
 def _tenant(site: Site, name: str, keys: int, count: int, status: int = 0, until: float = 0.0) -> Tenant:
@@ -82,6 +82,12 @@ def _inflated(batch: int) -> Scene:
     large = _tenant(site, "x", 8, 16)
     large = replace(large, kind="inflated", events=tuple(replace(one, padding=1000, seconds=0.4) for one in large.events))
     return Scene("inflated", 2.0, (site,), (large, _tenant(site, "t", 2, 40)), body_bytes=40_000)
+
+
+def overloaded() -> Scene:
+    """Has a receiver that responds in time to 16 requests at once, but not to 32. A failed attempt makes a dead letter."""
+    site = Site("h", False, AUTO, (0.8, 0.8), attempts=1, capacity=8, queues=True)
+    return Scene("capacity", 8.0, (site,), tuple(_tenant(site, f"t{i}", 10, 10) for i in range(8)))
 
 
 def _far(hangs_from: float = 0.0) -> Scene:

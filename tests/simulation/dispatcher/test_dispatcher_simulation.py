@@ -6,7 +6,8 @@ from spillway.dispatcher.engine.line import Line
 
 from tests.simulation.__main__ import REPLAY, some
 from tests.simulation.cluster.violation import Violation
-from tests.simulation.dispatcher.mutations import SCENES, SEEN, one_slow
+from tests.simulation.dispatcher.mutations import SCENES, SEEN, one_slow, overloaded
+from tests.simulation.dispatcher.scenes import HANG
 from tests.simulation.dispatcher.world import AWS_EVERY, MAPPED_LEFT, SEALED_EVERY, QuietWorld
 
 
@@ -38,6 +39,14 @@ def test_a_slow_tenant_gets_its_share_of_the_requests_and_not_of_the_leases(brok
     world.run()
     at_once = sum(one.tenant.kind == "slow" and one.began <= 1.5 < one.ended for one in world.receivers.requests)
     assert at_once > 1 if broken else at_once == 1
+
+
+def test_trying_more_requests_than_a_receiver_bears_costs_no_event() -> None:
+    """The timeouts are the fault of "auto", and not that of the events."""
+    world = QuietWorld(0, overloaded())
+    world.run()
+    assert any(one.status == HANG for one in world.receivers.requests)
+    assert world.receivers.taken.keys() == world.receivers.events.keys()
 
 
 @pytest.mark.parametrize("scene", SCENES)

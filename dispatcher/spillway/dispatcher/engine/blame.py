@@ -155,7 +155,7 @@ _NO_KEYS: dict[str, int] = {}
 class Request:
     """Stands for a request from `Blame.begin` on."""
 
-    __slots__ = ("account", "began", "may_hang", "number", "own")
+    __slots__ = ("account", "began", "may_hang", "number", "own", "queued")
 
     def __init__(self, account: Account, number: int, began: float, own: bool, may_hang: bool) -> None:
         self.account = account
@@ -163,6 +163,7 @@ class Request:
         self.began = began
         self.own = own  # it goes to the tenant's own endpoint
         self.may_hang = may_hang
+        self.queued = False  # it may have waited at the receiver, because "auto" has tried too many requests at a time
 
 
 class Blame:
@@ -281,6 +282,8 @@ class Blame:
                 guess.busy and event is not None and self._may_be_overload(request, event, now)):
             return replace(guess, action=Action.RETRY)
         if action in (Action.RETRY, Action.REJECT) and self._believes(request, guess, event, now):
+            if guess.timed_out and request.queued and event is not None and suspect is None:
+                return replace(guess, action=Action.RELEASE)  # only once, or an event that always hangs would never end
             if event is not None and action is Action.REJECT:
                 self._suspects -= account.suspects.pop(event, None) is not None
             return guess

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 
 from spillway.client.errors import SpillwayError
 from spillway.contract.http.concurrency import WELL_SECONDS, Concurrency
-from spillway.contract.limits import CONCURRENCY_MAX
+from spillway.contract.limits import CONCURRENCY, CONCURRENCY_MAX
 from spillway.contract.telemetry.metrics import Histogram
 from spillway.dispatcher.engine.attempts import AttemptLog
 from spillway.dispatcher.engine.blame import Blame, Event, Request
@@ -302,6 +302,7 @@ class Courier:
         self.in_flight += 1
         request = blame.begin(tenant, own_endpoint, begin)
         well = begin - request.account.failed_at > WELL_SECONDS
+        raised = self.in_flight > CONCURRENCY
         round_ = None if auto is None else auto.began(max(self.in_flight, self.slots_taken), begin)
         try:
             report = await sending
@@ -317,6 +318,7 @@ class Courier:
             strain = report.pressure
             if strain and begin - request.account.taken_at > WELL_SECONDS:
                 strain = 0.0  # the tenant may fail whatever the load
+            request.queued = raised and auto.may_have_queued(seconds)
             auto.lag = channel.lag
             auto.ended(round_, seconds, strain, begin + seconds, tenant, well)
         if report.tenants_fault:

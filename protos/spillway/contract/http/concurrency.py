@@ -70,6 +70,10 @@ class Concurrency:
         """After how long a request probably hangs."""
         return max(OVERDUE_SECONDS_MIN, OVERDUE_TIMES * self._mean)
 
+    def may_have_queued(self, seconds: float) -> bool:
+        """Returns whether responses lately took so long that a request of this length need not have hung."""
+        return seconds < OVERDUE_TIMES * self._mean
+
     def allowed(self, overdue: int) -> int:
         """Returns how many requests may be under way if some of them probably hang. Those must not keep the others waiting."""
         return min(self._maximum, self.limit + min(overdue, max(OVERDUE_MAX, self.limit)))

@@ -179,3 +179,13 @@ def test_memory_is_bounded_and_one_tenant_cannot_push_out_anothers_events(monkey
     assert repr(endpoint.blame) == "<Blame: 100 suspect events, 2 tenants>" and endpoint.fails("a", 0, 404) == "retry"
     endpoint.blame.sweep(blame.FORGET_SECONDS + 1)
     assert repr(endpoint.blame) == "<Blame: 0 suspect events, 0 tenants>"
+
+
+@pytest.mark.parametrize(("answer", "first"), [(TIMEOUT, Action.RELEASE), (Result(500), Action.RETRY)])
+def test_only_the_first_timeout_of_an_event_is_put_down_to_too_many_requests(answer, first):
+    endpoint = Endpoint()
+    for action in (first, Action.RETRY):
+        request = endpoint.begin("t")
+        request.queued = True
+        endpoint.blame.end(request)
+        assert endpoint.blame.judge(request, decide(answer, 0.0, {}), Event("k", 1, 1), 0.0).action is action
