@@ -23,8 +23,9 @@ from spillway.v1 import queue_service_pb2 as queue
 from spillway.v1.counts_pb2 import ListDeliveryCountsRequest
 from spillway.v1.message_pb2 import Message
 
-from tests.simulation.cluster.clients import BROKEN, Consumer, Held, Operator, Producer
+from tests.simulation.cluster.clients import BROKEN, Client, Consumer, Held, Operator, Producer
 from tests.simulation.cluster.observer import Observer
+from tests.simulation.cluster.rpc import Channel
 from tests.simulation.cluster.violation import Violation
 from tests.simulation.cluster.world import World
 
@@ -203,7 +204,18 @@ class _Customers(Operator):
                 raise Violation("I7", f"the overviews show {found} dead letters of {name}, must be {count}")
 
 
-class _Traffic(Producer):
+class _Steady(Client):
+    """Avoids the nodes that stay away after the faults, as real clients do. Otherwise leases would go on expiring, so that mended
+    tenants really fail, and the healthy one would rarely have a delivery to show that the network works."""
+
+    def channel(self) -> Channel:
+        """See Client."""
+        world = self.world
+        up = [name for name in world.names if world.nodes[name].started and not world.nodes[name].hangs]
+        return self.channels[self.rnd.choice(up)] if world.calm and up else super().channel()
+
+
+class _Traffic(_Steady, Producer):
     """Sends to every tenant in turn, and more often to those whose messages do not wait."""
 
     async def run(self) -> None:
@@ -226,7 +238,7 @@ class _Traffic(Producer):
             await asyncio.sleep(0.4)
 
 
-class _Endpoints(Consumer):
+class _Endpoints(_Steady, Consumer):
     """Settles as each tenant's endpoint would respond."""
 
     world: NoticeWorld
