@@ -1,4 +1,4 @@
-"""Runs whole simulated clusters: `python -m tests.simulation --seed 7` replays one, `--seeds 2000 --first 0` runs many.
+"""Runs whole simulated clusters: `python -m tests.simulation --seed 7` replays one, `--seeds 2000` runs many, from a random one on.
 
 A seed is a run: the same seed does the same, to the last byte of its trace (`--trace`), in any process.
 """
@@ -8,6 +8,7 @@ import argparse
 import gc
 import json
 import os
+import random
 import subprocess
 import sys
 import time
@@ -21,6 +22,7 @@ from tests.simulation.cluster.notices import has_notices
 from tests.simulation.dispatcher.world import DispatcherWorld, has_dispatcher, is_paired, world_of
 
 PIECE = 10  # seeds that a process takes at a time
+FIRST_MAX = 1_000_000_000  # so two runs hardly ever share a seed
 REPLAY = "python -m tests.simulation --seed {}"
 ONLY = {"dispatcher": has_dispatcher, "paired": is_paired, "notices": has_notices}
 
@@ -79,6 +81,7 @@ def many(first: int, seeds: int, jobs: int, nodes: int, only: str | None) -> int
     counts: Counter[str] = Counter()
     failed = 0
     chosen = [seed for seed in range(first, first + seeds) if only is None or ONLY[only](seed)]
+    print(f"seeds {first} to {first + seeds - 1}; repeat them with --first {first}", file=sys.stderr, flush=True)
     with ProcessPoolExecutor(jobs, initializer=collect_rarely) as pool:
         for found, failures in pool.map(partial(some, nodes=nodes), pieces(chosen, 1 if nodes or only else PIECE)):
             counts.update(found)
@@ -103,7 +106,7 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=2000, help="how many (default: 2000)")
     parser.add_argument("--nodes", type=int, default=0, help="size of every cluster, such as 100 (default: each seed draws 1, 3 or 5)")
     parser.add_argument("--only", choices=ONLY, help="of these seeds, those with dispatchers, the paired ones, or those with notices")
-    parser.add_argument("--first", type=int, default=0)
+    parser.add_argument("--first", type=int, default=random.randrange(FIRST_MAX), help="the first seed (default: a random one)")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes (default: one for each core)")
     args = parser.parse_args()
     if args.seed is not None:
