@@ -286,7 +286,7 @@ class Report(NamedTuple):
     outcome: Outcome  # of all its messages but those in `refused`
     refused: Mapping[int, Outcome]  # messages of a batch that failed although `outcome` is ACK, by their positions in it
     pressure: float | None  # how much it looks like an overloaded receiver, from 0 to 1; None for a success
-    tenants_fault: bool  # it was not sent because of the tenant's own settings, so it says nothing about the destination
+    tenants_fault: bool  # a login or setting has failed that not all tenants use, so it says nothing about the destination
     ended_at: float  # seconds since 1970
     code: int  # names the response for people, and decides nothing; 0: there was none
     said: Callable[[], str] | None  # returns what the receiver said with a success; few of these texts are ever needed

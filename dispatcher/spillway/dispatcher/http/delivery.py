@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING
@@ -17,7 +18,7 @@ from spillway.dispatcher.http.logins.aws import without_steering
 from spillway.dispatcher.http.mapped import UNCHANGED, TenantMapping, body_with, echoable, line_of
 from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http.statuses import decide, pressure, readable
-from spillway.dispatcher.http.tenant_senders import Shared, TenantSender, TenantSenders
+from spillway.dispatcher.http.tenant_senders import Shared, TenantSender, TenantSenders, lacks_login
 from spillway.dispatcher.http1.url import parse
 from spillway.dispatcher.mapping.parts import Mapped
 from spillway.dispatcher.ports import DELIVERED, RELEASED, Action, Gap, Item, Message, Outcome, Report, Run, Target, message_of
@@ -116,7 +117,7 @@ class HttpDelivery:
             raise
         if span is not None:
             _end_span(channel, span, result, outcome)
-        return _report(sender, result, outcome, now, body)
+        return _report(sender, self._run.tenant, result, outcome, now, body)
 
 
 class HttpBatchDelivery:
@@ -125,6 +126,7 @@ class HttpBatchDelivery:
     def __init__(self, channel: HttpChannel, first: Run) -> None:
         self._channel = channel
         self._sender = sender = channel.senders.of(first.tenant, first.endpoint)
+        self._tenant = first.tenant
         settings = sender.lent.batch
         assert settings is not None, "only a target with batches gets bundles"
         self._settings = settings
@@ -207,7 +209,7 @@ class HttpBatchDelivery:
                     refused = self._refused(refusals, result, items, now)
             except Unreadable as error:
                 outcome = outcome if in_part else not_understood(error, result, sent)
-        report = _report(sender, result, DELIVERED if refusals else outcome, now, sent if self.maps else first.payload)
+        report = _report(sender, self._tenant, result, DELIVERED if refusals else outcome, now, sent if self.maps else first.payload)
         return report._replace(refused=refused) if refused else report
 
     def _refused(self, refusals: dict[int, Refusal], result: Result, items: Sequence[Item], now: float) -> dict[int, Outcome]:
@@ -225,11 +227,13 @@ def _names(items: Sequence[Item]) -> list[set[str]]:
     return [{id_of(item[0].run, message := message_of(item)), uid_of(item[0].run, message)} for item in items]
 
 
-def _report(sender: TenantSender, result: Result, outcome: Outcome, now: float, sent: bytes) -> Report:
+def _report(sender: TenantSender, tenant: str, result: Result, outcome: Outcome, now: float, sent: bytes) -> Report:
     """Returns what came of a request. What is shown of the response repeats nothing of `sent`."""
     status = result.status
     if outcome.action is not Action.ACK:
-        return Report(outcome, _NONE_REFUSED, pressure(outcome, status), sender.cannot_log_in(result), now, status, None)
+        if outcome.action is Action.DOWN and lacks_login(result):
+            outcome = replace(outcome, action=Action.PARK)
+        return Report(outcome, _NONE_REFUSED, pressure(outcome, status), sender.fails_apart(result, tenant), now, status, None)
     said = partial(_said, result.excerpt, result.body[:HELD_BYTES], sent[:HELD_BYTES]) if result.body and not result.detail else None
     return Report(outcome, _NONE_REFUSED, None, False, now, status, said)
 

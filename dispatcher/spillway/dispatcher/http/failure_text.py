@@ -42,6 +42,7 @@ _TLS_REFUSALS = [(re.compile(words), text) for words, text in (
     ("unrecognized name", "the receiver has no certificate for the URL's host; check the host"),
     ("unsafe legacy renegotiation", "the receiver's TLS lacks secure renegotiation (RFC 5746); it needs an update"),
     ("dh key too small", "the receiver's Diffie-Hellman key is too small; it needs 2048 bits, or ECDHE"))]
+CLIENT_CERTIFICATE = frozenset(text for _, text in _TLS_REFUSALS if "tls.certificate" in text)  # another one may be taken
 _OPENSSL_WORDS = re.compile(r"(?:\[.*?\] )?(.*?)(?: \(_ssl\.c:\d+\))?", re.DOTALL)
 
 

@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Mapping, Sequence
+from dataclasses import replace
 from itertools import islice
 from typing import Final
 
@@ -117,7 +118,8 @@ class TenantMapping:
         try:
             sender.prepare()
         except ValueError as error:
-            return decide(Result(0, failure=Failure.LOGIN, detail=str(error)), 0.0)
+            outcome = decide(Result(0, failure=Failure.LOGIN, detail=str(error)), 0.0)
+            return replace(outcome, action=Action.PARK) if self._subject[1] or sender.group.logins_differ else outcome
         variables["destination"], variables["tenant"] = self._subject
         variables["values"] = sender.values
         found = await sender.group.shared.runner.evaluate(self._subject, step, payload, variables)

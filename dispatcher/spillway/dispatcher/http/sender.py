@@ -34,6 +34,7 @@ from spillway.dispatcher.http1.decompress import CannotUnpack, unpacked
 from spillway.dispatcher.http1.dial import AddressCheck, AddressForbidden, check_public, connect, tls_context_with
 from spillway.dispatcher.http1.pool import Connections
 from spillway.dispatcher.http1.pool_state import Pool
+from spillway.dispatcher.http1.proxy import not_forwarded
 from spillway.dispatcher.http1.read_shares import OWN_SECONDS, Receiver
 from spillway.dispatcher.http1.response import BODY_BYTES_MAX, Headers, Response
 from spillway.dispatcher.http1.threads import DaemonThreads
@@ -246,6 +247,8 @@ class Sender:
 
         if connection.usable:
             connections.keep(self.idle_pool, connection, response.keep_alive)
+        if proxy is not None and not endpoint.origin.secure and not_forwarded(response.status, Headers(response.head)):
+            return Result(0, failure=Failure.CONNECT, detail=f"the proxy responds {response.status}")
         if response.status:
             # A body that ends with the connection is complete only if that ends without an error (RFC 9112, 8).
             complete = response.whole or (end is End.CLOSED and response.open_ended and connection.error is None)

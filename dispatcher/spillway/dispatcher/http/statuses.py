@@ -12,7 +12,7 @@ response                            outcome     why
 all others                          RETRY       the failure may pass; the destination's policy says how often to try
 timeout after connecting, garbage   RETRY       nobody knows whether the receiver has the message
 no connection                       DOWN        the receiver got nothing
-no token, a missing secret          DOWN        the receiver got nothing
+no token, a missing secret          DOWN        the receiver got nothing; `delivery` narrows it to the tenant
 address or redirect not allowed     DOWN        the destination's owner must configure it
 ==================================  ==========  ====================================================================
 

@@ -12,6 +12,7 @@ from spillway.client.endpoints import Batch, Endpoint
 from spillway.contract.http.sealed import Owner, has_sealed, secrets_of
 from spillway.contract.http.secrets import SEALED, wrapper_names
 from spillway.dispatcher.http.customer_rules import trusted_at_aws
+from spillway.dispatcher.http.failure_text import CLIENT_CERTIFICATE
 from spillway.dispatcher.http.keyring import Keyring
 from spillway.dispatcher.http.logins.aws import AwsSigner, signer_of
 from spillway.dispatcher.http.logins.aws_keys import NONE, Aws, Identities
@@ -35,6 +36,7 @@ from spillway.v1 import http_pb2
 
 SENDERS_MAX = 16_384  # of tenants, in all destinations
 _NOTHING_OWN = Endpoint()
+_UNAUTHORIZED = (401, 403)
 
 
 class Shared:
@@ -64,6 +66,8 @@ class TenantSenders:
         self.shared = shared
         self.sealed = any(SEALED.search(text) for _, text in secrets_of(http))
         self.senders = shared.network.senders()
+        self.logins_differ = False  # some tenant has brought settings that may replace the destination's login
+        self.logged_in = False  # a request that needed a token or a secret has been sent
         self._common = TenantSender(self, _NOTHING_OWN)
         if not http.secrets and not http.url_per_tenant and not self.sealed:  # a missing secret parks, so that `explain` says why
             self._common.prepare()
@@ -77,6 +81,7 @@ class TenantSenders:
         if sender is None:
             own = endpoint_from_pb(http_pb2.Endpoint.FromString(endpoint))
             sender = TenantSender(self, own, tenant if has_sealed(endpoint) else None, tenant)
+            self.logins_differ |= bool(own.oauth2 or own.aws or own.tls or own.url or own.headers or own.values or own.secrets)
             recent.add(Owner(self.target.destination, tenant), key, sender)
         return sender
 
@@ -147,12 +152,15 @@ class TenantSender:
         try:
             sender = self.prepare()
             if self._aws_signer is not None:
-                return await self._aws_signer.post(partial(sender.post, payload, headers, line), payload)
-            if self.target.http.oauth2 is None:
-                return await sender.post(payload, headers, line)
-            return await self._post_with_token(lambda sent: sender.post(payload, sent, line), headers)
+                result = await self._aws_signer.post(partial(sender.post, payload, headers, line), payload)
+            elif self.target.http.oauth2 is None:
+                result = await sender.post(payload, headers, line)
+            else:
+                result = await self._post_with_token(lambda sent: sender.post(payload, sent, line), headers)
         except (ValueError, LoginFailed) as error:
             return Result(0, failure=Failure.LOGIN, detail=str(error))
+        self.group.logged_in |= result.failure is not Failure.LOGIN
+        return result
 
     def _post_with_token(self, post: Post, headers: Mapping[str, str]) -> Awaitable[Result]:
         server, shared, login = self._token_server, self.group.shared, self.target.http.oauth2
@@ -165,3 +173,17 @@ class TenantSender:
         own = self.own
         return result.failure is Failure.LOGIN and bool(
             own.oauth2 or own.aws or own.secrets or self._lacks_value or self._stored.sealed_for is not None)
+
+    def fails_apart(self, result: Result, tenant: str) -> bool:
+        """Returns whether a login has failed that other tenants may not need, so that it must not park the destination.
+
+        An inherited login that has never worked may be left incomplete on purpose, for tenants that are still to come with their own.
+        """
+        if lacks_login(result):
+            return self.cannot_log_in(result) or self.group.logins_differ or (bool(tenant) and not self.group.logged_in)
+        return result.status in _UNAUTHORIZED and self.group.logins_differ
+
+
+def lacks_login(result: Result) -> bool:
+    """Returns whether a request was not sent for want of a token, a secret or a client certificate."""
+    return result.failure is Failure.LOGIN or (result.failure is Failure.CONNECT and result.detail in CLIENT_CERTIFICATE)

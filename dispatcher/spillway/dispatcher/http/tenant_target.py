@@ -9,7 +9,7 @@ from typing import NamedTuple
 from spillway.client.endpoints import Batch, Endpoint
 from spillway.client.model import HttpTarget
 from spillway.contract.http.customers import URL
-from spillway.contract.http.fields import CREDENTIALS, PRIVATE_ADDRESSES
+from spillway.contract.http.fields import CREDENTIALS, PRIVATE_ADDRESSES, with_texts
 from spillway.contract.http.sealed import Owner
 from spillway.contract.http.secrets import SEALED_PREFIX
 from spillway.dispatcher.http.customer_rules import added_headers, lent_to, permitted
@@ -53,10 +53,19 @@ class TenantTarget:
 
     def resolve(self, now: float) -> Resolved:
         """Reads and opens the secrets. `now` is in seconds since 1970. Raises ValueError."""
-        stored, name = self.lent, self._destination.destination
+        stored = self.lent
         _check_references(self._destination.http, self.own)
         lent = Endpoint(stored.url, stored.headers, stored.signing_secrets, stored.oauth2, stored.tls, stored.secrets,
                         signing_secret_ends=stored.signing_secret_ends, values=stored.values)
+        try:
+            return self._resolve(lent, now)
+        except ValueError:  # perhaps only for a login that this tenant does not use
+            if (needed := _not_replaced(lent, self.own, stored.batch)) == lent:
+                raise
+        return self._resolve(needed, now)
+
+    def _resolve(self, lent: Endpoint, now: float) -> Resolved:
+        stored, name = self.lent, self._destination.destination
         values, own_values = values_of(lent, self._secrets_dir), values_of(self.own, self._secrets_dir)
         (inherited, inherited_end), (own, own_end) = still_signing(lent, now), still_signing(self.own, now)
         inherited, own = resolved(inherited, values), resolved(own, own_values)
@@ -101,11 +110,40 @@ def _merged(target: HttpTarget, inherited: Endpoint, own: Endpoint) -> HttpTarge
         target = replace(target, aws=None)
     if own.url and PRIVATE_ADDRESSES in target.withhold_from_tenants:
         target = replace(target, allow_private_addresses=False)
-    replaced = {name.lower() for name in own.headers}
-    logs_in = bool(own.oauth2 or own.aws) or "authorization" in replaced or ("@" in own.url and credentials(own.url) is not None)
-    if logs_in:
-        replaced.add("authorization")
-    headers = {name: value for name, value in inherited.headers.items() if name.lower() not in replaced} | dict(own.headers)
+    logs_in, headers = _logs_in(own), _inherited_headers(inherited, own) | dict(own.headers)
     return replace(target, url=own.url or inherited.url, headers=headers, tls=own.tls or inherited.tls,
                    signing_secrets=signing_secrets(inherited, own), oauth2=own.oauth2 if logs_in else inherited.oauth2,
                    aws=own.aws if logs_in else target.aws, mapping=merged(target.mapping, own.mapping))
+
+
+def _logs_in(own: Endpoint) -> bool:
+    return (bool(own.oauth2 or own.aws) or any(name.lower() == "authorization" for name in own.headers)
+            or ("@" in own.url and credentials(own.url) is not None))
+
+
+def _inherited_headers(inherited: Endpoint, own: Endpoint) -> dict[str, str]:
+    replaced = {name.lower() for name in own.headers} | ({"authorization"} if _logs_in(own) else set())
+    return {name: value for name, value in inherited.headers.items() if name.lower() not in replaced}
+
+
+def _not_replaced(lent: Endpoint, own: Endpoint, batch: Batch | None) -> Endpoint:
+    """Returns what a tenant inherits, without the credentials that it replaces and the secrets that only those refer to."""
+    kept = replace(lent, headers=_inherited_headers(lent, own), oauth2=None if _logs_in(own) else lent.oauth2,
+                   tls=None if own.tls else lent.tls, values={name: one for name, one in lent.values.items() if name not in own.values})
+    spare = (_referred(lent, batch) | set(own.values) | set(own.secrets)) - _referred(kept, batch)
+    return replace(kept, secrets={name: one for name, one in lent.secrets.items() if name not in spare})
+
+
+def _referred(endpoint: Endpoint, batch: Batch | None) -> set[str]:
+    """Returns the names of the secrets that some text refers to."""
+    texts = [endpoint.url, *endpoint.headers.values(), *endpoint.signing_secrets, *endpoint.values.values(), batch.wrapper if batch else ""]
+
+    def note(text: str) -> str:
+        texts.append(text)
+        return text
+
+    if endpoint.oauth2 is not None:
+        with_texts(endpoint.oauth2, note)
+    if endpoint.tls is not None:
+        texts += [endpoint.tls.certificate, endpoint.tls.key, endpoint.tls.ca]
+    return {name for name in endpoint.secrets if any(f"${{{name}}}" in text for text in texts)}

@@ -15,12 +15,13 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
-from spillway.client import Batch, Certificates, OAuth2
+from spillway.client import AwsLogin, Batch, Certificates, HttpMapping, OAuth2
 from spillway.client.spans import Tracing
 from spillway.dispatcher.engine.attempts import AttemptLog
 from spillway.dispatcher.engine.batch_courier import BatchCourier
 from spillway.dispatcher.engine.courier import Courier
 from spillway.dispatcher.http.delivery import HttpChannel
+from spillway.dispatcher.http.failure_text import no_response
 from spillway.dispatcher.http.logins.oauth import AGAIN_SECONDS
 from spillway.dispatcher.http.network import HttpNetwork
 from spillway.dispatcher.http.result import Failure, Result
@@ -28,7 +29,7 @@ from spillway.dispatcher.http.statuses import decide
 from spillway.dispatcher.http.tenant_senders import Shared, TenantSender
 from spillway.dispatcher.http.tenant_target import SECRETS_SECONDS
 from spillway.dispatcher.http1.proxy import Proxy
-from spillway.dispatcher.ports import DELIVERED, Clocks
+from spillway.dispatcher.ports import DELIVERED, Action, Clocks
 from spillway.v1.http_pb2 import Endpoint
 
 from tests.unit.dispatcher.broker_model import FakeBroker
@@ -317,7 +318,7 @@ async def proxy_to(api, url, refusal=b""):
     async def serve(reader, writer):
         heads.append(head := await reader.readuntil(b"\r\n\r\n"))
         back, onward = await asyncio.open_connection("127.0.0.1", int(url.rpartition(":")[2]))
-        if head.startswith(b"CONNECT"):
+        if refusal or head.startswith(b"CONNECT"):
             writer.write(refusal or b"HTTP/1.1 200 OK\r\n\r\n")
         else:
             onward.write(head)
@@ -430,3 +431,60 @@ async def test_private_addresses_can_be_withheld_from_a_tenants_urls(api):
     for own in ({"url": f"{api.url}/mine"}, {"oauth2": {"token_url": f"{api.url}/token", "client_id": "mine"}}):
         assert "address not allowed" in decide(await post(senders.of("t", Endpoint(**own).SerializeToString())), 0).reason
     assert (len(api.requests), api.logins) == (1, [])
+
+
+@pytest.mark.parametrize(("head", "own"), [
+    ("500 Unable to connect\r\nServer: tinyproxy/1.11.1", True), ("403 Filtered\r\nServer: tinyproxy/1.11.1", True), ("407 No", True),
+    ("504 No\r\nServer: squid\r\nVia: 1.1 a\r\nX-Squid-Error: ERR_CONNECT_FAIL 110", True),
+    ("502 No\r\nProxy-Status: a; error=dns_error", True), ("502 No\r\nX-Smokescreen-Error: Failed to connect to remote host", True),
+    ("500 No", False), ("500 No\r\nServer: nginx\r\nVia: 1.1 tinyproxy", False), ("500 No\r\nProxy-Status: a; received-status=500", False),
+    ("504 No\r\nServer: squid\r\nX-Squid-Error: ERR_READ_TIMEOUT 0", False)])
+async def test_a_proxy_that_has_not_reached_the_receiver_costs_no_attempt(api, head, own):
+    async with proxy_to(api, api.url, f"HTTP/1.1 {head}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n".encode()):
+        outcome = decide(await post(api.sender()), 0.0)
+    assert (outcome.action, outcome.responded) == ((Action.DOWN, False) if own else (Action.RETRY, True))
+
+
+async def deliver(courier, tenant, **own):
+    broker = FakeBroker(courier.target)
+    broker.put(courier.target.destination, b"{}", tenant=tenant)
+    run = broker._lease(next(iter(broker.queues.values())), 1, 1000.0)
+    run.endpoint = Endpoint(**own).SerializeToString()
+    return await courier.deliver(run)
+
+
+def courier_of(api, target):
+    return Courier(api.channel(target), api.shared.clocks, AttemptLog(FakeBroker()))
+
+
+@pytest.mark.parametrize("kind", ["oauth2", "oauth2 secret", "aws", "secret", "mapped secret"])
+async def test_an_inherited_login_that_is_missing_parks_only_its_users_however_many(api, kind):
+    url, own, gone, api.refusal = api.url, {"headers": {"Authorization": "own"}}, {"key": "file:gone"}, {"status": 400}
+    fields = {"oauth2": {"oauth2": OAuth2(f"{url}/token", "id", "secret")}, "aws": {"aws": AwsLogin(service="sqs", region="r")},
+              "oauth2 secret": {"oauth2": OAuth2(f"{url}/token", "id", "${key}"), "secrets": gone},
+              "secret": {"headers": {"Authorization": "${key}"}, "secrets": gone},
+              "mapped secret": {"headers": {"Authorization": "${key}"}, "secrets": gone, "mapping": HttpMapping(body="tenant")}}[kind]
+    courier = courier_of(api, local(url, **fields))
+    for api.now in range(30):
+        assert await deliver(courier, f"t{api.now}") is Action.PARK
+    assert await deliver(courier, "acme", **own) is Action.ACK
+
+
+@pytest.mark.parametrize("by_receiver", [False, True])
+@pytest.mark.parametrize("all_use_it", [False, True])
+async def test_a_revoked_login_parks_the_destination_only_if_all_use_it(api, all_use_it, by_receiver):
+    courier = courier_of(api, local(api.url, oauth2=OAuth2(f"{api.url}/token", "id", "secret")))
+    assert await deliver(courier, "first") is Action.ACK
+    assert all_use_it or await deliver(courier, "acme", headers={"Authorization": "own"}) is Action.ACK
+    api.revoked.update(f"Bearer token-{count}" for count in range(100))
+    api.refusal = None if by_receiver else {"status": 400}
+    actions = [await deliver(courier, f"t{api.now}") for api.now in range(200, 230)]
+    assert actions[0] is Action.PARK and (Action.DOWN in actions) == all_use_it
+
+
+async def test_a_missing_client_certificate_parks_only_its_tenant(api, monkeypatch):
+    async def refused(*_):  # asyncio's servers hang up without the alert that others send
+        return no_response(b"", ssl.SSLError(1, "tlsv13 alert certificate required"), True, False)
+
+    monkeypatch.setattr(TenantSender, "post", refused)
+    assert await deliver(courier_of(api, local(api.url)), "beta") is Action.PARK
