@@ -74,6 +74,8 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
                 body, customer = await admit(request)
                 return await handler(request, body, Work(parse_time, customer))
             except Refusal as refusal:
+                # A future that has the refusal makes a cycle with these frames, which would keep the body until a garbage collection.
+                refusal.__traceback__ = refusal.__context__ = None
                 response = refusal.response(is_call(request.path))
                 if response.status == 401 and CONSOLE_HEADER in request.headers and "Authorization" in request.headers:
                     response.set_status(403)  # after a 401, the browser would forget the password of the proxy

@@ -4,6 +4,7 @@ Details follow google.rpc: ErrorInfo is always there, BadRequest names a field, 
 """
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import AsyncIterator
 from contextlib import aclosing
@@ -78,7 +79,25 @@ def status_of(error: Exception) -> status_pb2.Status:
 async def abort(context: Any, error: Exception) -> NoReturn:
     """Ends the call with the error's status."""
     status = rpc_status.to_status(status_of(error))
-    await context.abort(status.code, status.details, status.trailing_metadata)
+    await _end(context, error, status.code, status.details, status.trailing_metadata)
+
+
+async def _end(context: Any, error: Exception, code: grpc.StatusCode, details: str, metadata: Any) -> NoReturn:
+    """gRPC keeps the exception in the call's context, and its traceback has the context and the request. Unless that cycle is broken,
+    refused requests stay in memory until a garbage collection, which counts objects and not bytes."""
+    errors: list[BaseException] = [error]
+
+    def let_go(_: object) -> None:
+        for one in errors:
+            one.__traceback__ = one.__context__ = None
+
+    if (task := asyncio.current_task()) is not None:
+        task.add_done_callback(let_go)
+    try:
+        await context.abort(code, details, metadata)
+    except grpc.aio.AbortError as ended:
+        errors.append(ended)
+        raise
     raise AssertionError("abort returned")
 
 
@@ -88,8 +107,7 @@ async def pass_on(context: Any, error: Exception) -> NoReturn:
             key == STATUS_KEY for key, _ in error.trailing_metadata() or ()):
         error = e.Unavailable("another node does not respond; retry")  # gRPC's own words help nobody, and name the peers' port
     if isinstance(error, grpc.aio.AioRpcError):
-        await context.abort(error.code(), error.details() or "", tuple(error.trailing_metadata() or ()))
-        raise AssertionError("abort returned")
+        await _end(context, error, error.code(), error.details() or "", tuple(error.trailing_metadata() or ()))
     await abort(context, error)
 
 
