@@ -72,12 +72,12 @@ class Server:
 
 
 @contextmanager
-def serving(nodes, *flags, tls=None):
+def serving(nodes, *flags, tls=None, prefix=()):
     """Runs the program. It must end well, and log no traceback."""
     server = Server(tls)
     log = server.log = nodes.directory / f"web-{server.address}.log"
     command = [sys.executable, "-m", "spillway.cli.main", "web", "--listen", server.address, "-a", ",".join(nodes.addresses), *flags]
-    with log.open("w") as out, subprocess.Popen(command, stderr=out) as process:
+    with log.open("w") as out, subprocess.Popen([*prefix, *command], stderr=out) as process:
         server.process = process
         try:
             until(lambda: process.poll() is not None or server.answers("/livez"))

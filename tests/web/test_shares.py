@@ -68,7 +68,7 @@ async def serving():
              "keyed": Hook(name="keyed", destination="d", key_field="a.b")}
     runner = web.AppRunner(application(nodes := FakeNodes(), hooks, lambda: "own", None), handler_cancellation=True)
     await runner.setup()
-    listener = await asyncio.get_running_loop().create_server(partial(connections.Connection, runner.server), "127.0.0.1", 0)
+    listener = await asyncio.get_running_loop().create_server(connections.accepting(runner.server, None), "127.0.0.1", 0)
     closing = asyncio.create_task(connections.close_late(runner.server))
     async with ClientSession() as session, asyncio.timeout(60):
         served = Served(nodes, listener.sockets[0].getsockname()[1], session)

@@ -10,13 +10,14 @@ import time
 import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
-from spillway.broker import file_descriptors
 from spillway.broker.config import NodeConfig, members_of, meta_founders
 from spillway.broker.core import features
 from spillway.broker.data_layout import check_stores, folder_of
 from spillway.broker.datadir import claim, format_of, raise_format
 from spillway.broker.errors import ConfigError, Unavailable
+from spillway.broker.file_descriptors import at_most, client_connections_max, peer_connections_max
 from spillway.broker.history_file import HistoryFile
+from spillway.broker.idle_connections import keep_room
 from spillway.broker.metrics.collect import Collector
 from spillway.broker.metrics.exporters import Telemetry
 from spillway.broker.ports import check_free
@@ -162,12 +163,13 @@ class App:
         self._sessions = Sessions(authenticator, time.time)
         node.meta.tokens_changed = self._sessions.recheck
 
-        connections_max = file_descriptors.at_most(file_descriptors.client_connections_max())
-        checks = Wrappers([Authenticate(authenticator, self._sessions, quotas, audit).guarded, with_parse_errors, Authorize(audit).guarded],
+        self._authenticate = Authenticate(authenticator, self._sessions, quotas, audit)
+        checks = Wrappers([self._authenticate.guarded, with_parse_errors, Authorize(audit).guarded],
                           Admission(node.freshness, config.auth == "tokens").guarded)
-        self.server = grpc.aio.server(options=[*CLIENT_OPTIONS, connections_max], interceptors=[checks])
+        self.server = grpc.aio.server(options=[*CLIENT_OPTIONS, at_most(client_connections_max())], interceptors=[checks])
         named = [PeerNames(node.members)] if self.peer_tls else []
-        self.peer_server = grpc.aio.server(options=PEER_OPTIONS, interceptors=[Wrappers([with_parse_errors]), *named])
+        self.peer_server = grpc.aio.server(options=[*PEER_OPTIONS, at_most(peer_connections_max())],
+                                           interceptors=[Wrappers([with_parse_errors]), *named])
         self.health = health.aio.HealthServicer()
         self._running: asyncio.Task[None] | None = None
         self._joining = False
@@ -277,9 +279,10 @@ class App:
             samples = None if self.telemetry is None else self.telemetry.samples
             add_ProcessServiceServicer_to_server(ProcessService(self.node.siblings, samples), self.peer_server)
         if clients:
-            _bind("listen", address_of(self.config.listen, self.process.number), self.server, self.tls)
-        _bind("peer_listen", address_of(self.config.peer_listen, self.process.number), self.peer_server, self.peer_tls)
-        self._watching = [asyncio.create_task(work) for work in (self._follow_files(), file_descriptors.watch())]
+            port = _bind("listen", address_of(self.config.listen, self.process.number), self.server, self.tls)
+            self._watching.append(asyncio.create_task(keep_room(port, client_connections_max(), self._authenticate.calling)))
+        port = _bind("peer_listen", address_of(self.config.peer_listen, self.process.number), self.peer_server, self.peer_tls)
+        self._watching += [asyncio.create_task(work) for work in (self._follow_files(), keep_room(port, peer_connections_max()))]
 
         if self.telemetry is not None:
             certificates = {"clients": self.tls, "nodes": self.peer_tls}
@@ -377,7 +380,7 @@ class App:
         self.journal.close()
 
 
-def _bind(setting: str, address: str, server: grpc.aio.Server, tls: TlsFiles | None) -> None:
+def _bind(setting: str, address: str, server: grpc.aio.Server, tls: TlsFiles | None) -> int:
     check_free(setting, address)
     try:
         bound = server.add_insecure_port(address) if tls is None else server.add_secure_port(address, tls.server_credentials())
@@ -385,5 +388,6 @@ def _bind(setting: str, address: str, server: grpc.aio.Server, tls: TlsFiles | N
         raise ConfigError(f"{setting} {address} cannot be used: {error}") from None
     if not bound:
         raise ConfigError(f"{setting} {address} cannot be used")
+    return int(bound)
 
 

@@ -2,7 +2,6 @@
 file ends the node."""
 from __future__ import annotations
 
-import asyncio
 import logging
 import resource
 from contextlib import suppress
@@ -16,10 +15,10 @@ FILES_MIN = 4096  # enough for the stores, and for 2,600 clients
 STORES = 2
 OWN_FILES = 64  # beside the stores' tables: their logs, compactions and snapshots, listeners, pipes, metrics
 OTHERS_PART = 8  # of what is left, for other nodes and probes
-LOOK_SECONDS, AGAIN_SECONDS = 5.0, 60.0
+PEERS_MIN = 512  # connections; a low limit of files must not split a cluster
 UNLIMITED = (1 << 31) - 1  # the most that an option of gRPC takes
 _OPEN = Path("/proc/self/fd")
-_REMEDY = "ulimit -n, or LimitNOFILE of systemd"
+REMEDY = "ulimit -n, or LimitNOFILE of systemd"
 
 
 def allow_files() -> None:
@@ -29,7 +28,7 @@ def allow_files() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     if _limit() < FILES_MIN:
         log.warning("only %d files may be open, so clients can have %d connections: raise the limit to %d or more (%s)",
-                    _limit(), client_connections_max(), FILES_MIN, _REMEDY)
+                    _limit(), client_connections_max(), FILES_MIN, REMEDY)
 
 
 def _limit() -> int:
@@ -46,6 +45,11 @@ def client_connections_max() -> int:
     return _spare() - _spare() // OTHERS_PART
 
 
+def peer_connections_max() -> int:
+    """Returns how many connections the peers' port takes."""
+    return max(PEERS_MIN, _spare() // OTHERS_PART // 2)
+
+
 def probe_connections_max() -> int:
     """Returns how many connections the probes' port takes."""
     return max(4, _spare() // OTHERS_PART // 4)
@@ -56,19 +60,17 @@ def at_most(connections: int) -> tuple[str, int]:
     return "grpc.max_allowed_incoming_connections", connections
 
 
-def _count_open() -> int:
+def count_open() -> int:
+    """Returns how many descriptors are open; 0 if the system does not tell."""
     try:  # from Linux 6.2 on, the size is their number
-        return _OPEN.stat().st_size or sum(1 for _ in _OPEN.iterdir())
+        return _OPEN.stat().st_size or len(list_open())
     except OSError:
         return 0
 
 
-async def watch() -> None:
-    """Warns while clients may be turned away, of which gRPC says nothing."""
-    most = client_connections_max()
-    while True:
-        await asyncio.sleep(LOOK_SECONDS)
-        if (count := await asyncio.to_thread(_count_open)) >= most:
-            log.warning("%d file descriptors are open, and clients may have %d connections; further ones are closed at once. Find the "
-                        "program that leaks them, or raise the limit of %d open files (%s)", count, most, _limit(), _REMEDY)
-            await asyncio.sleep(AGAIN_SECONDS)
+def list_open() -> list[int]:
+    """Returns the open descriptors."""
+    try:
+        return [int(one.name) for one in _OPEN.iterdir()]
+    except OSError:
+        return []

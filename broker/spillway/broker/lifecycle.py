@@ -25,7 +25,7 @@ from spillway.broker.core import features
 from spillway.broker.errors import ConfigError, DataDirError
 from spillway.broker.exit_codes import EXIT_CONFIG, EXIT_DATA, EXIT_REMOVED
 from spillway.broker.ports import check_free
-from spillway.broker.probes import LIVENESS, NodeProbes, Probes, ProbeServer
+from spillway.broker.probes import LIVENESS, NodeProbes, Probes, answering
 from spillway.broker.shard_count import with_shards
 from spillway.broker.supervisor import STOPS, Job, Supervisor
 from spillway.cluster.errors import StorageFailed, StoreRefused
@@ -50,7 +50,7 @@ def run_alone(config: NodeConfig, shards_named: bool, companions: Companions | N
     async def main() -> int:
         probes = Probes()
         # This comes before the stores are opened: a node that still reads a long log then answers that it has not started.
-        with ProbeServer(probes, config.probe_listen) if config.probe_listen else nullcontext(), data_layout.locked(config):
+        with answering(probes, config.probe_listen) if config.probe_listen else nullcontext(), data_layout.locked(config):
             complete, _ = await with_shards(config, shards_named)
             probes.reset(started=data_layout.processes_in(complete) > 1)  # see NodeProbes.prepares
             data_layout.divide(complete, 1)
@@ -116,7 +116,7 @@ async def _answer(probes: NodeProbes, config: NodeConfig) -> int:
     """Answers the node's probes until the supervisor ends this process."""
     for number in STOPS:
         signal.signal(number, signal.SIG_IGN)
-    with ProbeServer(probes, config.probe_listen):
+    with answering(probes, config.probe_listen):
         await asyncio.Event().wait()
     return 0
 

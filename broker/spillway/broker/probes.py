@@ -23,8 +23,9 @@ import logging
 import math
 import mmap
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from types import TracebackType
 from typing import Protocol
 
@@ -33,6 +34,7 @@ from grpc_health.v1 import health_pb2
 from spillway.broker.config import split_address
 from spillway.broker.errors import ConfigError
 from spillway.broker.file_descriptors import at_most, probe_connections_max
+from spillway.broker.idle_connections import keep_room
 from spillway.broker.ports import check_free
 
 log = logging.getLogger(__name__)
@@ -196,3 +198,14 @@ def unready_of(*, serves: bool, stopping: bool, member: bool, recovering: bool, 
         return "it has no contact with the meta group's leader"
     return ""
 
+
+
+@contextmanager
+def answering(probes: Probes | NodeProbes, address: str) -> Iterator[None]:
+    """Runs a `ProbeServer`, whose idle connections the running event loop closes if they crowd it. Raises ConfigError."""
+    with ProbeServer(probes, address) as server:
+        keeping = asyncio.create_task(keep_room(server.port, probe_connections_max()))
+        try:
+            yield
+        finally:
+            keeping.cancel()

@@ -12,7 +12,6 @@ import ssl
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
 from aiohttp import web
@@ -29,7 +28,7 @@ from spillway.client.programs.servers import event_loop, host_and_port
 from spillway.contract.listening import bound_host
 from spillway.web import portal
 from spillway.web.application import STOP, application
-from spillway.web.guards.connections import Connection, close_late, drain
+from spillway.web.guards.connections import accepting, close_late, drain
 from spillway.web.incoming.hook_file import load_hooks
 from spillway.web.monitor.telemetry import Telemetry
 from spillway.web.native import LIBRARY
@@ -108,8 +107,8 @@ async def serve(options: argparse.Namespace) -> None:
     watching, closing = asyncio.create_task(nodes.watch()), asyncio.create_task(close_late(runner.server))
     try:
         async with telemetry.publishing(runner.server, options.metrics_listen, options.otlp_endpoint, options.trace_sample_ratio):
-            listener = await asyncio.get_running_loop().create_server(partial(Connection, runner.server), bound_host(host, port), port,
-                                                                      ssl=tls, backlog=4096)
+            listener = await asyncio.get_running_loop().create_server(accepting(runner.server, tls), bound_host(host, port), port,
+                                                                      backlog=4096)
             where = f"http{'s' if tls else ''}://{options.listen.rpartition(':')[0]}:{listener.sockets[0].getsockname()[1]}"
             print(f"spillway: the console and the HTTP calls are at {where}", file=sys.stderr, flush=True)
             log.info("this server runs %s", LIBRARY.state)

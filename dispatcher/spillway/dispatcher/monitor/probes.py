@@ -7,14 +7,16 @@ A second server has `GET /status`: what the dispatcher is doing, as JSON. It lis
 """
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Protocol
 
-from aiohttp import web
 from spillway.client.programs.servers import LIVE as LIVE  # programs of 0.4 import both from here
 from spillway.client.programs.servers import READY as READY
 from spillway.client.programs.servers import Probes
+from spillway.contract.telemetry.scrape import Answer, Fields, PageServer
 
 
 class Subject(Protocol):
@@ -37,7 +39,6 @@ class ProbeServer(Probes):
 
 
 HOST = "127.0.0.1"
-SHUTDOWN_SECONDS = 0.5  # for a client that does not read its response; aiohttp would wait for minutes
 HOSTS = frozenset((HOST, "localhost", "[::1]"))  # that requests may name; another one comes from a web page's trick
 
 
@@ -53,17 +54,13 @@ async def status_server(status: Callable[[], dict[str, object]], port: int) -> A
         OSError: the port is taken.
     """
 
-    async def answer(request: web.Request) -> web.Response:
-        if request.url.raw_host not in HOSTS:
-            raise web.HTTPForbidden
-        return web.json_response(status(), headers={"Cache-Control": "no-store"})
+    async def answer(fields: Fields) -> Answer:
+        if re.sub(r":\d*$", "", fields.get("host", HOST)).lower() not in HOSTS:
+            return Answer(b"call it as localhost\n", "403 Forbidden")
+        return Answer(json.dumps(status()).encode(), kind="application/json; charset=utf-8")
 
-    application = web.Application()
-    application.router.add_get("/status", answer)
-    runner = web.AppRunner(application, access_log=None, handle_signals=False, shutdown_timeout=SHUTDOWN_SECONDS)
-    await runner.setup()
+    server = PageServer({"/status": answer})
     try:
-        await web.TCPSite(runner, HOST, port).start()
-        yield runner.addresses[0][1]
+        yield await server.start(HOST, port)
     finally:
-        await runner.cleanup()
+        await server.stop()

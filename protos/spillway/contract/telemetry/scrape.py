@@ -16,7 +16,8 @@ from spillway.contract.telemetry.metrics import OPEN_METRICS, TEXT, Family, rend
 log = logging.getLogger(__name__)
 
 PATH = "/metrics"
-CONNECTIONS_MAX = 16
+CONNECTIONS_MAX = 16  # that get an answer at a time
+SILENT_MAX = 32  # that have sent no request yet; the oldest makes room, so that they cannot keep a probe out
 HEAD_BYTES_MAX = 8 << 10
 HEAD_SECONDS = 5.0
 ANSWER_SECONDS = 30.0  # for the client to read the answer
@@ -42,6 +43,8 @@ class PageServer:
     def __init__(self, pages: dict[str, Page]) -> None:
         self._pages = pages
         self._serving: set[asyncio.Task[None]] = set()
+        self._silent: dict[asyncio.StreamWriter, None] = {}  # the oldest first
+        self._answering = 0
         self._server: asyncio.Server | None = None
 
     async def start(self, host: str, port: int) -> int:
@@ -58,22 +61,32 @@ class PageServer:
         await asyncio.gather(*self._serving, return_exceptions=True)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if len(self._silent) >= SILENT_MAX:
+            del self._silent[oldest := next(iter(self._silent))]
+            oldest.close()
+        self._silent[writer] = None
         task = asyncio.get_running_loop().create_task(self._serve(reader, writer))
         self._serving.add(task)
         task.add_done_callback(self._serving.discard)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            if len(self._serving) > CONNECTIONS_MAX:
-                await self._answer(writer, Answer(b"too many requests at a time\n", "503 Service Unavailable"))
-                return
             try:
                 async with asyncio.timeout(HEAD_SECONDS):
                     head = await reader.readuntil(b"\r\n\r\n")
             except (TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
                 await self._answer(writer, Answer(b"the head of a request did not come, or is too long\n", "400 Bad Request"))
                 return
-            await self._handle(head, writer)
+            finally:
+                self._silent.pop(writer, None)
+            if self._answering >= CONNECTIONS_MAX:
+                await self._answer(writer, Answer(b"too many requests at a time\n", "503 Service Unavailable"))
+                return
+            self._answering += 1
+            try:
+                await self._handle(head, writer)
+            finally:
+                self._answering -= 1
         except (OSError, TimeoutError):
             pass  # the client hung up, or does not read
         except Exception:
@@ -95,6 +108,8 @@ class PageServer:
 
     @staticmethod
     async def _answer(writer: asyncio.StreamWriter, answer: Answer, more: str = "") -> None:
+        if writer.is_closing():
+            return
         head = (f"HTTP/1.1 {answer.status}\r\nContent-Type: {answer.kind}\r\nContent-Length: {len(answer.body)}\r\n"
                 f"Cache-Control: no-store\r\n{more}Connection: close\r\n\r\n")
         writer.write(head.encode() + answer.body)

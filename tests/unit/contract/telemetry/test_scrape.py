@@ -83,22 +83,12 @@ async def test_it_answers_nothing_else(server: tuple[ScrapeServer, int], request
 
 async def test_those_who_say_nothing_hold_a_few_connections_for_a_while(server: tuple[ScrapeServer, int],
                                                                          monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only a limited number of connections is kept. Further ones are told to come later or are closed, and silent ones are closed after a
-    while."""
+    """Silent connections keep nobody out: the oldest makes room, and the others are closed after a while."""
     _, port = server
-
-    async def status() -> str:
-        try:
-            return (await ask(port, "GET /metrics HTTP/1.1\r\n\r\n"))[0][9:12]
-        except ConnectionResetError:  # it did not read the request
-            return "503"
-
-    silent = [await asyncio.open_connection("127.0.0.1", port) for _ in range(scrape.CONNECTIONS_MAX)]
-    assert await status() == "503"
+    silent = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2 * scrape.SILENT_MAX)]
+    assert (await ask(port, "GET /metrics HTTP/1.1\r\n\r\n"))[0].startswith("HTTP/1.1 200 ")
+    assert await silent[0][0].read() == b""
     for _, writer in silent:
         writer.close()
-    async with asyncio.timeout(30):
-        while await status() != "200":
-            await asyncio.sleep(0)
     monkeypatch.setattr(scrape, "HEAD_SECONDS", 0.01)
     assert (await ask(port, "GET /met"))[0].startswith("HTTP/1.1 400 ")

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 from spillway.web.errors import Refusal, invalid
+from spillway.web.guards.connections import claim
 from spillway.web.guards.decompress import unpacked
 from spillway.web.guards.memory_shares import Customer, Shares
 from spillway.web.guards.parse_time import STRANGERS, ParseTime, Work, used_up
@@ -32,6 +33,7 @@ class Bodies:
 
     async def read(self, request: web.Request, customer: Customer) -> bytes:
         """Returns a body, unpacked. Call `release` when its request is answered. Raises Refusal."""
+        claim(request, customer)
         held = 0
 
         def hold(size: int) -> None:
@@ -54,6 +56,7 @@ class Bodies:
             body = self._unpacked(request, await _arrived(request, hold), STRANGERS)
             hold(len(body))
             customer = await identify(request, body)
+        claim(request, customer)
         self._shares.take(customer, len(body), len(body))
         return body, customer
 

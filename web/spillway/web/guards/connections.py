@@ -7,10 +7,17 @@ from __future__ import annotations
 
 import asyncio
 import math
+import resource
+import socket
+import ssl
+import sys
 import time
+from collections.abc import Callable
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
+from spillway.web.guards.connection_room import Room
+from spillway.web.guards.memory_shares import Customer
 
 HEAD_SECONDS = 10.0  # from the first byte of a head to its last
 FIRST_BYTE_SECONDS = 60.0  # proxies and browsers connect before they have a request
@@ -19,16 +26,77 @@ LOOK_SECONDS = 1.0  # one look at all connections is cheaper than a timer for ea
 DRAIN_LOOK_SECONDS = 0.05
 
 
+def accepting(server: web.Server, tls: ssl.SSLContext | None) -> Callable[[], asyncio.Protocol]:
+    """Returns what makes the protocol of each new TCP connection."""
+    files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    room: Room[Connection | _Handshake] = Room(sys.maxsize if files_max == resource.RLIM_INFINITY else files_max)
+    return lambda: Connection(server, room) if tls is None else _Handshake(server, room, tls)
+
+
+class _Handshake(asyncio.Protocol):
+    """Stands for a connection until it has TLS. A listener with TLS would tell nobody of it before that, so nobody could close it."""
+
+    def __init__(self, server: web.Server, room: Room[Connection | _Handshake], tls: ssl.SSLContext) -> None:
+        self._server = server
+        self._room = room
+        self._tls = tls
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """See asyncio.Protocol."""
+        try:
+            self._socket: socket.socket = transport.get_extra_info("socket").dup()
+        except OSError:
+            return
+        finally:
+            transport.close()
+        self._task = asyncio.create_task(self._secure())
+        if (surplus := self._room.enter(self)) is not None:
+            surplus.evict()
+
+    async def _secure(self) -> None:
+        try:
+            await asyncio.get_running_loop().connect_accepted_socket(
+                lambda: Connection(self._server, self._room), self._socket, ssl=self._tls, ssl_handshake_timeout=FIRST_BYTE_SECONDS)
+        except OSError:
+            pass  # the event loop has closed it
+        finally:
+            self._room.leave(self)
+
+    def evict(self) -> None:
+        """Closes it to make room."""
+        self._task.cancel()
+
+
 class Connection(web.RequestHandler):
     """Knows by when the next head must be whole."""
 
-    def __init__(self, server: web.Server) -> None:
+    def __init__(self, server: web.Server, room: Room[Connection | _Handshake]) -> None:
         super().__init__(server, loop=asyncio.get_running_loop(), keepalive_timeout=KEEPALIVE_SECONDS, auto_decompress=False,
                          access_log=None)  # type: ignore[arg-type]  # aiohttp documents None
         self.head_due = time.monotonic() + FIRST_BYTE_SECONDS
         self.serving = False
         self.last = False  # it takes no request after this one
         self.head_begun = False
+        self.room = room
+        self._made: asyncio.Transport | None = None  # aiohttp forgets it when it begins to close, which a caller can drag out
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """See asyncio.Protocol."""
+        super().connection_made(transport)
+        self._made = self.transport
+        if (surplus := self.room.enter(self)) is not None:
+            surplus.evict()
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        """See asyncio.Protocol."""
+        self.room.leave(self)
+        self._made = None
+        super().connection_lost(exc)
+
+    def evict(self) -> None:
+        """Closes it to make room."""
+        if self._made is not None:
+            self._made.abort()
 
     @property
     def busy(self) -> bool:
@@ -43,6 +111,12 @@ class Connection(web.RequestHandler):
         super().data_received(data)
 
 
+def claim(request: web.Request, customer: Customer) -> None:
+    """Keeps a request's connection from being closed for others, as it serves a customer. Raises Refusal."""
+    if isinstance(connection := request.protocol, Connection):
+        connection.room.serve(connection, customer[0] or customer[1])
+
+
 @web.middleware
 async def note_head(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Tells a connection that its head has arrived."""
@@ -55,6 +129,7 @@ async def note_head(request: web.Request, handler: Handler) -> web.StreamRespons
             response.force_close()
         return response
     finally:
+        connection.room.rest(connection)
         if request.content.is_eof():
             connection.serving = False
         else:  # the rest of a refused body is no head

@@ -9,6 +9,7 @@ nodes need neither: the first node has checked the caller, and the peers' port t
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
@@ -124,6 +125,7 @@ class Authenticate:
         self._authenticator = authenticator
         self._sessions = sessions
         self._quotas = quotas
+        self.calling: Counter[str] = Counter()  # calls in progress of identified callers, by connection
         self._audit = audit
 
     def guarded(self, handler: Any, method: str) -> Any:
@@ -140,18 +142,24 @@ class Authenticate:
                 self._audit.refused("unknown", context, method, "", "UNAUTHENTICATED", str(error))
                 await abort(context, error)
             enter(principal)
+            peer = context.peer()
             if not streams:
-                yield context
+                self.calling[peer] += 1
+                try:
+                    yield context
+                finally:
+                    self._ended(peer)
                 return
 
             try:
-                quota = self._quotas.open(context.peer(), principal, method)
+                quota = self._quotas.open(peer, principal, method)
             except TooMuch as error:
                 self._audit.refused(principal.name, context, method, "", "RESOURCE_EXHAUSTED", str(error))
                 await abort(context, error)
             enter_quota(quota)
 
             session = self._sessions.open(principal)
+            self.calling[peer] += 1
             try:
                 yield context
             except asyncio.CancelledError:
@@ -161,10 +169,16 @@ class Authenticate:
                 self._audit.refused(principal.name, context, method, "", "UNAUTHENTICATED", session.why)
                 await abort(context, Unauthenticated(session.why))
             finally:
+                self._ended(peer)
                 self._sessions.close(session)
                 if quota is not None:
                     quota.end()
         return intercept(handler, guard)
+
+    def _ended(self, peer: str) -> None:
+        self.calling[peer] -= 1
+        if not self.calling[peer]:
+            del self.calling[peer]
 
 
 class Authorize:

@@ -1,0 +1,58 @@
+"""Decides which connection must go when the server has as many as it can hold. Pure.
+
+Anybody can connect, so turning new connections away would let idle ones keep everybody out. Instead, one goes that serves no customer.
+"""
+from __future__ import annotations
+
+from collections import Counter, OrderedDict
+from typing import Generic, TypeVar
+
+from spillway.web.errors import Refusal
+
+CONNECTIONS_MAX = 65_536  # even if more files are allowed: an idle one takes 5 KB, and more with TLS
+FILES_RESERVED = 256  # for nodes, metrics, the console's files, and connections that are being closed
+
+C = TypeVar("C")
+
+
+class Room(Generic[C]):
+    """Knows of each connection whether it serves a customer, or has done so."""
+
+    def __init__(self, files_max: int) -> None:
+        self._max = min(CONNECTIONS_MAX, max(files_max - FILES_RESERVED, files_max // 2))
+        self._unknown: OrderedDict[C, None] = OrderedDict()  # have served no customer yet; the oldest first
+        self._idle: OrderedDict[C, None] = OrderedDict()  # between requests; the longest idle first
+        self._serving: dict[C, str] = {}
+        self._held: Counter[str] = Counter()
+
+    def enter(self, connection: C) -> C | None:
+        """Adds a connection. Returns the one to close for it, which is itself if all others serve customers."""
+        self._unknown[connection] = None
+        if len(self._unknown) + len(self._idle) + len(self._serving) <= self._max:
+            return None
+        # From the larger group, so that strangers do not close all of a proxy's connections, nor new callers each other's.
+        return max(self._idle, self._unknown, key=len).popitem(last=False)[0]
+
+    def serve(self, connection: C, owner: str) -> None:
+        """Keeps a connection until `rest`. `owner` is a token or a hook, or "" if callers cannot be told apart. Raises Refusal."""
+        if owner and self._held[owner] >= self._max - self._max // 4:
+            raise Refusal("RESOURCE_EXHAUSTED", "this token or hook has too many requests in flight; wait for their responses")
+        if connection in self._idle or connection in self._unknown:
+            self.leave(connection)
+            self._serving[connection] = owner
+            self._held[owner] += 1
+
+    def rest(self, connection: C) -> None:
+        """Notes that a request has ended."""
+        if connection in self._serving:
+            self.leave(connection)
+            self._idle[connection] = None
+
+    def leave(self, connection: C) -> None:
+        """Forgets a connection."""
+        self._unknown.pop(connection, None)
+        self._idle.pop(connection, None)
+        if (owner := self._serving.pop(connection, None)) is not None:
+            self._held[owner] -= 1
+            if not self._held[owner]:
+                del self._held[owner]
