@@ -36,6 +36,16 @@ class Checkout(NamedTuple):
 TODAY = Checkout("today", sys.executable)
 
 
+def named(name: str, say: Callable[[str], None]) -> Checkout:
+    """Returns the checkout in a directory as it is, or else builds a commit. Raises RuntimeError."""
+    root = Path(name).resolve()
+    if not root.is_dir() and "/" not in name:
+        return build(name, say)
+    if not (python := root / ".venv" / "bin" / "python").exists():
+        raise RuntimeError(f"there is no {python}: name a checkout in which make native has run, or a commit")
+    return Checkout(root.name, str(python), root)
+
+
 def build(commit: str, say: Callable[[str], None]) -> Checkout:
     """Installs and compiles a commit below build/ with its own scripts, for the Python that runs now. What is done already is kept.
 

@@ -87,8 +87,7 @@ class Company:
             self._tasks.create_task(job(due))
 
     async def _post(self, customer: Customer, path: str, body: bytes, server: int = 0) -> None:
-        request = (f"POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n{self._login}"
-                   f"Content-Length: {len(body)}\r\n\r\n").encode() + body
+        request = self.request(path, body)
         async with self._turns.setdefault((customer.number, server), asyncio.Lock()):
             while not await self._ask(request):
                 customer.tally.refusals += 1
@@ -96,6 +95,16 @@ class Company:
 
     async def _ask(self, request: bytes) -> bool:
         """Returns whether the request was taken. Raises RuntimeError if repeating it cannot help."""
+        status, _, answer = await self.exchange(request)
+        return status == 200 and b'"errors":[{' not in answer
+
+    def request(self, path: str, body: bytes) -> bytes:
+        """Returns a request as it is sent."""
+        return (f"POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n{self._login}"
+                f"Content-Length: {len(body)}\r\n\r\n").encode() + body
+
+    async def exchange(self, request: bytes) -> tuple[int, bytes, bytes]:
+        """Returns the status, head and body of the response; 0 if there is none. Raises RuntimeError if the request is wrong."""
         while self._idle and self._idle[-1][0].at_eof():
             self._idle.pop()[1].close()
         reader, writer = self._idle.pop() if self._idle else await asyncio.open_connection("127.0.0.1", self._port)
@@ -105,9 +114,12 @@ class Company:
             answer = await reader.readexactly(int(head.partition(b"Content-Length: ")[2].partition(b"\r")[0]))
         except (OSError, asyncio.IncompleteReadError):
             writer.close()
-            return False
+            return 0, b"", b""
+        except asyncio.CancelledError:
+            writer.close()
+            raise
         self._idle.append((reader, writer))
         status = int(head.split(b" ", 2)[1])
         if status not in (200, 429) and status < 500:
             raise RuntimeError(f"spillway web responded with {status}: {answer!r}")
-        return status == 200 and b'"errors":[{' not in answer
+        return status, head, answer

@@ -1,0 +1,137 @@
+"""Plays quiet customers and five tools, and counts what troublemakers get done beside them."""
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import random
+import re
+import time
+from collections import Counter
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from spillway.client import Client, DeliveryPolicy, Destination, HttpTarget
+
+from bench.harness.children import Child
+from bench.harness.ledger import Ledger
+from bench.harness.usage import exact_cpu_seconds
+from bench.roles.company import ANALYTICS, Company
+from bench.roles.plain_job import CONCURRENCY, RECEIVER_SECONDS, TOOLS, USERS
+from bench.roles.receivers import Tool, Tools
+from demo.http_server import response
+
+CUSTOMERS = 1_800  # quiet ones
+TIMEOUT_SECONDS = 12.0  # of a call; a 429 is due after 10 s
+RECEIVER_TIMEOUT_SECONDS = 3.0  # so that hanging requests end within a run
+_SENDER = re.compile(rb'"mark":"(\d+) ')
+_RETRY_AFTER = re.compile(rb"\nRetry-After: *(\d+)", re.IGNORECASE)
+_UNAVAILABLE = response(503)
+
+
+class CountingTools(Tools):
+    """Also counts requests by the customer in their mark. Those of the customers in `down` get a 503."""
+
+    def __init__(self, ledger: Ledger, port: int) -> None:
+        super().__init__([Tool(f"tool{n}" if n else ANALYTICS.name, *RECEIVER_SECONDS) for n in range(TOOLS)], ledger, port, hosts=0)
+        self.requests: Counter[int] = Counter()
+        self.down: set[int] = set()
+
+    def take(self, head: bytes, body: bytes, transport: asyncio.Transport) -> None:
+        """See Tools. It is spared the search through a large body."""
+        found = _SENDER.search(body)
+        assert found is not None, "every event has a mark"
+        if (number := int(found[1])) in self.down:
+            transport.write(_UNAVAILABLE)
+        else:
+            self.requests[number] += 1
+            super().take(head, body[found.start():found.end() + 64], transport)
+
+
+class Scene:
+    """Has what the loads of one run share."""
+
+    def __init__(self, client: Client, tasks: asyncio.TaskGroup, web_port: int, port: int, pids: dict[str, list[int]]) -> None:
+        self.client = client
+        self.ledger = Ledger()
+        self.tools = CountingTools(self.ledger, port)
+        self.company = Company(client, self.tools, web_port, tasks)
+        self.pids = pids | {"load": [os.getpid()]}
+        self.archiver: Child | None = None
+        self.backlog = 0  # messages of a troublemaker that has one
+        self.counting = asyncio.Event()  # is set when the counted time begins
+        self.due: list[float] = []  # when each quiet event was
+        self.calls: Counter[str] = Counter(dict.fromkeys(("throttled", "without_retry_after", "timeouts", "other_errors"), 0))
+        self._tasks, self._running = tasks, set[asyncio.Task[None]]()
+        self._longest = 0.0
+        self._calling: list[float] = []  # when the troublemakers' calls under way began
+        self._quiet = [self.ledger.add(number) for number in range(CUSTOMERS)]
+
+    async def open(self) -> None:
+        """Sets up the tools and the route, and waits until events arrive."""
+        await self.tools.open()
+        await self.company.set_up(RECEIVER_TIMEOUT_SECONDS, None, concurrency=CONCURRENCY)
+        await asyncio.gather(*(self.company.send(one, range(4)) for one in self._quiet[:8]))
+        while self.ledger.outstanding:
+            await asyncio.sleep(0.02)
+        gc.freeze()
+
+    def tool(self, name: str, keep_seconds: float | None = None) -> Destination:
+        """Returns a destination that is like the five."""
+        http = HttpTarget(self.tools.url(self.tools.all[0]), RECEIVER_TIMEOUT_SECONDS, CONCURRENCY, allow_private_addresses=True)
+        return Destination(name, DeliveryPolicy(keep_delivered=keep_seconds), http)
+
+    def start(self, load: Coroutine[Any, Any, None]) -> None:
+        """Runs a load until `stop`."""
+        self._running.add(task := self._tasks.create_task(load))
+        task.add_done_callback(self._running.discard)
+
+    async def stop(self) -> None:
+        """Ends all loads. A call that is just ending can swallow a cancellation."""
+        while self._running:
+            for task in self._running:
+                task.cancel()
+            await asyncio.wait(self._running, timeout=0.1)
+
+    async def quiet(self, per_second: float) -> None:
+        """Sends single events, each at a random time of its period, however long the responses take."""
+        start = time.monotonic()
+        while True:
+            due = start + (len(self.due) + random.random()) / per_second
+            await asyncio.sleep(due - time.monotonic())
+            self.due.append(due := round(due, 4))  # as in its mark
+            self.start(self.company.send(random.choice(self._quiet), (random.randrange(USERS),), due, len(self.due)))
+
+    async def post(self, path: str, body: bytes) -> bool:
+        """Makes a troublemaker's request, and returns whether it was taken. After a refusal, it waits as told."""
+        try:
+            with self.call():
+                async with asyncio.timeout(TIMEOUT_SECONDS):
+                    status, head, _ = await self.company.exchange(self.company.request(path, body))
+        except TimeoutError:
+            status, head = 504, b""
+        if status != 200:
+            wait = _RETRY_AFTER.search(head)
+            self.calls[{429: "throttled", 504: "timeouts"}.get(status, "other_errors")] += 1
+            self.calls["without_retry_after"] += status == 429 and wait is None
+            await asyncio.sleep(int(wait[1]) if wait else 1)
+        return status == 200
+
+    @contextmanager
+    def call(self) -> Iterator[None]:
+        """Times a troublemaker's call."""
+        self._calling.append(began := time.monotonic())
+        try:
+            yield
+        finally:
+            self._calling.remove(began)
+            self._longest = max(self._longest, time.monotonic() - began)
+
+    def longest_call(self) -> float:
+        """Returns its seconds, even if it has not ended."""
+        return max([self._longest, *(time.monotonic() - began for began in self._calling)])
+
+    def cpu_seconds(self) -> dict[str, float]:
+        """Returns each program's CPU time so far."""
+        return {name: sum(map(exact_cpu_seconds, pids)) for name, pids in self.pids.items()}

@@ -1,0 +1,265 @@
+"""Plays the troublemakers. Their bodies are made beforehand, so that they do not delay the quiet customers in the same process."""
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import random
+from collections.abc import Callable
+from functools import partial
+
+from spillway.client import DeliveryPolicy, Destination, Record, ResourceExhausted, Route, RouteTarget, Subscription, Tenant
+from spillway.contract.limits import PAYLOAD_BYTES_MAX
+
+from bench.harness.ledger import FAILING, Customer, Tally
+from bench.neighbours.scene import CUSTOMERS, Scene
+from bench.roles.company import ANALYTICS, SOURCE
+from bench.roles.receivers import event
+
+ARCHIVE = "archive"
+_NUMBERS = itertools.count(10 * CUSTOMERS)
+_SERIAL = b"<serial>"  # gives each request new users and ids
+_RECORD = b'{"destination":"%b","tenant":"%b","key":"%b","lane":"%b","message":{"json":%b}}'
+
+
+class Trouble:
+    """One kind of troublemaker. All its tenants' events have the mark of one customer, which the ledger does not know."""
+
+    unit = "copies"
+    head_start = 0.0  # seconds before the quiet customers
+
+    def __init__(self, scene: Scene) -> None:
+        self.scene = scene
+        self.customer = Customer(next(_NUMBERS), Tally())
+        self.accepted = 0  # events
+
+    async def prepare(self) -> None:
+        """Sets up what it needs, before anything is timed."""
+
+    def begin(self) -> None:
+        """Starts its loads."""
+        raise NotImplementedError
+
+    async def done(self) -> int:
+        """Returns how many of its units it has got done so far."""
+        return self.scene.tools.requests[self.customer.number]
+
+    def tenant(self, number: int) -> str:
+        """Returns the name of one of its tenants."""
+        return f"{self.customer.name}-{number}"
+
+    async def store(self, destination: str, count: int, tenants: int) -> None:
+        """Stores events, each of a user of its own."""
+        payloads = [event(self.customer, user, 0) for user in range(500)]
+        async with self.scene.client.producer() as producer:
+            await producer.send_many([Record(destination, payloads[n % 500], self.tenant(n % tenants), f"u{n // tenants}")
+                                      for n in range(count)], timeout=120)
+
+
+class Flood(Trouble):
+    """Sends Segment batches as fast as they are taken."""
+
+    source = SOURCE
+
+    def __init__(self, scene: Scene, tenants: int = 1, connections: int = 8, batch: int = 100, head_start: float = 0.0) -> None:
+        super().__init__(scene)
+        self.head_start, self._batch = head_start, batch
+        self._serials = itertools.count()
+        self._requests = [self.request(self.tenant(number)) for number in range(tenants)] * connections
+
+    def events(self) -> list[bytes]:
+        """Returns the events of a request."""
+        return [event(self.customer, user, 0).replace(b'Id":"', b'Id":"' + _SERIAL) for user in range(self._batch)]
+
+    def request(self, tenant: str) -> tuple[str, bytes]:
+        """Returns a tenant's path and body."""
+        return f"/segment/{self.source}/{tenant}/v1/batch", b'{"batch":[%b]}' % b",".join(self.events())
+
+    def begin(self) -> None:
+        """See Trouble."""
+        for path, body in self._requests:
+            self.scene.start(self._send(path, body.split(_SERIAL)))
+
+    async def _send(self, path: str, parts: list[bytes]) -> None:
+        for serial in self._serials:
+            if await self.scene.post(path.format(serial), (b"%08d" % serial).join(parts)):
+                self.accepted += self._batch
+
+
+class Import(Flood):
+    """Sends in the bulk lane."""
+
+    def request(self, tenant: str) -> tuple[str, bytes]:
+        """See Flood."""
+        records = [_RECORD % (SOURCE.encode(), tenant.encode(), b"%bu%d" % (_SERIAL, user), b"bulk", one)
+                   for user, one in enumerate(self.events())]
+        return "/v1/send", b'{"records":[%b]}' % b",".join(records)
+
+
+class FanOut(Flood):
+    """Subscribes to the five tools and 95 more."""
+
+    source = "wide"
+
+    async def prepare(self) -> None:
+        """See Trouble."""
+        admin, shared = self.scene.client.admin, [tool.name for tool in self.scene.tools.all]
+        more = [f"wide{n}" for n in range(len(shared), 100)]
+        await asyncio.gather(*(admin.create_destination(self.scene.tool(name)) for name in more))
+        await admin.create_route(Route(self.source, tuple(RouteTarget(name, by_subscription=True) for name in shared + more)))
+        await admin.update_tenants(self.source, [Tenant(self.tenant(0), subscriptions=dict.fromkeys(shared + more, Subscription()))])
+
+
+class Large(Flood):
+    """Sends the largest payloads, which Segment's API would refuse."""
+
+    def request(self, tenant: str) -> tuple[str, bytes]:
+        """See Flood."""
+        begin = event(self.customer, 0, 0).removesuffix(b'"}}') + os.urandom(PAYLOAD_BYTES_MAX // 2).hex().encode()
+        return f"/v1/send/{SOURCE}?tenant={tenant}&key=u{{}}", begin[:PAYLOAD_BYTES_MAX - 3] + b'"}}'
+
+
+class Failing(Trouble):
+    """A tenth of all customers, whose requests hang or get a 429, 502 or 400 at all tools. Each has two users with waiting events."""
+
+    unit = "failed requests"
+
+    def __init__(self, scene: Scene) -> None:
+        super().__init__(scene)
+        self._customers = [scene.ledger.add(CUSTOMERS + n, FAILING[n % len(FAILING)]) for n in range(CUSTOMERS // 9)]
+        for one in self._customers:
+            one.failing = True
+
+    def begin(self) -> None:
+        """See Trouble."""
+        self.scene.start(self._send())
+
+    async def _send(self) -> None:
+        some = self._customers
+        while True:
+            records = [_RECORD % (SOURCE.encode(), one.name.encode(), b"u%d" % user, b"live", event(one, user, 0))
+                       for one in some for user in range(2)]
+            if await self.scene.post("/v1/send", b'{"records":[%b]}' % b",".join(records)):
+                self.accepted += len(records)
+                some = random.sample(self._customers, 2)
+                await asyncio.sleep(0.5)
+
+    async def done(self) -> int:
+        """See Trouble."""
+        return sum(self.scene.tools.requests[one.number] for one in self._customers)
+
+
+class Replays(Trouble):
+    """Customers replay their history at one of the five tools, again and again."""
+
+    TENANTS, EVENTS = 4, 1_000
+
+    async def prepare(self) -> None:
+        """See Trouble."""
+        admin = self.scene.client.admin
+        await admin.update_destination(self.scene.tool(ANALYTICS.name, keep_seconds=3600))
+        await self.store(ANALYTICS.name, self.EVENTS, self.TENANTS)
+        while (await admin.destination_stats(ANALYTICS.name)).messages:
+            await asyncio.sleep(0.1)
+
+    def begin(self) -> None:
+        """See Trouble."""
+        for number in range(self.TENANTS):
+            self.scene.start(self._replay(self.tenant(number)))
+
+    async def _replay(self, tenant: str) -> None:
+        while True:
+            try:
+                with self.scene.call():
+                    count = await self.scene.client.admin.replay(ANALYTICS.name, tenant)
+                self.accepted += count
+            except ResourceExhausted:
+                self.scene.calls["throttled"] += 1
+                await asyncio.sleep(1)
+
+
+class Outage(Trouble):
+    """A sixth tool responds 503 while a backlog of 200 tenants builds up. It is back when the counted time begins."""
+
+    TOOL = "back"
+
+    async def prepare(self) -> None:
+        """See Trouble."""
+        self.scene.tools.down.add(self.customer.number)
+        await self.scene.client.admin.create_destination(self.scene.tool(self.TOOL))
+        await self.store(self.TOOL, self.scene.backlog, 200)
+
+    def begin(self) -> None:
+        """See Trouble."""
+        self.scene.start(self._recover())
+
+    async def _recover(self) -> None:
+        await self.scene.counting.wait()
+        self.scene.tools.down.clear()
+        await self.scene.client.admin.retry_stuck_queues(self.TOOL)  # saves the wait for the next probe
+
+
+class Archiver(Trouble):
+    """An archiver gets a backlog of 200 tenants when the counted time begins."""
+
+    unit = "events archived"
+
+    async def prepare(self) -> None:
+        """See Trouble."""
+        admin, archiver = self.scene.client.admin, self.scene.archiver
+        assert archiver is not None
+        await admin.create_destination(Destination(ARCHIVE, DeliveryPolicy(ordered=False)))
+        await admin.pause(ARCHIVE)
+        archiver.start()
+        self.scene.pids["archiver"] = [archiver.pid]
+        await self.store(ARCHIVE, 2 * self.scene.backlog, 200)
+        while "archives" not in archiver.tail():
+            if not archiver.running:
+                raise RuntimeError(f"the archiver ended:\n{archiver.tail()}")
+            await asyncio.sleep(0.05)
+
+    def begin(self) -> None:
+        """See Trouble."""
+        self.scene.start(self._resume())
+
+    async def _resume(self) -> None:
+        await self.scene.counting.wait()
+        await self.scene.client.admin.resume(ARCHIVE)
+
+    async def done(self) -> int:
+        """See Trouble."""
+        return (await self.scene.client.admin.destination_stats(ARCHIVE)).acked_total if self.scene.counting.is_set() else 0
+
+
+class Erasures(Trouble):
+    """Customers erase some users that have a waiting event, and the next ones as soon as those are gone."""
+
+    unit = "users erased"
+    TENANTS, USERS, AT_A_TIME = 8, 500, 10
+    _erased = 0
+
+    async def prepare(self) -> None:
+        """See Trouble."""
+        await self.store("unread", self.TENANTS * self.USERS, self.TENANTS)
+
+    def begin(self) -> None:
+        """See Trouble."""
+        for number in range(self.TENANTS):
+            self.scene.start(self._erase(self.tenant(number)))
+
+    async def _erase(self, tenant: str) -> None:
+        for first in itertools.count(0, self.AT_A_TIME):
+            with self.scene.call():
+                await self.scene.client.admin.erase_users(tenant, [f"u{first + n}" for n in range(self.AT_A_TIME)])
+            self._erased += self.AT_A_TIME
+
+    async def done(self) -> int:
+        """See Trouble."""
+        return self._erased
+
+
+TROUBLES: dict[str, Callable[[Scene], Trouble]] = {
+    "flood": Flood, "floods": partial(Flood, tenants=20, connections=1), "importers": partial(Import, tenants=80, connections=1),
+    "first": partial(Flood, head_start=3.0), "fanout": partial(FanOut, connections=4, batch=20),
+    "large": partial(Large, connections=4, batch=1), "failing": Failing, "replays": Replays, "outage": Outage, "archiver": Archiver,
+    "erasures": Erasures}

@@ -1,0 +1,101 @@
+"""Starts a fresh cluster for each run, so that no backlog or learned rate carries over."""
+from __future__ import annotations
+
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from itertools import product
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from bench.harness.checkout import TODAY, Checkout, named
+from bench.harness.children import Children
+from bench.harness.medians import medians
+from bench.harness.pairs import Figure, compare, faults
+from bench.neighbours.report import line_of
+from bench.neighbours.rule import judged
+from bench.neighbours.troubles import TROUBLES
+from bench.workloads.job import Running
+
+ROWS = (*TROUBLES, "all")
+RELEASE = "0ef9b2c1"  # 0.5.0
+ROUNDS, SECONDS, QUICK_SECONDS = 3, 6.0, 3.0
+FLOORS = (Figure("full speed, copies/s", "full_speed", at_least=0.95), Figure("light load, p50 ms", "light.p50_ms", 1.1),
+          Figure("a quarter of full speed, p50 ms", "quarter.p50_ms", 0.55), Figure("one importer, copies/s", "importer"))
+IMPORTER = Figure("copies/s", "rate", at_least=0.9)
+
+
+class Plan(NamedTuple):
+    """Says what to run. `checkout` is a commit or a directory."""
+
+    nodes: Sequence[int]
+    rounds: int
+    seconds: float
+    checkout: str | None
+
+
+def neighbours(directory: Path, _quick: bool, rows: Sequence[str], plan: Plan, say: Callable[[str], None]) -> dict[str, Any]:
+    """Measures the quiet customers alone and beside each row's troublemakers. A row that fails or misses the rule is in `errors`."""
+    checkout = named(plan.checkout, say) if plan.checkout else TODAY
+    runs: defaultdict[tuple[int, str], list[Any]] = defaultdict(list)
+    errors, interpreted = [], _interpreted([checkout], say)
+    for number, nodes, row in product(range(1, plan.rounds + 1), plan.nodes, ("alone", *rows)):
+        start, what = time.monotonic(), f"round {number}, {nodes} node(s), {row}"
+        try:
+            with tempfile.TemporaryDirectory(dir=directory, ignore_cleanup_errors=True) as own:
+                found = _run(Path(own), nodes, checkout, "beside_troubles", folder=own, seconds=plan.seconds,
+                             names=[name for name in TROUBLES if row in (name, "all")])
+        except (RuntimeError, TimeoutError) as error:
+            errors.append(f"{what}: {error}")
+            say(f"FAILED: {errors[-1]}")
+            continue
+        runs[nodes, row].append(found)
+        shown = judged(runs[nodes, "alone"], [found]) if row != "alone" and runs[nodes, "alone"] else found
+        say(f"{what}: {line_of(shown)}; took {time.monotonic() - start:.0f} s")
+
+    table = [{"row": row, "nodes": nodes, **judged(runs[nodes, "alone"], runs[nodes, row]), "runs": runs[nodes, row]}
+             for nodes, row in product(plan.nodes, rows) if runs[nodes, row] and runs[nodes, "alone"]]
+    errors += [f"{one['row']} on {one['nodes']} node(s): {', '.join(one['missed'])}" for one in table if one["missed"]]
+    return {**plan._asdict(), "checkout": checkout.name, "rows": table, "interpreted": interpreted, "errors": errors}
+
+
+def floors(directory: Path, _quick: bool, plan: Plan, say: Callable[[str], None]) -> dict[str, Any]:
+    """Measures the release and this checkout in turns. A floor that is missed is in `errors`."""
+    sides = (named(plan.checkout or RELEASE, say), TODAY)
+    rows, importers, costs, errors, interpreted = [], [], [], [], _interpreted(sides, say)
+    for nodes in plan.nodes:
+        runs: dict[Checkout, list[Any]] = {side: [] for side in sides}
+        full_speed = 0.0  # of the release's first run, so that all runs have the same quarter
+        for number in range(1, plan.rounds + 1):
+            for side in sides if number % 2 else reversed(sides):
+                with tempfile.TemporaryDirectory(dir=directory, ignore_cleanup_errors=True) as own:
+                    runs[side].append(found := _run(Path(own), nodes, side, "at_each_load", seconds=plan.seconds, full_speed=full_speed))
+                full_speed, what = full_speed or found["full_speed"], f"round {number}, {nodes} node(s), {side.name}"
+                errors += [f"{what}: {fault}" for fault in faults(found)]
+                say(f"{what}: {found['full_speed']:,.0f} copies/s, one importer {found['importer']:,.0f}; p50 "
+                    f"{found['light']['p50_ms']:,.0f} ms at light load, {found['quarter']['p50_ms']:,.0f} at a quarter")
+
+        rows += [{"title": f"{nodes} node(s)", **compare(figure, list(zip(*runs.values(), strict=True)))} for figure in FLOORS]
+        importers.append({"title": f"{nodes} node(s), today's importer",
+                          **compare(IMPORTER, [({"rate": run["full_speed"]}, {"rate": run["importer"]}) for run in runs[TODAY]])})
+        costs += [{"checkout": side.name, "nodes": nodes, **medians(runs[side])["cpu_us"]} for side in sides]
+    errors += [f"{one['title']}: {one['what']} has the ratio {one['ratio']}" for one in rows + importers if one["met"] is False]
+    return {"release": sides[0].name, "rows": rows, "importers": importers, "cpu_us": costs, "interpreted": interpreted, "errors": errors}
+
+
+def _run(directory: Path, nodes: int, checkout: Checkout, role: str, **options: Any) -> dict[str, Any]:
+    with Children() as children:
+        running = Running(directory, children, nodes, checkout)
+        running.nodes.settle()
+        pids = {"nodes": list(running.nodes.pids.values()), **{name: [running.programs[name].pid] for name in ("web", "dispatcher")}}
+        load = running.start(role, pids=pids, **options)
+        running.wait(lambda: not load.running)
+        return load.result(1)
+
+
+def _interpreted(sides: Sequence[Checkout], say: Callable[[str], None]) -> list[str]:
+    lines = [f"NOT FOR COMPARISON: {side.name} runs INTERPRETED: {why}" for side in sides if (why := side.why_interpreted())]
+    for line in lines:
+        say(line)
+    return lines
