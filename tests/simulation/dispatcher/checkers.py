@@ -22,7 +22,7 @@ BUSY_PART = 0.9  # of the slots that could be used
 BUSY_PART_AUTO = 0.5  # where the dispatcher has to find the number itself
 DISPATCHER_PART = 0.5  # of a dispatcher's requests, which one destination must be able to get
 WARM_SECONDS, WARM_SECONDS_AUTO = 2.0, 10.0
-SAMPLE_SECONDS = 0.25
+SAMPLES = 240  # of the slots; a few would fall in step with the rounds of a busy node
 ROUNDING_SECONDS = 1e-6
 PATIENCE_SECONDS = 0.5  # for a lease to come, or a gate to close
 UNCOUNTED_BYTES = 100  # of a message, which a bundle counts with its payload
@@ -183,7 +183,8 @@ def no_idle_slot(world: DispatcherWorld) -> None:
         begin = WARM_SECONDS_AUTO if adapts else WARM_SECONDS
         if site.outage is not None:
             begin += site.outage.end + TIMEOUT_SECONDS + site.backoff[1]
-        samples = [_slots_at(world, site, begin + i * SAMPLE_SECONDS) for i in range(int((world.scene.seconds - begin) / SAMPLE_SECONDS))]
+        step = (world.scene.seconds - begin) / SAMPLES
+        samples = [_slots_at(world, site, begin + i * step) for i in range(SAMPLES if step > 0 else 0)]
         used, idle = sum(one[0] for one in samples), sum(one[1] for one in samples)
         if used < (BUSY_PART_AUTO if adapts else BUSY_PART) * (used + idle):
             raise Violation("idle", f"{site.name} has {used / len(samples):.1f} requests under way on average, and "

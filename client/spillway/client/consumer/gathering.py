@@ -14,8 +14,12 @@ WAIT_PART: Final = 0.2  # so the mean wait is a tenth, which is what a neighbour
 WAIT_SECONDS_MIN: Final = 0.001  # timers are not finer
 TRIP_SECONDS_MAX: Final = 0.15  # a longer one is an outage, and says nothing about the next
 GAIN: Final = 0.125  # weight of a new observation in the moving averages
-GAIN_UP: Final = 0.25  # of a longer trip, because requests stand still until that is known
-TRIP_TIMES: Final = 1.5  # of the average, which most trips stay below
+GAIN_UP: Final = 0.25  # of a longer trip
+# The lead follows the long trips, because requests stand still while it is too short. Short ones say little: a busy node commits a failure
+# at once, with all settlements that wait, but grants leases only in its next round.
+LONG_GAIN_UP: Final = 0.5
+LONG_GAIN_DOWN: Final = 1 / 128
+TRIP_TIMES: Final = 1.5  # by which a node's rest may grow from one trip to the next
 
 
 class Gathering:
@@ -26,12 +30,13 @@ class Gathering:
         self.seconds_max = seconds_max
         self._left_at = -inf
         self._trip = 0.0  # seconds from sending a settlement until it is certain
+        self._long_trip = 0.0
         self._wait = 0.0  # seconds that the first of some acknowledgements waited
 
     @property
     def lead_seconds(self) -> float:
         """How long it takes from a demand until its lease has come. A settlement takes the same way, and never waits for work."""
-        return TRIP_TIMES * self._trip + self._wait
+        return TRIP_TIMES * self._long_trip + self._wait
 
     def gathers(self, leases: int) -> bool:
         """Returns whether acknowledgements wait while a consumer holds this many leases."""
@@ -52,3 +57,5 @@ class Gathering:
         """Notes how long a settlement took from when it left."""
         change = min(seconds, TRIP_SECONDS_MAX) - self._trip
         self._trip += change * (1.0 if not self._trip else GAIN_UP if change > 0 else GAIN)
+        change = min(seconds, TRIP_SECONDS_MAX) - self._long_trip
+        self._long_trip += change * (1.0 if not self._long_trip else LONG_GAIN_UP if change > 0 else LONG_GAIN_DOWN)

@@ -25,3 +25,14 @@ def test_the_lead_covers_the_wait_and_the_trip_but_no_outage(trip: float) -> Non
         gathering.left(0.01, 0.0)
         gathering.answered(trip)
     assert gathering.lead_seconds == pytest.approx(0.01 + TRIP_TIMES * min(trip, TRIP_SECONDS_MAX), rel=0.01)
+
+
+def test_settlements_that_overtake_a_nodes_rounds_do_not_shorten_the_lead() -> None:
+    """Those of a failing tenant do, and its neighbours' leases take as long as before."""
+    gathering = Gathering(0.02)
+    for trip in 10 * (0.08, 0.01, 0.01, 0.01, 0.01):
+        gathering.answered(trip)
+        assert gathering.lead_seconds >= 0.08
+    for _ in range(500):
+        gathering.answered(0.01)
+    assert gathering.lead_seconds < 0.02
