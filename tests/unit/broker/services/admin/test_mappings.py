@@ -6,10 +6,9 @@ import re
 
 import pytest
 from spillway.broker.core.directory import Target
-from spillway.broker.core.features import LEVEL_MAX
 from spillway.broker.runtime.base import mapping_checks
 from spillway.contract.http.fields import FIELDS
-from spillway.contract.http.guard import GUARD, add_guard, dropped_fields, guarded_fields, needs
+from spillway.contract.http.guard import GUARD, LEVEL, add_guard, dropped_fields, guarded_fields, needs
 from spillway.contract.http.seal_keys import new_key
 from spillway.contract.http.sealed import Owner
 from spillway.contract.limits import HTTP_VALUES_BYTES_MAX
@@ -82,8 +81,8 @@ async def test_neither_stands_in_for_a_tenants_url(leader):
 @OWNERS
 @pytest.mark.parametrize("http", [MAPPED, VALUE, {"secrets": {"key": "file:key"}, "batch": {"wrapper": WRAPPER}}])
 async def test_they_wait_for_their_feature_level(leader, tenant, http):
-    leader.node.meta.directory.level = LEVEL_MAX - 1
-    with pytest.raises(Refused, match=f"UNAVAILABLE: .*this needs {LEVEL_MAX}"):
+    leader.node.meta.directory.level = LEVEL - 1
+    with pytest.raises(Refused, match=f"UNAVAILABLE: .*this needs {LEVEL}"):
         await put(leader, None if "batch" in http else tenant, {"url": URL, **http})
 
 
@@ -193,7 +192,7 @@ async def test_what_an_older_client_has_dropped_is_noticed(leader, tenant, name)
 def test_the_guard_covers_what_a_tenant_can_have_of_the_newest_level():
     """Only a field that an older dispatcher may safely ignore, or that is guarded by another name, is left out."""
     values = {"table": {"a": "b"}, "texts": ["a"], "text": "a"}
-    newest = {field.name: values.get(field.kind, {}) for field in FIELDS["Endpoint"] if field.level == LEVEL_MAX}
+    newest = {field.name: values.get(field.kind, {}) for field in FIELDS["Endpoint"] if field.level == LEVEL}
     assert newest.keys() - guarded_fields(Endpoint(**newest)) == {"signing_secret_ends", "set_by_customer"}
     grant = Endpoint(oauth2={"client_id": "me", "refresh_token": "a"})
     add_guard(grant, needs(grant))

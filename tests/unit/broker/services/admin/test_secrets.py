@@ -5,7 +5,7 @@ import asyncio
 
 import pytest
 from msgspec.structs import force_setattr
-from spillway.broker.core.features import LEVEL_MAX
+from spillway.broker.core import features
 from spillway.contract.http.guard import GUARD
 from spillway.contract.http.rotation import INHERITED, end_seconds, new_signing_secret
 from spillway.contract.http.seal_keys import new_key
@@ -140,7 +140,7 @@ async def test_the_guard_against_old_dispatchers_comes_and_goes_with_sealed_text
 @OWNERS
 async def test_a_node_with_a_key_stores_nothing_in_clear_during_an_upgrade(leader, tenant):
     use_key(leader, KEY)
-    leader.node.meta.directory.level = LEVEL_MAX - 1
+    leader.node.meta.directory.level = features.SEALED - 1
     await put(leader, tenant, {"url": URL})
     with pytest.raises(Refused, match="UNAVAILABLE: secrets cannot be sealed yet"):
         await put(leader, tenant, {"url": URL, "headers": {"A": "hush"}})
