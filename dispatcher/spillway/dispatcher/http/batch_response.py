@@ -40,7 +40,8 @@ def refusals_in(result: Result, settings: Batch, count: int, ids: Callable[[], S
     expression = settings.failed
     if result.status != MULTI_STATUS and (not expression or _says_nothing(result)):
         return {}
-    if result.body.count(b",") + result.body.count(b"[") > VALUES_MAX:
+    # Each value is the first of its array or object, or follows a comma.
+    if result.body.count(b",") + result.body.count(b"[") + result.body.count(b"{") > VALUES_MAX:
         raise Unreadable("the response has too many values")
     try:
         body = msgspec.json.decode(result.body.removeprefix(b"\xef\xbb\xbf"))

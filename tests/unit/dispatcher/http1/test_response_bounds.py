@@ -32,3 +32,12 @@ def test_runs_of_failed_item_are_limited() -> None:
     answer = Result(200, body=str([0] * (TRANSLATED_MAX + 1)).encode())
     with pytest.raises(Unreadable, match=r"lower batch\.messages_max"):
         refusals_in(answer, Batch(failed="body", failed_item="item"), 1024, list)
+
+
+@pytest.mark.parametrize(("begin", "end"), [(b'{"a":', b"}"), (b"[", b"]"), (b'{"a":[', b"]}")])
+@pytest.mark.parametrize(("depth", "count", "why"), [(300, 400, "too many values"), (40_000, 1, "not JSON")])
+def test_nested_values_are_limited(begin: bytes, end: bytes, depth: int, count: int, why: str) -> None:
+    """Nesting needs no commas, and costs the evaluator as much as other values do."""
+    body = b'{"errors": [], "echo": [%b]}' % b",".join([begin * depth + b"1" + end * depth] * count)
+    with pytest.raises(Unreadable, match=why):
+        refusals_in(Result(200, body=body), Batch(failed="body.errors"), 1, list)
