@@ -406,7 +406,10 @@ type Batch struct {
 	// which failed; see docs/deliver/batches.md. Up to 4096 bytes. Implies `partial`.
 	Failed string `protobuf:"bytes,8,opt,name=failed,proto3" json:"failed,omitempty"`
 	// An expression that translates each `item` of that list, as `failed` may have no loops.
-	FailedItem    string `protobuf:"bytes,9,opt,name=failed_item,json=failedItem,proto3" json:"failed_item,omitempty"`
+	FailedItem string `protobuf:"bytes,9,opt,name=failed_item,json=failedItem,proto3" json:"failed_item,omitempty"`
+	// A receiver that responds with 400 or 422 has stored the messages that `failed` does not name.
+	// If false, they are sent again. Since 0.6.0; dispatchers of 0.5.0 act as if it were true.
+	StoresRest    bool `protobuf:"varint,10,opt,name=stores_rest,json=storesRest,proto3" json:"stores_rest,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -502,6 +505,13 @@ func (x *Batch) GetFailedItem() string {
 		return x.FailedItem
 	}
 	return ""
+}
+
+func (x *Batch) GetStoresRest() bool {
+	if x != nil {
+		return x.StoresRest
+	}
+	return false
 }
 
 // Makes the request for an event, and says what the response means, in CEL (cel.dev); see
@@ -755,7 +765,7 @@ const file_spillway_v1_http_proto_rawDesc = "" +
 	"\fCertificates\x12 \n" +
 	"\vcertificate\x18\x01 \x01(\tR\vcertificate\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x0e\n" +
-	"\x02ca\x18\x03 \x01(\tR\x02ca\"\x95\x02\n" +
+	"\x02ca\x18\x03 \x01(\tR\x02ca\"\xb6\x02\n" +
 	"\x05Batch\x12!\n" +
 	"\fmessages_max\x18\x01 \x01(\rR\vmessagesMax\x12\x1b\n" +
 	"\tbytes_max\x18\x02 \x01(\rR\bbytesMax\x12-\n" +
@@ -766,7 +776,10 @@ const file_spillway_v1_http_proto_rawDesc = "" +
 	"\apartial\x18\a \x01(\bR\apartial\x12\x16\n" +
 	"\x06failed\x18\b \x01(\tR\x06failed\x12\x1f\n" +
 	"\vfailed_item\x18\t \x01(\tR\n" +
-	"failedItem\"\xdf\x01\n" +
+	"failedItem\x12\x1f\n" +
+	"\vstores_rest\x18\n" +
+	" \x01(\bR\n" +
+	"storesRest\"\xdf\x01\n" +
 	"\vHttpMapping\x12\x16\n" +
 	"\x06filter\x18\x01 \x01(\tR\x06filter\x12\x12\n" +
 	"\x04body\x18\x02 \x01(\tR\x04body\x12\x16\n" +

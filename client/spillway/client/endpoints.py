@@ -32,6 +32,8 @@ class Batch:
     failed: str = ""
     # Translate each item of that list with this expression. Neither may have loops, such as map (up to 4,096 bytes)
     failed_item: str = ""
+    # After a 400 or 422, count the events that failed does not name as delivered, instead of sending them again
+    stores_rest: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -357,6 +357,7 @@ class Batch(_message.Message):
     PARTIAL_FIELD_NUMBER: _builtins.int
     FAILED_FIELD_NUMBER: _builtins.int
     FAILED_ITEM_FIELD_NUMBER: _builtins.int
+    STORES_REST_FIELD_NUMBER: _builtins.int
     messages_max: _builtins.int
     """Maximum number of messages in a request; 1 to 1024, default 100."""
     bytes_max: _builtins.int
@@ -382,6 +383,10 @@ class Batch(_message.Message):
     """
     failed_item: _builtins.str
     """An expression that translates each `item` of that list, as `failed` may have no loops."""
+    stores_rest: _builtins.bool
+    """A receiver that responds with 400 or 422 has stored the messages that `failed` does not name.
+    If false, they are sent again. Since 0.6.0; dispatchers of 0.5.0 act as if it were true.
+    """
     @_builtins.property
     def wait(self) -> _duration_pb2.Duration:
         """How long a message waits for others while its batch is not full; up to 10 min, default 0."""
@@ -398,10 +403,11 @@ class Batch(_message.Message):
         partial: _builtins.bool = ...,
         failed: _builtins.str = ...,
         failed_item: _builtins.str = ...,
+        stores_rest: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_max", b"bytes_max", "envelope", b"envelope", "failed", b"failed", "failed_item", b"failed_item", "lines", b"lines", "messages_max", b"messages_max", "partial", b"partial", "wait", b"wait", "wrapper", b"wrapper"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_max", b"bytes_max", "envelope", b"envelope", "failed", b"failed", "failed_item", b"failed_item", "lines", b"lines", "messages_max", b"messages_max", "partial", b"partial", "stores_rest", b"stores_rest", "wait", b"wait", "wrapper", b"wrapper"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -23,7 +23,7 @@ http.mapping.outcome = '"x-wait" in headers ? {"outcome": "throttle", "after": i
 name = "bulk"
 http.url = "https://bulk.example/"
 http.oauth2 = {token_url = "https://bulk.example/token", client_id = "id", refresh_token = "SECRET5"}
-http.batch = {wrapper = '{"key": "SECRET6", "of": ${tenant}, "events": ${events}}', failed = "body.failed"}
+http.batch = {wrapper = '{"key": "SECRET6", "of": ${tenant}, "events": ${events}}', failed = "body.failed", stores_rest = true}
 http.mapping.filter = 'event != 2'
 
 [[destination]]

@@ -57,6 +57,7 @@ from spillway.client.policy import NackPolicy
 from spillway.contract import policy as kinds
 from spillway.contract.http.customers import ECHO
 from spillway.contract.http.fields import FIELDS as HTTP_FIELDS
+from spillway.contract.http.fields import levels
 from spillway.contract.http.guard import GUARD, add_guard, needs
 from spillway.contract.policy import COUNT_MAX, Field, given, put
 from spillway.contract.reasons import is_throttling
@@ -164,6 +165,7 @@ def ignored(sent: pb.Destination, stored: pb.Destination) -> list[str]:
     """Returns warnings about fields that are missing in what was stored, because the node is too old to know them."""
     known = {*given(stored.http), "signing_secret_ends"}  # nodes drop the ends of secrets that are gone
     fields = [f"http.{field}" for field in given(sent.http) if field not in known]
+    fields += [f"http.{path}" for path in levels(sent.http) if path.rpartition(".")[0] in known and path not in levels(stored.http)]
     fields += [f"policy.{field.name}" for field in _LATER if field.proto in given(sent.policy) and field.proto not in given(stored.policy)]
     return [f"destination.{field}: the node is too old for it and left it out; upgrade every node, then apply it again" for field in fields]
 

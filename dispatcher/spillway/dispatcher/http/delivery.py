@@ -198,8 +198,10 @@ class HttpBatchDelivery:
         outcome = by_mapping or by_status
         if span is not None:
             _end_span(channel, span, result, outcome)
-        # A receiver that refuses a batch and names the events that it means has taken the others, unless a rule says otherwise.
-        in_part = outcome.action is Action.REJECT and not outcome.by_rule and result.status in _INVALID and bool(self._settings.failed)
+        # A refusal that names the bad events does not tell whether the others are stored. Unless the policy says so, the batch is
+        # halved, and the list is read only for an event that is alone.
+        in_part = (outcome.action is Action.REJECT and not outcome.by_rule and result.status in _INVALID and bool(self._settings.failed)
+                   and (self._settings.stores_rest or len(items) == 1))
         refusals: dict[int, Refusal] = {}
         refused: dict[int, Outcome] = {}
         if in_part or outcome.action is Action.ACK:

@@ -69,6 +69,8 @@ FIELDS = named({
               help="List the failed events with this CEL expression over the response's `body` and `status`; implies `partial`"),
         Field("failed_item", TEXT, most=4096,
               help="Translate each `item` of that list with this expression. Neither may have loops, such as `map`"),
+        Field("stores_rest", SWITCH, default=False, level=6,
+              help="After a 400 or 422, count the events that `failed` does not name as delivered, instead of sending them again"),
     ),
     "OAuth2": (
         Field("token_url", TEXT, most=2048, secret=URL, required=True, help="Fetch tokens from this URL"),

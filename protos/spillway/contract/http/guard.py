@@ -22,8 +22,8 @@ GUARD, LEVEL = "(needs 0.5.0)", 5
 # What needs the guard, beside fields. Older clients lose none of these; for the last, see `customers`.
 SEALED_SECRETS, WRAPPER_VALUES, CUSTOMER_PARTS = "sealed_secrets", "names_in_the_wrapper", "parts_of_a_customer"
 _PREFIX, _AND = "env:SPILLWAY_SECRET_UPGRADE_THE_DISPATCHER_FOR_", "_AND_"
-# Fields of that level without which a dispatcher still sends what the receiver expects. The last is CUSTOMER_PARTS.
-_UNGUARDED = frozenset(("withhold_from_tenants", "compression", "signing_secret_ends", "set_by_customer"))
+# Fields from that level on without which a dispatcher still sends what the receiver expects. The last is CUSTOMER_PARTS.
+_UNGUARDED = frozenset(("withhold_from_tenants", "compression", "signing_secret_ends", "batch.stores_rest", "set_by_customer"))
 _FIELDS = sorted({*(field.name for field in FIELDS["HttpTarget"]), *(path.removeprefix("http.") for path in PATHS)})
 
 

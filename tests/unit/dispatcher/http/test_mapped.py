@@ -200,8 +200,24 @@ LISTED = {"failed": "has(body.failed) ? body.failed : []"}
     (500, {"index": 1, "status": 400}, {"mapping": HttpMapping(outcome='has(body.failed) ? "delivered" : ""')})])
 async def test_a_batch_that_was_taken_in_part_is_not_sent_again(api, status, entry, fields):
     api.says(status, {"failed": [entry]})
-    await api.deliver([1], [2], [3], batch=Batch(**LISTED), **fields)
+    await api.deliver([1], [2], [3], batch=Batch(**LISTED, stores_rest=not fields), **fields)
     assert (api.bodies, api.broker.dead, api.broker.left("d")) == ([b"[1,2,3]"], [2], 0)
+
+
+@pytest.mark.parametrize("status", [400, 422])
+@pytest.mark.parametrize("named", [1, 2], ids=["the first", "all"])
+async def test_a_batch_that_is_refused_as_a_whole_loses_no_good_event(api, status, named):
+    stored = []
+
+    def respond(_, body):
+        events = json.loads(body)
+        bad = [at for at, event in enumerate(events) if event in (2, 7)]
+        stored.extend([] if bad else events)
+        return web.json_response({"failed": bad[:named]}, status=status if bad else 200)
+
+    api.respond = respond
+    await api.deliver(*([n] for n in range(1, 9)), batch=Batch(**LISTED))
+    assert (sorted(stored), sorted(api.broker.dead)) == ([1, 3, 4, 5, 6, 8], [2, 7])
 
 
 @pytest.mark.parametrize(("status", "listed", "fields"), [
@@ -209,5 +225,5 @@ async def test_a_batch_that_was_taken_in_part_is_not_sent_again(api, status, ent
     (400, [1], {"statuses": {"400": "dead_letter"}})])
 async def test_a_refused_batch_is_halved_unless_the_receiver_took_the_rest(api, status, listed, fields):
     api.respond = lambda _, body: web.json_response({"failed": listed}, status=status) if b"2" in body else web.json_response({})
-    await api.deliver([1], [2], batch=Batch(**LISTED), **fields)
+    await api.deliver([1], [2], batch=Batch(**LISTED, stores_rest=True), **fields)
     assert (api.bodies, api.broker.dead) == ([b"[1,2]", b"[1]", b"[2]"], [2])

@@ -69,6 +69,7 @@ export const FIELDS = [
   {"key": "http.batch.partial", "kind": "switch", "group": "Batch", "help": "Expect a 207 with a status for each event", "default": "false"},
   {"key": "http.batch.failed", "kind": "text", "group": "Batch", "help": "List the failed events with this CEL expression over the response's `body` and `status`; implies `partial`", "range": "up to 4,096 bytes"},
   {"key": "http.batch.failed_item", "kind": "text", "group": "Batch", "help": "Translate each `item` of that list with this expression. Neither may have loops, such as `map`", "range": "up to 4,096 bytes"},
+  {"key": "http.batch.stores_rest", "kind": "switch", "group": "Batch", "help": "After a 400 or 422, count the events that `failed` does not name as delivered, instead of sending them again", "default": "false"},
   {"key": "http.url_per_tenant", "kind": "switch", "group": "HttpTarget", "help": "Send each tenant's messages to its own URL; the concurrency limit then applies per tenant", "default": "false"},
   {"key": "http.withhold_from_tenants", "kind": "choices", "group": "HttpTarget", "help": "Keep these from tenants' own URLs", "range": "`credentials`, `private_addresses`", "choices": ["credentials", "private_addresses"]},
   {"key": "http.compression", "kind": "choice", "group": "HttpTarget", "help": "Compress request bodies that have no `Content-Encoding` yet. Signatures cover the uncompressed body", "range": "`gzip`", "choices": ["gzip"]},

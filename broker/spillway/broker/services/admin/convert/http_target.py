@@ -165,8 +165,9 @@ def _parse_statuses(field: str, statuses: Mapping[str, pb.StatusOutcome.ValueTyp
 def _check_batch(field: str, batch: Batch) -> None:
     if batch.wrapper:
         _check_wrapper(f"{field}.wrapper", batch)
-    if batch.failed_item and not batch.failed:
-        raise RequestError(f"{field}.failed_item", "needs `failed`, which gives the list")
+    for name in ("failed_item", "stores_rest"):
+        if getattr(batch, name) and not batch.failed:
+            raise RequestError(f"{field}.{name}", "needs `failed`, which gives the list")
     for name, variables in (("failed", ("body", "status")), ("failed_item", ("item",))):
         if expression := getattr(batch, name):
             try:
