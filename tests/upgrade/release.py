@@ -14,6 +14,7 @@ from tests.integration.cluster_process import NodeProcess
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("protos", "client", "broker", "cluster")
+LATER_FOLDERS = ("dispatcher", "web", "archive", "ingest", "cli")  # from 0.5.0 on
 
 
 class Known(NamedTuple):
@@ -26,7 +27,7 @@ class Known(NamedTuple):
 
 # Nodes of this version must be able to work beside these: one release for each stored format.
 RELEASES = (Known("0.1.0", "8d6b66683c0d235888b597b249349ec47728ae8f", 1), Known("0.3.0", "0bb696f", 3),
-            Known("0.4.0", "ddbff2f", 4))
+            Known("0.4.0", "ddbff2f", 4), Known("0.5.0", "0ef9b2c1", 5))
 
 
 def write_source(commit: str, directory: Path, *folders: str) -> None:
@@ -43,7 +44,8 @@ class Release:
     def __init__(self, known: Known, directory: Path) -> None:
         """Writes the release's source to a directory. Raises LookupError if the history does not have it."""
         self.version, commit, self.level = known
-        write_source(commit, directory, *FOLDERS, "pyproject.toml")
+        folders = FOLDERS + LATER_FOLDERS if self.level >= 5 else FOLDERS
+        write_source(commit, directory, *folders, "pyproject.toml")
         # 0.1.0 reads its version from the environment, which would give that of the current tree.
         told = directory / f"spillway-{self.version}.dist-info"
         told.mkdir()
@@ -51,12 +53,12 @@ class Release:
         # Its commands, too, would be found by the entry points of the current tree.
         commands = tomllib.loads((directory / "pyproject.toml").read_text())["project"]["entry-points"]["spillway.commands"]
         (told / "entry_points.txt").write_text("[spillway.commands]\n" + "".join(f"{name} = {code}\n" for name, code in commands.items()))
-        self.env = {"PYTHONPATH": os.pathsep.join(str(directory / folder) for folder in (".", *FOLDERS))}
+        self.env = {"PYTHONPATH": os.pathsep.join(str(directory / folder) for folder in (".", *folders))}
         """Environment for processes. Its paths come before the installed ones, which lead to the current tree."""
-        code = "import spillway.broker.app as a, spillway.client as c; print(a.__file__, c.__file__)"
+        code = "import spillway.broker.app as a, spillway.client.cli as c; print(a.__file__, c.__file__, c.main.__code__.co_filename)"
         where = subprocess.run([sys.executable, "-c", code], env={**os.environ, **self.env}, capture_output=True, text=True,
                                check=True).stdout.split()
-        assert len(where) == 2 and all(Path(path).is_relative_to(directory) for path in where), where
+        assert len(where) == 3 and all(Path(path).is_relative_to(directory) for path in where), where
 
     def run(self, node: NodeProcess) -> None:
         """Makes a node run this release from its next start on."""

@@ -1,4 +1,4 @@
-"""Runs the last release's dispatcher and client against tenants whose URL a customer chose."""
+"""Runs release 0.4.0's dispatcher and client against tenants whose URL a customer chose."""
 from __future__ import annotations
 
 import asyncio
@@ -17,7 +17,7 @@ from tests.upgrade.processes import SPILLWAY, tools
 from tests.upgrade.release import Release
 
 
-@pytest.mark.parametrize("previous", PARAMETERS[-1:], indirect=True)
+@pytest.mark.parametrize("previous", PARAMETERS[2:3], indirect=True)  # the last one that lacks these fields
 async def test_older_programs_send_no_credentials_to_a_customer(previous: Release, tmp_path: Path) -> None:
     """The mark outlasts an export and apply by the older client. The older dispatcher parks that tenant, and serves the others."""
     processes, receiver = ClusterProcesses(tmp_path, 1), Receiver()
@@ -52,7 +52,7 @@ async def test_older_programs_send_no_credentials_to_a_customer(previous: Releas
 
 
 async def test_the_new_scopes_wait_for_their_feature_level(tmp_path: Path) -> None:
-    """A node of the last release could not read such a token."""
+    """A node of release 0.4.0 could not read such a token."""
     processes = ClusterProcesses(tmp_path, 1, ["--feature-level-max", "4"])
     try:
         await asyncio.to_thread(processes.start)

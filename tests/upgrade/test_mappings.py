@@ -1,4 +1,4 @@
-"""Runs the last release's dispatcher and client against mappings and values, which they do not know."""
+"""Runs release 0.4.0's dispatcher and client against mappings and values, which they do not know."""
 from __future__ import annotations
 
 import asyncio
@@ -18,7 +18,7 @@ from tests.upgrade.processes import SPILLWAY
 from tests.upgrade.release import Release
 
 
-@pytest.mark.parametrize("previous", PARAMETERS[-1:], indirect=True)
+@pytest.mark.parametrize("previous", PARAMETERS[2:3], indirect=True)  # the last one that lacks these fields
 async def test_older_programs_neither_send_without_a_mapping_nor_drop_it(previous: Release, tmp_path: Path) -> None:
     """The dispatcher says why, loses nothing, and serves the other tenants."""
     processes, receiver = ClusterProcesses(tmp_path, 1, ["--shards", "1"]), Receiver()

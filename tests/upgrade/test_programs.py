@@ -18,8 +18,9 @@ from tests.upgrade.release import RELEASES, ROOT, Known, write_source
 
 FIRST = {"fan_out.py", "ordered_consumer.py", "produce.py", "redrive.py", "webhooks.py", "bridge.py", "guide.py", "raw.py"}
 PROGRAMS = {"0.3.0": FIRST, "0.4.0": FIRST | {"customer_data.py", "pools.py", "app.py"}}  # earlier releases have those of 0.3.0
+PROGRAMS["0.5.0"] = PROGRAMS["0.4.0"]
 ARGUMENTS = {"customer_data.py": ["--imported", "5000"]}
-ENDLESS = "receiver.py"  # uses nothing of Spillway
+ENDLESS = ("receiver.py", "relay.py")  # they use nothing of Spillway
 # Parts of the programs that no page or example named, and that were rewritten.
 INTERNAL = {f"spillway.client.{name}" for name in ("commands.common", "commands.plugged", "dispatcher.lane", "dispatcher.refusals")}
 ADDRESS = "127.0.0.1:7070"  # where these programs look for a node
@@ -38,7 +39,8 @@ def released(release: Known, tmp_path: Path) -> Path:
         write_source(release.commit, tmp_path, "examples", "docs")
     except LookupError as error:
         pytest.skip(f"OLD PROGRAMS ARE NOT TESTED: {error}")
-    (tmp_path / "examples" / ENDLESS).unlink(missing_ok=True)
+    for name in ENDLESS:
+        (tmp_path / "examples" / name).unlink(missing_ok=True)
     (tmp_path / "programs").mkdir()
     for page in (tmp_path / "docs").rglob("*.md"):
         for block in blocks(page):
@@ -112,7 +114,8 @@ def test_a_client_that_breaks_programs_is_found(released: Path, address: str, tm
 
 def test_policy_files_of_a_release_are_read(released: Path) -> None:
     """The policy file in the release's documentation, which has a table of every kind, can still be read."""
-    text, = re.findall(r"^```toml\n(.*?)^```$", (released / "docs" / "policies.md").read_text(), re.MULTILINE | re.DOTALL)
+    page, = (released / "docs").rglob("policies.md")
+    text, = re.findall(r"^```toml\n(.*?)^```$", page.read_text(), re.MULTILINE | re.DOTALL)
     path = released / "policies.toml"
     path.write_text(text)
     assert [one.name for one in load_destinations(path).values()] == ["billing", "metrics"]

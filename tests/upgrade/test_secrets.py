@@ -1,4 +1,4 @@
-"""Tests sealed secrets and rotated signing secrets beside the commands and nodes of the last release."""
+"""Tests sealed secrets and rotated signing secrets beside the commands and nodes of release 0.4.0."""
 from __future__ import annotations
 
 import os
@@ -15,7 +15,7 @@ from tests.upgrade.processes import SPILLWAY
 from tests.upgrade.release import Release
 
 
-@pytest.mark.parametrize("previous", PARAMETERS[-1:], indirect=True)
+@pytest.mark.parametrize("previous", PARAMETERS[2:3], indirect=True)  # the last one that lacks these fields
 def test_old_commands_keep_what_is_sealed_and_old_nodes_refuse_it(previous: Release, tmp_path: Path, command_line) -> None:
     """An old command reads and writes back without the ends of signing secrets. An old node would store sealed text as the secret."""
     def old_command(address: str, *words: object) -> subprocess.CompletedProcess[str]:

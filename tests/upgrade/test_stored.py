@@ -1,4 +1,4 @@
-"""Tests that what the last release stored opens whole, and that its dispatcher and web server work with today's nodes, and the reverse."""
+"""Tests that what a release stored opens whole, and that its dispatcher and web server work with today's nodes, and the reverse."""
 from __future__ import annotations
 
 import asyncio
@@ -34,8 +34,8 @@ async def stored(client: Client) -> list[object]:
             await admin.replay("hook", "a", dry_run=True), (await admin.destination_stats("hook")).messages]
 
 
-@pytest.mark.parametrize("previous", PARAMETERS[-1:], indirect=True)
-async def test_what_the_last_release_stored_opens_whole(previous: Release, tmp_path: Path) -> None:
+@pytest.mark.parametrize("previous", PARAMETERS[2:], indirect=True)
+async def test_what_a_release_stored_opens_whole(previous: Release, tmp_path: Path) -> None:
     """A node of two processes has a backlog in both lanes, tenants' settings, attempts, kept messages, a dead letter and a pause. This
     version finds it all in the release's backup, and in its directory after a crash."""
     async def answer(body: str, headers: dict[str, str]) -> web.Response | None:

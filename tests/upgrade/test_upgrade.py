@@ -13,7 +13,7 @@ from collections.abc import Callable
 import grpc
 import pytest
 from spillway.broker.core.features import LEVEL_MAX, LEVELS, MEMBERS, TARGETS
-from spillway.client import Client, ClusterStatus, Destination, HttpTarget, Record, Unavailable
+from spillway.client import Batch, Client, ClusterStatus, Destination, HttpTarget, Record, Unavailable
 from spillway.client.admin.convert import destination_to_pb
 from spillway.contract.version import VERSION
 from spillway.dispatcher.broker import ClientBroker
@@ -34,6 +34,8 @@ MESSAGES = 200  # must arrive in each state of a cluster
 HOOK = Destination("hook", http=HttpTarget("https://example.com/", 5.0, 3, {"X-A": "b"}, allow_private_addresses=True, redirects_max=1))
 RULED = dataclasses.replace(HOOK, http=dataclasses.replace(HOOK.http, statuses={"404": "dead_letter"}))
 AUTO = dataclasses.replace(HOOK, http=dataclasses.replace(HOOK.http, concurrency_max="auto"))
+STORING = dataclasses.replace(HOOK, http=dataclasses.replace(HOOK.http, batch=Batch(failed="body.errors", stores_rest=True)))
+TOO_NEW = ((RULED, "statuses", TARGETS), (AUTO, "concurrency", 5), (STORING, "batch", 6))  # with the field, and its level
 
 
 async def flows(flow: Traffic) -> None:
@@ -75,7 +77,7 @@ async def test_a_cluster_is_upgraded_node_by_node(previous: Release, cluster: Ma
         async with Client(processes.addresses) as client, traffic(client) as flow:
             await flows(flow)
             assert (await client.admin.create_destination(HOOK)).http == HOOK.http
-            too_new, field, level = (RULED, "statuses", TARGETS) if previous.level < TARGETS else (AUTO, "concurrency", 5)
+            too_new, field, level = next(one for one in TOO_NEW if one[2] > previous.level)
             (told,) = (await client.admin.update_destination(too_new)).warnings
             assert told.startswith(f"destination.http.{field}") and "the node is too old for it" in told
             await client.admin.update_destination(HOOK)

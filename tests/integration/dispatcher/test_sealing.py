@@ -197,7 +197,7 @@ async def test_deliveries_go_on_from_clear_secrets_through_two_keys(cluster, com
 
 async def test_messages_wait_with_a_reason_for_a_dispatcher_that_has_the_key(cluster, command_line, receiver, tmp_path):
     try:
-        old = Release(RELEASES[-1], tmp_path / "old")
+        old = Release(RELEASES[2], tmp_path / "old")
     except LookupError as error:
         pytest.skip(str(error))
     site = Site(cluster(1, ["--shards", "1"], start=False), command_line, receiver)
