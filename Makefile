@@ -1,4 +1,4 @@
-# Commands that developers and operators run by hand. `make help` lists them. CI runs `make lint test test-native test-go`.
+# Commands that developers and operators run by hand. `make help` lists them. CI runs `make lint test test-all test-native test-go`.
 SHELL := /bin/bash
 PY := .venv/bin/python
 ARGS ?=
@@ -7,12 +7,16 @@ unexport PYTHONDONTWRITEBYTECODE
 # Tests of real nodes come first, and those that only compute last; see tests/two_ends.py.
 LONG := $(addprefix tests/,pods upgrade torture delivery hostile web integration simulation properties)
 TESTS := $(LONG) $(filter-out $(LONG) tests/go tests/__pycache__,$(patsubst %/,%,$(wildcard tests/*/)))
+# What `make test` runs, less the tests marked `slow`. The demo is its run of the main job in real processes.
+QUICK := $(addprefix tests/,integration/docs/test_demo.py tidy/test_docs.py scenarios unit) $(wildcard tests/simulation/priced) \
+  tests/simulation/cluster/test_cluster_simulation.py::test_a_seed_is_a_run
 # What `make test-native` runs: the compiled modules against their models and in simulations, and the real nodes that move most messages.
 COMPUTED := $(addprefix tests/,simulation $(patsubst %,properties/test_%.py,shard order scheduler_model) fuzz scenarios unit/broker unit/cluster/raft)
 COMPILED := $(addprefix tests/,torture/test_torture.py delivery $(patsubst %,integration/broker/test_%.py,snapshots policies metrics tracing wrong_input) \
   web/test_segment.py tidy/test_tidy.py) $(COMPUTED)
+LATER := $(if $(ONCE),$(COMPUTED:%=--compiled-later=%))
 
-.PHONY: help archive kube tofu test-go go-code run native wheel demo test test-native test-newest lock sim sim-raft seeds torture delivery kafka fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
+.PHONY: help archive kube tofu test-go go-code run native wheel demo test test-all test-native test-newest lock sim sim-raft seeds torture delivery kafka fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
 
 help:  ## list these commands
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 15
@@ -36,8 +40,11 @@ wheel: native  ## build a wheel with the compiled modules in dist/
 demo: venv  ## run a company's day: 20,000 events to failing tools, a killed node, an erasure, a replay from the archive
 	@$(PY) -m demo $(ARGS)
 
-test: dev  ## run all tests that need no Go (ARGS="-k name" to choose; ONCE=1 leaves simulations and models to test-native)
-	@$(PY) -m pytest -n auto --dist loadgroup $(TESTS) $(if $(ONCE),$(COMPUTED:%=--compiled-later=%)) $(ARGS)
+test: dev  ## run the quick tests, in about 5 minutes (ARGS="-k name" to choose)
+	@$(PY) -m pytest -n auto --dist loadgroup $(QUICK) -m "not slow" $(LATER) $(ARGS)
+
+test-all: dev  ## run all other tests that need no Go (ONCE=1 leaves simulations and models to test-native)
+	@$(PY) -m pytest -n auto --dist loadgroup $(TESTS) $(QUICK:%=--only-slow=%) $(LATER) $(ARGS)
 
 kube:  ## install a Kubernetes API server in build/kube, for the tests of the chart (needs micromamba)
 	@test -x build/kube/bin/kube-apiserver || micromamba create --quiet --yes --prefix $(CURDIR)/build/kube --channel conda-forge \
@@ -55,7 +62,7 @@ test-go: dev  ## check and test the Go module and the Terraform provider (needs 
 
 test-newest:  ## run all tests with the newest releases of all dependencies, in a separate environment
 	@scripts/bootstrap.sh newest
-	@$(MAKE) --no-print-directory --old-file=dev test PY=build/newest/bin/python
+	@$(MAKE) --no-print-directory --old-file=dev test test-all PY=build/newest/bin/python
 
 lock:  ## pin the newest releases of all dependencies in requirements/; run the tests before you commit them
 	@scripts/lock.sh

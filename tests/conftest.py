@@ -62,13 +62,17 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--no-skips", action="store_true", help="fail if a test is skipped")
     parser.addoption("--compiled-later", action="append", default=[], metavar="PATH",
                      help="leave out the tests below PATH that `make test-native` can run, too")
+    parser.addoption("--only-slow", action="append", default=[], metavar="PATH",
+                     help="below PATH, run only the tests marked `slow`; `make test` has the others")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    paths = tuple(config.getoption("compiled_later"))
-    later = {item for item in items if item.nodeid.startswith(paths) and not item.get_closest_marker("interpreted")}
-    config.hook.pytest_deselected(items=list(later))
-    items[:] = [item for item in items if item not in later]
+    elsewhere = set()
+    for option, mark in (("compiled_later", "interpreted"), ("only_slow", "slow")):
+        paths = tuple(path + end for path in config.getoption(option) for end in "/:[@")  # whole names, as on the command line
+        elsewhere |= {item for item in items if f"{item.nodeid}:".startswith(paths) and not item.get_closest_marker(mark)}
+    config.hook.pytest_deselected(items=list(elsewhere))
+    items[:] = [item for item in items if item not in elsewhere]
 
 
 def _skips(config: pytest.Config) -> Counter[str]:

@@ -1,6 +1,6 @@
 """Generates a client with oapi-codegen's defaults, compiles it, and calls a real node with it.
 
-Building the generator takes most of a minute, so this runs only by name: `pytest tests/go/generated_client.py`. `make test` checks
+Building the generator takes most of a minute, so this runs only by name: `pytest tests/go/generated_client.py`. `make test-all` checks
 the rules that generators depend on, in tests/web/test_openapi.py.
 """
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Runs the chart's backup and restore as pods, with S3 between them. It takes a minute, and is not part of `make test`:
+"""Runs the chart's backup and restore as pods, with S3 between them. It takes a minute, and is not part of `make test-all`:
 
     pytest tests/pods/recovery.py
 """

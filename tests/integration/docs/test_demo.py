@@ -4,12 +4,9 @@ from __future__ import annotations
 import subprocess
 import sys
 
-import pytest
-
 from tests.integration.doc_page import ROOT
 
 
-@pytest.mark.slow
 def test_demo() -> None:
     """The demo kills and restarts one of three nodes, and some of its tools fail for a while. Everything arrives in order, and only the
     event that its tool rejects becomes a dead letter. An erased user is neither in the new tool nor in the archive."""
