@@ -69,7 +69,7 @@ FULL = Destination("full", DeliveryPolicy(
     HttpTarget("https://x", 2.5, 7, {"X-Team": "billing"}, ("whsec_a", "whsec_b"), True, 3, {"404": "park", "5xx": "retry"}, "a/b",
                "PUT", OAuth2("https://y", "id", "secret", {"scope": "s"}, True, "r", "p", "kid", "iss", "sub", "aud", {"a": "b"}),
                Certificates("c", "k", "a"), {"k": "file:k"},
-               Batch(5, 2000, 0.5, True, "${events}", True, True, "body", "item"), True, ("credentials",)), "12")
+               Batch(5, 2000, 0.5, True, "${events}", True, True, "body", "item", True), True, ("credentials",)), "12")
 STAMP = Timestamp(seconds=1_700_000_000)
 MOMENT = datetime.fromtimestamp(1_700_000_000, UTC)
 
