@@ -271,6 +271,7 @@ const (
 	// Most dead letters first.
 	DestinationOrder_DESTINATION_ORDER_DEAD_LETTERS DestinationOrder = 5
 	// Most messages first, among destinations that are parked, that fail, or that nobody consumes.
+	// Those for which a route has left out a copy in the last hour count, too.
 	DestinationOrder_DESTINATION_ORDER_TROUBLE DestinationOrder = 6
 )
 
@@ -2493,6 +2494,8 @@ type DestinationStats struct {
 	// None of `messages` was stored before this time; unset if there is none. With very many queues,
 	// the search for `oldest_enqueue_time` may leave out shards; then this time is earlier.
 	EnqueueFloorTime *timestamppb.Timestamp `protobuf:"bytes,30,opt,name=enqueue_floor_time,json=enqueueFloorTime,proto3" json:"enqueue_floor_time,omitempty"`
+	// When `overflowed_total` last grew; unset if it has not since the nodes started.
+	LastOverflowTime *timestamppb.Timestamp `protobuf:"bytes,31,opt,name=last_overflow_time,json=lastOverflowTime,proto3" json:"last_overflow_time,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -2733,6 +2736,13 @@ func (x *DestinationStats) GetStuckSinceTime() *timestamppb.Timestamp {
 func (x *DestinationStats) GetEnqueueFloorTime() *timestamppb.Timestamp {
 	if x != nil {
 		return x.EnqueueFloorTime
+	}
+	return nil
+}
+
+func (x *DestinationStats) GetLastOverflowTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.LastOverflowTime
 	}
 	return nil
 }
@@ -9120,7 +9130,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x05quick\x18\x02 \x01(\bR\x05quick\"y\n" +
 	"\x1bGetDestinationStatsResponse\x123\n" +
 	"\x05stats\x18\x01 \x01(\v2\x1d.spillway.v1.DestinationStatsR\x05stats\x12%\n" +
-	"\x0eshards_missing\x18\x02 \x03(\rR\rshardsMissing\"\xfa\t\n" +
+	"\x0eshards_missing\x18\x02 \x03(\rR\rshardsMissing\"\xc4\n" +
+	"\n" +
 	"\x10DestinationStats\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12\x16\n" +
 	"\x06leased\x18\x02 \x01(\x04R\x06leased\x12\x16\n" +
@@ -9153,7 +9164,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\fqueues_stuck\x18\x1b \x01(\x04R\vqueuesStuck\x127\n" +
 	"\flast_failure\x18\x1c \x01(\v2\x14.spillway.v1.FailureR\vlastFailure\x12D\n" +
 	"\x10stuck_since_time\x18\x1d \x01(\v2\x1a.google.protobuf.TimestampR\x0estuckSinceTime\x12H\n" +
-	"\x12enqueue_floor_time\x18\x1e \x01(\v2\x1a.google.protobuf.TimestampR\x10enqueueFloorTime\"\x8a\x01\n" +
+	"\x12enqueue_floor_time\x18\x1e \x01(\v2\x1a.google.protobuf.TimestampR\x10enqueueFloorTime\x12H\n" +
+	"\x12last_overflow_time\x18\x1f \x01(\v2\x1a.google.protobuf.TimestampR\x10lastOverflowTime\"\x8a\x01\n" +
 	"\aFailure\x127\n" +
 	"\tfail_time\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\bfailTime\x12.\n" +
 	"\aoutcome\x18\x02 \x01(\x0e2\x14.spillway.v1.OutcomeR\aoutcome\x12\x16\n" +
@@ -10026,210 +10038,211 @@ var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	34,  // 48: spillway.v1.DestinationStats.last_failure:type_name -> spillway.v1.Failure
 	133, // 49: spillway.v1.DestinationStats.stuck_since_time:type_name -> google.protobuf.Timestamp
 	133, // 50: spillway.v1.DestinationStats.enqueue_floor_time:type_name -> google.protobuf.Timestamp
-	133, // 51: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
-	134, // 52: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
-	4,   // 53: spillway.v1.ListDestinationStatsRequest.order:type_name -> spillway.v1.DestinationOrder
-	37,  // 54: spillway.v1.ListDestinationStatsResponse.destinations:type_name -> spillway.v1.DestinationReport
-	38,  // 55: spillway.v1.ListDestinationStatsResponse.totals:type_name -> spillway.v1.DestinationTotals
-	33,  // 56: spillway.v1.DestinationReport.stats:type_name -> spillway.v1.DestinationStats
-	41,  // 57: spillway.v1.ListDeadLettersResponse.dead_letters:type_name -> spillway.v1.DeadLetter
-	133, // 58: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
-	133, // 59: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
-	135, // 60: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
-	44,  // 61: spillway.v1.SummarizeDeadLettersResponse.groups:type_name -> spillway.v1.DeadLetterGroup
-	41,  // 62: spillway.v1.SummarizeDeadLettersResponse.newest:type_name -> spillway.v1.DeadLetter
-	133, // 63: spillway.v1.DeadLetterGroup.first_time:type_name -> google.protobuf.Timestamp
-	133, // 64: spillway.v1.DeadLetterGroup.last_time:type_name -> google.protobuf.Timestamp
-	46,  // 65: spillway.v1.PurgeDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
-	46,  // 66: spillway.v1.RedriveDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
-	52,  // 67: spillway.v1.ListQueuesResponse.queues:type_name -> spillway.v1.WaitingQueue
-	133, // 68: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
-	55,  // 69: spillway.v1.ListStuckQueuesResponse.queues:type_name -> spillway.v1.StuckQueue
-	133, // 70: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
-	133, // 71: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
-	34,  // 72: spillway.v1.StuckQueue.last_failure:type_name -> spillway.v1.Failure
-	127, // 73: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
-	62,  // 74: spillway.v1.PeekMessagesResponse.messages:type_name -> spillway.v1.PeekedMessage
-	133, // 75: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
-	133, // 76: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
-	133, // 77: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
-	135, // 78: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
-	34,  // 79: spillway.v1.PeekedMessage.last_failure:type_name -> spillway.v1.Failure
-	5,   // 80: spillway.v1.FindMessageResponse.fate:type_name -> spillway.v1.MessageFate
-	133, // 81: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
-	83,  // 82: spillway.v1.FindMessageResponse.explanation:type_name -> spillway.v1.ExplainResponse
-	133, // 83: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
-	133, // 84: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
-	68,  // 85: spillway.v1.FindMessageResponse.ways_out:type_name -> spillway.v1.WayOut
-	133, // 86: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
-	67,  // 87: spillway.v1.SearchMessagesResponse.messages:type_name -> spillway.v1.FoundMessage
-	5,   // 88: spillway.v1.FoundMessage.fate:type_name -> spillway.v1.MessageFate
-	83,  // 89: spillway.v1.FoundMessage.explanation:type_name -> spillway.v1.ExplainResponse
-	133, // 90: spillway.v1.FoundMessage.enqueue_time:type_name -> google.protobuf.Timestamp
-	133, // 91: spillway.v1.FoundMessage.dead_time:type_name -> google.protobuf.Timestamp
-	135, // 92: spillway.v1.FoundMessage.message:type_name -> spillway.v1.Message
-	136, // 93: spillway.v1.FoundMessage.attempts:type_name -> spillway.v1.Attempt
-	6,   // 94: spillway.v1.WayOut.kind:type_name -> spillway.v1.WayOutKind
-	127, // 95: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
-	81,  // 96: spillway.v1.ListGatesResponse.gates:type_name -> spillway.v1.Gate
-	7,   // 97: spillway.v1.Gate.cause:type_name -> spillway.v1.GateCause
-	133, // 98: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
-	34,  // 99: spillway.v1.Gate.last_failure:type_name -> spillway.v1.Failure
-	8,   // 100: spillway.v1.ExplainResponse.cause:type_name -> spillway.v1.StallCause
-	133, // 101: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
-	133, // 102: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
-	34,  // 103: spillway.v1.ExplainResponse.last_failure:type_name -> spillway.v1.Failure
-	137, // 104: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
-	86,  // 105: spillway.v1.DescribeTenantResponse.destinations:type_name -> spillway.v1.TenantDestination
-	83,  // 106: spillway.v1.TenantDestination.explanation:type_name -> spillway.v1.ExplainResponse
-	136, // 107: spillway.v1.TenantDestination.last_attempt:type_name -> spillway.v1.Attempt
-	89,  // 108: spillway.v1.ListTopTenantsResponse.tenants:type_name -> spillway.v1.TenantStats
-	138, // 109: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
-	14,  // 110: spillway.v1.Tenant.policy:type_name -> spillway.v1.TenantPolicy
-	125, // 111: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
-	133, // 112: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
-	138, // 113: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
-	90,  // 114: spillway.v1.PatchTenantsRequest.tenants:type_name -> spillway.v1.Tenant
-	93,  // 115: spillway.v1.PatchTenantsRequest.places:type_name -> spillway.v1.TenantPlace
-	126, // 116: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
-	97,  // 117: spillway.v1.PatchTenantsResponse.changes:type_name -> spillway.v1.TenantChange
-	90,  // 118: spillway.v1.UpdateTenantsRequest.tenants:type_name -> spillway.v1.Tenant
-	97,  // 119: spillway.v1.UpdateTenantsResponse.changes:type_name -> spillway.v1.TenantChange
-	90,  // 120: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
-	90,  // 121: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
-	105, // 122: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
-	127, // 123: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
-	9,   // 124: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
-	104, // 125: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
-	104, // 126: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
-	104, // 127: spillway.v1.UpdateRouteRequest.route:type_name -> spillway.v1.Route
-	104, // 128: spillway.v1.UpdateRouteResponse.route:type_name -> spillway.v1.Route
-	10,  // 129: spillway.v1.ValidateDefinitionsRequest.destinations:type_name -> spillway.v1.Destination
-	104, // 130: spillway.v1.ValidateDefinitionsRequest.routes:type_name -> spillway.v1.Route
-	112, // 131: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
-	17,  // 132: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
-	104, // 133: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
-	104, // 134: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
-	14,  // 135: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
-	3,   // 136: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
-	91,  // 137: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
-	18,  // 138: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
-	20,  // 139: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
-	22,  // 140: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
-	25,  // 141: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
-	27,  // 142: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
-	29,  // 143: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
-	31,  // 144: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
-	35,  // 145: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
-	39,  // 146: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
-	42,  // 147: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
-	45,  // 148: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
-	48,  // 149: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
-	50,  // 150: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
-	53,  // 151: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
-	56,  // 152: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
-	58,  // 153: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
-	60,  // 154: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
-	63,  // 155: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
-	65,  // 156: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
-	69,  // 157: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
-	71,  // 158: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
-	73,  // 159: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
-	75,  // 160: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
-	77,  // 161: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
-	79,  // 162: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
-	82,  // 163: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
-	87,  // 164: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
-	84,  // 165: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
-	92,  // 166: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
-	95,  // 167: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
-	98,  // 168: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
-	100, // 169: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
-	102, // 170: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
-	139, // 171: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
-	140, // 172: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
-	141, // 173: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
-	142, // 174: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
-	143, // 175: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
-	144, // 176: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
-	145, // 177: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
-	146, // 178: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
-	147, // 179: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
-	148, // 180: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
-	149, // 181: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
-	106, // 182: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
-	108, // 183: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
-	113, // 184: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
-	115, // 185: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
-	117, // 186: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
-	110, // 187: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
-	150, // 188: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
-	151, // 189: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
-	152, // 190: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
-	153, // 191: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
-	154, // 192: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
-	155, // 193: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
-	19,  // 194: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
-	21,  // 195: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
-	23,  // 196: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
-	26,  // 197: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
-	28,  // 198: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
-	30,  // 199: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
-	32,  // 200: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
-	36,  // 201: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
-	40,  // 202: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
-	43,  // 203: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
-	47,  // 204: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
-	49,  // 205: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
-	51,  // 206: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
-	54,  // 207: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
-	57,  // 208: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
-	59,  // 209: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
-	61,  // 210: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
-	64,  // 211: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
-	66,  // 212: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
-	70,  // 213: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
-	72,  // 214: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
-	74,  // 215: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
-	76,  // 216: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
-	78,  // 217: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
-	80,  // 218: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
-	83,  // 219: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
-	88,  // 220: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
-	85,  // 221: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
-	94,  // 222: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
-	96,  // 223: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
-	99,  // 224: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
-	101, // 225: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
-	103, // 226: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
-	156, // 227: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
-	157, // 228: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
-	158, // 229: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
-	159, // 230: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
-	160, // 231: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
-	161, // 232: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
-	162, // 233: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
-	163, // 234: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
-	164, // 235: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
-	165, // 236: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
-	166, // 237: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
-	107, // 238: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
-	109, // 239: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
-	114, // 240: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
-	116, // 241: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
-	118, // 242: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
-	111, // 243: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
-	167, // 244: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
-	168, // 245: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
-	169, // 246: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
-	170, // 247: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
-	171, // 248: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
-	172, // 249: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
-	194, // [194:250] is the sub-list for method output_type
-	138, // [138:194] is the sub-list for method input_type
-	138, // [138:138] is the sub-list for extension type_name
-	138, // [138:138] is the sub-list for extension extendee
-	0,   // [0:138] is the sub-list for field type_name
+	133, // 51: spillway.v1.DestinationStats.last_overflow_time:type_name -> google.protobuf.Timestamp
+	133, // 52: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
+	134, // 53: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
+	4,   // 54: spillway.v1.ListDestinationStatsRequest.order:type_name -> spillway.v1.DestinationOrder
+	37,  // 55: spillway.v1.ListDestinationStatsResponse.destinations:type_name -> spillway.v1.DestinationReport
+	38,  // 56: spillway.v1.ListDestinationStatsResponse.totals:type_name -> spillway.v1.DestinationTotals
+	33,  // 57: spillway.v1.DestinationReport.stats:type_name -> spillway.v1.DestinationStats
+	41,  // 58: spillway.v1.ListDeadLettersResponse.dead_letters:type_name -> spillway.v1.DeadLetter
+	133, // 59: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
+	133, // 60: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
+	135, // 61: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
+	44,  // 62: spillway.v1.SummarizeDeadLettersResponse.groups:type_name -> spillway.v1.DeadLetterGroup
+	41,  // 63: spillway.v1.SummarizeDeadLettersResponse.newest:type_name -> spillway.v1.DeadLetter
+	133, // 64: spillway.v1.DeadLetterGroup.first_time:type_name -> google.protobuf.Timestamp
+	133, // 65: spillway.v1.DeadLetterGroup.last_time:type_name -> google.protobuf.Timestamp
+	46,  // 66: spillway.v1.PurgeDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
+	46,  // 67: spillway.v1.RedriveDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
+	52,  // 68: spillway.v1.ListQueuesResponse.queues:type_name -> spillway.v1.WaitingQueue
+	133, // 69: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
+	55,  // 70: spillway.v1.ListStuckQueuesResponse.queues:type_name -> spillway.v1.StuckQueue
+	133, // 71: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
+	133, // 72: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
+	34,  // 73: spillway.v1.StuckQueue.last_failure:type_name -> spillway.v1.Failure
+	127, // 74: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
+	62,  // 75: spillway.v1.PeekMessagesResponse.messages:type_name -> spillway.v1.PeekedMessage
+	133, // 76: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
+	133, // 77: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
+	133, // 78: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
+	135, // 79: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
+	34,  // 80: spillway.v1.PeekedMessage.last_failure:type_name -> spillway.v1.Failure
+	5,   // 81: spillway.v1.FindMessageResponse.fate:type_name -> spillway.v1.MessageFate
+	133, // 82: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
+	83,  // 83: spillway.v1.FindMessageResponse.explanation:type_name -> spillway.v1.ExplainResponse
+	133, // 84: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
+	133, // 85: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
+	68,  // 86: spillway.v1.FindMessageResponse.ways_out:type_name -> spillway.v1.WayOut
+	133, // 87: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
+	67,  // 88: spillway.v1.SearchMessagesResponse.messages:type_name -> spillway.v1.FoundMessage
+	5,   // 89: spillway.v1.FoundMessage.fate:type_name -> spillway.v1.MessageFate
+	83,  // 90: spillway.v1.FoundMessage.explanation:type_name -> spillway.v1.ExplainResponse
+	133, // 91: spillway.v1.FoundMessage.enqueue_time:type_name -> google.protobuf.Timestamp
+	133, // 92: spillway.v1.FoundMessage.dead_time:type_name -> google.protobuf.Timestamp
+	135, // 93: spillway.v1.FoundMessage.message:type_name -> spillway.v1.Message
+	136, // 94: spillway.v1.FoundMessage.attempts:type_name -> spillway.v1.Attempt
+	6,   // 95: spillway.v1.WayOut.kind:type_name -> spillway.v1.WayOutKind
+	127, // 96: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
+	81,  // 97: spillway.v1.ListGatesResponse.gates:type_name -> spillway.v1.Gate
+	7,   // 98: spillway.v1.Gate.cause:type_name -> spillway.v1.GateCause
+	133, // 99: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
+	34,  // 100: spillway.v1.Gate.last_failure:type_name -> spillway.v1.Failure
+	8,   // 101: spillway.v1.ExplainResponse.cause:type_name -> spillway.v1.StallCause
+	133, // 102: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
+	133, // 103: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
+	34,  // 104: spillway.v1.ExplainResponse.last_failure:type_name -> spillway.v1.Failure
+	137, // 105: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
+	86,  // 106: spillway.v1.DescribeTenantResponse.destinations:type_name -> spillway.v1.TenantDestination
+	83,  // 107: spillway.v1.TenantDestination.explanation:type_name -> spillway.v1.ExplainResponse
+	136, // 108: spillway.v1.TenantDestination.last_attempt:type_name -> spillway.v1.Attempt
+	89,  // 109: spillway.v1.ListTopTenantsResponse.tenants:type_name -> spillway.v1.TenantStats
+	138, // 110: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
+	14,  // 111: spillway.v1.Tenant.policy:type_name -> spillway.v1.TenantPolicy
+	125, // 112: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
+	133, // 113: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
+	138, // 114: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
+	90,  // 115: spillway.v1.PatchTenantsRequest.tenants:type_name -> spillway.v1.Tenant
+	93,  // 116: spillway.v1.PatchTenantsRequest.places:type_name -> spillway.v1.TenantPlace
+	126, // 117: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
+	97,  // 118: spillway.v1.PatchTenantsResponse.changes:type_name -> spillway.v1.TenantChange
+	90,  // 119: spillway.v1.UpdateTenantsRequest.tenants:type_name -> spillway.v1.Tenant
+	97,  // 120: spillway.v1.UpdateTenantsResponse.changes:type_name -> spillway.v1.TenantChange
+	90,  // 121: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
+	90,  // 122: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
+	105, // 123: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
+	127, // 124: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
+	9,   // 125: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
+	104, // 126: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
+	104, // 127: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
+	104, // 128: spillway.v1.UpdateRouteRequest.route:type_name -> spillway.v1.Route
+	104, // 129: spillway.v1.UpdateRouteResponse.route:type_name -> spillway.v1.Route
+	10,  // 130: spillway.v1.ValidateDefinitionsRequest.destinations:type_name -> spillway.v1.Destination
+	104, // 131: spillway.v1.ValidateDefinitionsRequest.routes:type_name -> spillway.v1.Route
+	112, // 132: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
+	17,  // 133: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
+	104, // 134: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
+	104, // 135: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
+	14,  // 136: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
+	3,   // 137: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
+	91,  // 138: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
+	18,  // 139: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
+	20,  // 140: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
+	22,  // 141: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
+	25,  // 142: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
+	27,  // 143: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
+	29,  // 144: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
+	31,  // 145: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
+	35,  // 146: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
+	39,  // 147: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
+	42,  // 148: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
+	45,  // 149: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
+	48,  // 150: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
+	50,  // 151: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
+	53,  // 152: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
+	56,  // 153: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
+	58,  // 154: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
+	60,  // 155: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
+	63,  // 156: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
+	65,  // 157: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
+	69,  // 158: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
+	71,  // 159: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
+	73,  // 160: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
+	75,  // 161: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
+	77,  // 162: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
+	79,  // 163: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
+	82,  // 164: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
+	87,  // 165: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
+	84,  // 166: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
+	92,  // 167: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
+	95,  // 168: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
+	98,  // 169: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
+	100, // 170: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
+	102, // 171: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
+	139, // 172: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
+	140, // 173: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
+	141, // 174: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
+	142, // 175: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
+	143, // 176: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
+	144, // 177: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
+	145, // 178: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
+	146, // 179: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
+	147, // 180: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
+	148, // 181: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
+	149, // 182: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
+	106, // 183: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
+	108, // 184: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
+	113, // 185: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
+	115, // 186: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
+	117, // 187: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
+	110, // 188: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
+	150, // 189: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
+	151, // 190: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
+	152, // 191: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
+	153, // 192: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
+	154, // 193: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
+	155, // 194: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
+	19,  // 195: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
+	21,  // 196: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
+	23,  // 197: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
+	26,  // 198: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
+	28,  // 199: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
+	30,  // 200: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
+	32,  // 201: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
+	36,  // 202: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
+	40,  // 203: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
+	43,  // 204: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
+	47,  // 205: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
+	49,  // 206: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
+	51,  // 207: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
+	54,  // 208: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
+	57,  // 209: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
+	59,  // 210: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
+	61,  // 211: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
+	64,  // 212: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
+	66,  // 213: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
+	70,  // 214: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
+	72,  // 215: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
+	74,  // 216: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
+	76,  // 217: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
+	78,  // 218: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
+	80,  // 219: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
+	83,  // 220: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
+	88,  // 221: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
+	85,  // 222: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
+	94,  // 223: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
+	96,  // 224: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
+	99,  // 225: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
+	101, // 226: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
+	103, // 227: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
+	156, // 228: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
+	157, // 229: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
+	158, // 230: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
+	159, // 231: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
+	160, // 232: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
+	161, // 233: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
+	162, // 234: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
+	163, // 235: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
+	164, // 236: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
+	165, // 237: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
+	166, // 238: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
+	107, // 239: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
+	109, // 240: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
+	114, // 241: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
+	116, // 242: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
+	118, // 243: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
+	111, // 244: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
+	167, // 245: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
+	168, // 246: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
+	169, // 247: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
+	170, // 248: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
+	171, // 249: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
+	172, // 250: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
+	195, // [195:251] is the sub-list for method output_type
+	139, // [139:195] is the sub-list for method input_type
+	139, // [139:139] is the sub-list for extension type_name
+	139, // [139:139] is the sub-list for extension extendee
+	0,   // [0:139] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_admin_service_proto_init() }

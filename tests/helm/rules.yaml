@@ -85,6 +85,8 @@ tests:
         values: '3x120'
       - series: 'spillway_produce_refused_total{job="spillway",instance="a",code="over_budget"}'
         values: '9x120'
+      - series: 'spillway_messages_overflowed_total{job="spillway",instance="a",destination="d"}'
+        values: '9x120'
       - series: 'spillway_fairness_index{job="spillway",instance="a",destination="d"}'
         values: '0.99x120'
       # A busy archive, whose messages are leased for up to 15 minutes.
@@ -221,6 +223,8 @@ tests:
         values: '0+120x120'
       - series: 'spillway_produce_refused_total{job="spillway",instance="a",code="over_budget"}'
         values: '0+60x120'
+      - series: 'spillway_messages_overflowed_total{job="spillway",instance="a",destination="d"}'
+        values: '0+1x120'
       - series: 'spillway_fairness_index{job="spillway",instance="a",destination="d"}'
         values: '0.2x120'
       - series: 'spillway_archive_broker_reachable{job="spillway-archiver",instance="e",destination="archive"}'
@@ -272,6 +276,8 @@ tests:
           - labels: '{alertname="SpillwayCertificateEnds"}'
             value: 1
           - labels: '{alertname="SpillwayCommitSlow"}'
+            value: 1
+          - labels: '{alertname="SpillwayCopiesSkipped"}'
             value: 1
           - labels: '{alertname="SpillwayDeadLetters"}'
             value: 1

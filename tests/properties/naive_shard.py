@@ -5,6 +5,7 @@ For each queue it has a list of everything that was ever stored there, and a lis
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from spillway.broker.core.entry import (
@@ -116,6 +117,8 @@ class NaiveShard:
         self.totals: Counter[tuple[bytes, str]] = Counter()  # (destination, counter)
         self.happened: Counter[tuple[bytes, int, str]] = Counter()  # (`destination NUL tenant`, ms, counter), from version 4 on
         self.version = 0
+        self.accounts_since = 0  # index of the first entry of version 5
+        self.early: set[bytes] = set()  # queues with long names that had messages then
 
     def nonempty(self) -> list[bytes]:
         """Returns the names of queues with messages."""
@@ -130,6 +133,8 @@ class NaiveShard:
         out = Outcome()
         self.now = max(self.now, entry.now_ms)
         self.index, self.version = index, entry.version
+        if entry.version >= 5 and not self.accounts_since:
+            self.accounts_since, self.early = index, {name for name in self.nonempty() if len(name) > 96}
         sequence = index << 20
         for batch in entry.enqueues:
             self._enqueue(batch, sequence, out)
@@ -166,6 +171,8 @@ class NaiveShard:
                 self._count(key[1:], "purged letters")
         for name, copies in entry.overflows:
             self._count(name, "overflowed", copies)
+            if b"\0" in name and self.version >= 4:
+                self.happened[name, self.now, "discarded"] += copies
         for number, grant in enumerate(entry.grants):
             out.granted.append(self._grant(grant, entry.consumers[grant.consumer], (index << 20) + number + 1))
         return out
@@ -174,6 +181,24 @@ class NaiveShard:
         self.totals[name.split(b"\0")[0], counter] += by
         if self.version >= 4 and counter in ("delivered", "failed", "dead", "discarded"):
             self.happened[b"\0".join(name.split(b"\0")[:2]), self.now, counter] += by
+
+    def wrong_accounts(self, held: Callable[[bytes], tuple[int, int, int]]) -> list[bytes]:
+        """Returns the destinations and tenants for which `Shard.held` differs from what they store. Where messages came before accounts
+        began, long keys may count for less."""
+        sums: dict[bytes, Counter[str]] = {}
+
+        def add(name: bytes, **sizes: int) -> None:
+            for parts in (1, 2):
+                sums.setdefault(b"\0".join(name.split(b"\0")[:parts]), Counter()).update(sizes)
+
+        for name, queue in self.queues.items():
+            add(name, bodies=sum(len(m.body) for m in queue.left), rows=256 * len(queue.left),
+                keys=2 * max(0, len(name) - 96) * len(queue.left), early=name in self.early)
+        for name, message, _, reason, _, index in self.dead.values():
+            if 0 < self.accounts_since <= index:
+                add(name, dead=len(message.body) + len(reason) + 256 + 2 * max(0, len(name) - 96))
+        return [subject for subject, one in sums.items() if (found := held(subject))[::2] != (one["bodies"], one["dead"])
+                or not (0 if one["early"] or not self.accounts_since else one["keys"]) <= found[1] - one["rows"] <= one["keys"]]
 
     def hourly(self, hour_ms: int, kept_hours: int) -> dict[bytes, dict[int, int]]:
         """Returns the counts that are kept: tenant -> hour * 4 + kind -> how many."""

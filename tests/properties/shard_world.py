@@ -32,6 +32,7 @@ from spillway.broker.core.entry import (
     SKIP,
     THROTTLED,
     VERSION,
+    VERSION_OF_ACCOUNTS,
     VERSION_OF_HEADS,
     Enqueue,
     Entry,
@@ -56,7 +57,7 @@ from tests.properties.naive_shard import OK, NaiveLease, NaiveQueue, NaiveShard,
 Step = tuple[int, int, int, int]
 Program = Sequence[Step]
 
-QUEUES = [b"d\0t\0", b"d\0t\0k", b"d\0t\0kk", b"d\0t \0k", b"d\0u\0k", b"dd\0t\0k", b"dd\0t\0", "é\0☃\0k".encode()]
+QUEUES = [b"d\0t\0", b"d\0t\0k", b"d\0t\0" + b"k" * 120, b"d\0t \0k", b"d\0u\0k", b"dd\0t\0k", b"dd\0t\0", "é\0☃\0k".encode()]
 PRODUCERS = ["p", "pp", "q"]
 RUNS = [1, 1, 1, 2, 3, 5, 17, 90]  # messages enqueued at once; the last number makes runs that checkpoints cut
 RUNS_SHORT = [1, 1, 1, 1, 1, 1, 2, 3]  # makes queues that become empty again and again
@@ -159,7 +160,10 @@ class World:
         """Makes an entry of what was gathered, and applies it everywhere."""
         entry = Entry(VERSION, self.now, self.enqueues, self.settles, self.expires, self.gates, self.grants, ["c1", "c2"],
                       self.trims, self.purges, self.redrives, self.dead_purges, [(b"d", 2)] if a % 5 == 4 else [])
-        if self.heads:
+        if self.naive.accounts_since or a % 4 == 3:  # the cluster is upgraded at some point
+            entry.overflows = [(b"d\0t", copies) for _, copies in entry.overflows]
+            entry = HeadsEntry(VERSION_OF_ACCOUNTS, *msgspec.structs.astuple(entry)[1:], self.heads)
+        elif self.heads:
             entry = HeadsEntry(VERSION_OF_HEADS, *msgspec.structs.astuple(entry)[1:], self.heads)
         self._clear()
         self.index += 1 + a % 3  # the log has other entries, too
@@ -551,6 +555,7 @@ class World:
                 assert shard.tenant(subject) == (len(left), sum(len(m.body) for m in left))
                 if left:
                     expected.append((*shard.tenant(subject), subject))
+            assert not self.naive.wrong_accounts(shard.held)
             assert shard.top_tenants(destination, 99) == sorted(expected, reverse=True)
             assert shard.queue_names(destination + b"\0", b"", 1 << 20) == sorted(
                 n for n, q in self.naive.queues.items() if q.left and n.split(b"\0")[0] == destination)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from spillway.broker.runtime.jobs.failing_tenants import FailingTenants
 from spillway.broker.runtime.jobs.incident_events import IncidentEvents
 from spillway.broker.runtime.jobs.notices import Notices
+from spillway.broker.runtime.jobs.skipped_copies import SkippedCopies
 from spillway.broker.runtime.jobs.tenant_watch import TenantWatch
 from spillway.broker.runtime.node import Node
 from spillway.broker.services.admin.attempts import Attempts
@@ -134,7 +135,8 @@ def incident_service(node: Node) -> IncidentService:
     return IncidentService(
         failing, IncidentEvents(context, node.meta, node.shards, node.links, failing, notices),
         TenantWatch(context, node.meta, node.shards, node.scheduler, node.links, failing, notices, store,
-                    DeliveryCounts(leader, shards, context.now_ms).delivered_after))
+                    DeliveryCounts(leader, shards, context.now_ms).delivered_after),
+        SkippedCopies(context, node.shards, notices))
 
 
 def member_service(node: Node) -> MemberService:

@@ -605,6 +605,7 @@ class DestinationStats:
     stuck_since_time: datetime | None = None  # when the first of these got stuck
     last_failure: Failure | None = None
     enqueue_floor_time: datetime | None = None  # no message is older; `oldest_enqueue_time` may leave out shards with very many queues
+    last_overflow_time: datetime | None = None  # when `overflowed_total` last grew, if it has since the nodes started
 
 
 class DestinationOrder(enum.Enum):

@@ -30,9 +30,9 @@ class Limit:
 class Retention:
     """Limits what may wait. Beyond it, producers are refused with ResourceExhausted. None: unlimited."""
 
-    # Refuse new messages while the backlog, leased messages included, has this size
+    # Refuse the tenants that fill it while backlog and dead letters have this size
     bytes_max: int | None = None
-    # Refuse new messages while the oldest one in the backlog is older than this (1 s to 366 days)
+    # Refuse a tenant's new messages while its oldest one in the backlog is older than this (1 s to 366 days)
     age_max: float | None = None
 
 

@@ -271,6 +271,15 @@ groups:
           summary: '{{ $value | humanize }} messages per second are refused: {{ $labels.code }}'
           description: 'Producers get errors, and these messages are not stored.'
           runbook_url: docs/operate/runbook.md#produce-refused
+      - alert: SpillwayCopiesSkipped
+        expr: >-
+          sum by (namespace, job, destination) ((spillway_messages_overflowed_total unless spillway_messages_overflowed_total offset 15m and on (namespace, job, instance) (spillway_node_info offset 15m or process_start_time_seconds > time() - 900)) or increase(spillway_messages_overflowed_total[15m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Routes skip copies for {{ $labels.destination }}'
+          description: 'A budget is full or a filter fails. Producers get no error, and the destination never gets these messages.'
+          runbook_url: docs/operate/runbook.md#copies-skipped
       - alert: SpillwayUnfair
         expr: >-
           min by (namespace, job, destination) (spillway_fairness_index) < 0.5

@@ -107,9 +107,9 @@ FIELDS = named({
     ),
     "Retention": (
         Field("bytes_max", BYTES, most=BYTES_MAX, option="--bytes-max",
-              help="Refuse new messages while the backlog, leased messages included, has this size"),
+              help="Refuse the tenants that fill it while backlog and dead letters have this size"),
         Field("age_max", SECONDS, 1, AGE_SECONDS_MAX, option="--age-max",
-              help="Refuse new messages while the oldest one in the backlog is older than this"),
+              help="Refuse a tenant's new messages while its oldest one in the backlog is older than this"),
     ),
     "TenantPolicy": (
         Field("weight", NUMBER, 0.01, 100, 1.0, option="--weight",

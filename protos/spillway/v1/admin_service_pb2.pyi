@@ -169,7 +169,9 @@ class _DestinationOrderEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Dest
     DESTINATION_ORDER_DEAD_LETTERS: _DestinationOrder.ValueType  # 5
     """Most dead letters first."""
     DESTINATION_ORDER_TROUBLE: _DestinationOrder.ValueType  # 6
-    """Most messages first, among destinations that are parked, that fail, or that nobody consumes."""
+    """Most messages first, among destinations that are parked, that fail, or that nobody consumes.
+    Those for which a route has left out a copy in the last hour count, too.
+    """
 
 class DestinationOrder(_DestinationOrder, metaclass=_DestinationOrderEnumTypeWrapper):
     """Says which destinations come first in ListDestinationStats. Equal ones are sorted by name."""
@@ -187,7 +189,9 @@ DESTINATION_ORDER_RATE: DestinationOrder.ValueType  # 4
 DESTINATION_ORDER_DEAD_LETTERS: DestinationOrder.ValueType  # 5
 """Most dead letters first."""
 DESTINATION_ORDER_TROUBLE: DestinationOrder.ValueType  # 6
-"""Most messages first, among destinations that are parked, that fail, or that nobody consumes."""
+"""Most messages first, among destinations that are parked, that fail, or that nobody consumes.
+Those for which a route has left out a copy in the last hour count, too.
+"""
 Global___DestinationOrder: _TypeAlias = DestinationOrder  # noqa: Y015
 
 class _MessageFate:
@@ -1539,6 +1543,7 @@ class DestinationStats(_message.Message):
     LAST_FAILURE_FIELD_NUMBER: _builtins.int
     STUCK_SINCE_TIME_FIELD_NUMBER: _builtins.int
     ENQUEUE_FLOOR_TIME_FIELD_NUMBER: _builtins.int
+    LAST_OVERFLOW_TIME_FIELD_NUMBER: _builtins.int
     messages: _builtins.int
     """Messages that are stored and neither acknowledged nor dead letters."""
     leased: _builtins.int
@@ -1613,6 +1618,10 @@ class DestinationStats(_message.Message):
         the search for `oldest_enqueue_time` may leave out shards; then this time is earlier.
         """
 
+    @_builtins.property
+    def last_overflow_time(self) -> _timestamp_pb2.Timestamp:
+        """When `overflowed_total` last grew; unset if it has not since the nodes started."""
+
     def __init__(
         self,
         *,
@@ -1646,10 +1655,11 @@ class DestinationStats(_message.Message):
         last_failure: Global___Failure | None = ...,
         stuck_since_time: _timestamp_pb2.Timestamp | None = ...,
         enqueue_floor_time: _timestamp_pb2.Timestamp | None = ...,
+        last_overflow_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["enqueue_floor_time", b"enqueue_floor_time", "last_failure", b"last_failure", "oldest_enqueue_time", b"oldest_enqueue_time", "parked_until_time", b"parked_until_time", "stuck_since_time", b"stuck_since_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["enqueue_floor_time", b"enqueue_floor_time", "last_failure", b"last_failure", "last_overflow_time", b"last_overflow_time", "oldest_enqueue_time", b"oldest_enqueue_time", "parked_until_time", b"parked_until_time", "stuck_since_time", b"stuck_since_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_per_second", b"acked_per_second", "acked_total", b"acked_total", "consumers", b"consumers", "dead_lettered_total", b"dead_lettered_total", "dead_letters", b"dead_letters", "deduplicated_total", b"deduplicated_total", "discarded_total", b"discarded_total", "enqueue_floor_time", b"enqueue_floor_time", "enqueued_total", b"enqueued_total", "expired_total", b"expired_total", "last_failure", b"last_failure", "leased", b"leased", "leases_limit", b"leases_limit", "message_bytes", b"message_bytes", "messages", b"messages", "oldest_enqueue_time", b"oldest_enqueue_time", "overflowed_total", b"overflowed_total", "parked_tenants", b"parked_tenants", "parked_until_time", b"parked_until_time", "paused", b"paused", "purged_total", b"purged_total", "queues", b"queues", "queues_leased", b"queues_leased", "queues_ready", b"queues_ready", "queues_stuck", b"queues_stuck", "queues_waiting", b"queues_waiting", "redriven_total", b"redriven_total", "retried_total", b"retried_total", "stuck_since_time", b"stuck_since_time", "ttl_expired_total", b"ttl_expired_total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_per_second", b"acked_per_second", "acked_total", b"acked_total", "consumers", b"consumers", "dead_lettered_total", b"dead_lettered_total", "dead_letters", b"dead_letters", "deduplicated_total", b"deduplicated_total", "discarded_total", b"discarded_total", "enqueue_floor_time", b"enqueue_floor_time", "enqueued_total", b"enqueued_total", "expired_total", b"expired_total", "last_failure", b"last_failure", "last_overflow_time", b"last_overflow_time", "leased", b"leased", "leases_limit", b"leases_limit", "message_bytes", b"message_bytes", "messages", b"messages", "oldest_enqueue_time", b"oldest_enqueue_time", "overflowed_total", b"overflowed_total", "parked_tenants", b"parked_tenants", "parked_until_time", b"parked_until_time", "paused", b"paused", "purged_total", b"purged_total", "queues", b"queues", "queues_leased", b"queues_leased", "queues_ready", b"queues_ready", "queues_stuck", b"queues_stuck", "queues_waiting", b"queues_waiting", "redriven_total", b"redriven_total", "retried_total", b"retried_total", "stuck_since_time", b"stuck_since_time", "ttl_expired_total", b"ttl_expired_total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

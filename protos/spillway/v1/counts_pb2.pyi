@@ -128,7 +128,9 @@ class DeliveryCount(_message.Message):
     dead_lettered: _builtins.int
     """Messages that became dead letters, for any reason."""
     discarded: _builtins.int
-    """Messages that a filter or the policy dropped without a dead letter."""
+    """Messages that a filter or the policy dropped without a dead letter, and copies that a route
+    left out (see DestinationStats.overflowed_total).
+    """
     @_builtins.property
     def start_time(self) -> _timestamp_pb2.Timestamp:
         """When the hour began. With `total`, the first hour in which something happened."""

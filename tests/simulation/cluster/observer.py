@@ -247,6 +247,8 @@ class Observer:
                             "or too few")
         if (counted := shard.counts.kept(shard.now_ms)) != (hourly := naive.hourly(counts.HOUR_MS, counts.KEPT_HOURS)):
             raise Violation("I7", f"shard {self.shard} on {node} has the hourly counts {counted}, must be {hourly}")
+        if wrong := naive.wrong_accounts(shard.held):
+            raise Violation("I7", f"shard {self.shard} on {node} has wrong storage accounts of {wrong}")
         left: Counter[bytes] = Counter()
         for name, queue in naive.queues.items():
             left[name.split(b"\0")[0]] += len(queue.left)

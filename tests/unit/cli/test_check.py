@@ -83,3 +83,10 @@ def test_lines_for_monitors_stay_whole_whatever_names_are() -> None:
     text = prometheus(Level.OK, measured)
     assert 'spillway_check_messages{destination="a|\\"b\\\\"} 10\n' in text and text.endswith("} 0\n")
     assert 'spillway_check_oldest_age_seconds{destination="a|\\"b\\\\"} 1.5\n' in text
+
+
+@pytest.mark.parametrize(("minutes", "level"), [(59, Level.WARNING), (61, Level.OK)])
+def test_skipped_copies_are_a_warning_for_an_hour(minutes: int, level: Level) -> None:
+    """They are one even if nothing waits any longer."""
+    stats = dataclasses.replace(STATS, messages=0, overflowed_total=3, last_overflow_time=NOW - timedelta(minutes=minutes))
+    assert worst(judge(FINE, reports(d=stats), NEVER, NOW)) is level

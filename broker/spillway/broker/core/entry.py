@@ -21,7 +21,9 @@ VERSION = 2
 VERSION_OF_HEADS = 3  # of entries with heads or notes; written from feature level `features.HEADS` on
 # The same shape, but its `Keep`s drop from the largest tenants, and it is counted for each tenant; from `features.KEPT_SHARES` on.
 VERSION_OF_SHARES = 4
-VERSIONS_READ = (1, 2, 3, 4)  # version 1 had no trims, purges, redrives, options and copies
+# The same again, but it counts in `shard.accounts`, and its overflows name tenants; from `features.ACCOUNTS` on.
+VERSION_OF_ACCOUNTS = 5
+VERSIONS_READ = (1, 2, 3, 4, 5)  # version 1 had no trims, purges, redrives, options and copies
 _Version = Annotated[int, msgspec.Meta(ge=VERSIONS_READ[0], le=VERSIONS_READ[-1])]
 
 # Outcomes of settlements, with the numbers of the public protocol; `outcomes` says what each means.
@@ -179,7 +181,7 @@ class Entry(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=Tru
     purges: list[bytes] = []  # queues that lose all messages and their lease
     redrives: list[bytes] = []  # rows of dead letters that go back to the head of their queues
     dead_purges: list[bytes] = []  # rows of dead letters that are removed
-    overflows: list[tuple[bytes, Count]] = []  # (destination, copies that routes left out)
+    overflows: list[tuple[bytes, Count]] = []  # (subject, copies that routes left out)
 
 
 class HeadsEntry(Entry):
@@ -193,7 +195,8 @@ _NOTES_OF_LEVEL_4 = 3  # fields
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Entry).decode
 _decode_heads = msgspec.msgpack.Decoder(HeadsEntry).decode
-_HEADS = bytes((VERSION_OF_HEADS,)), bytes((VERSION_OF_SHARES,))  # the second byte of a HeadsEntry; the first one is the array's
+# The second byte of a HeadsEntry; the first one is the array's.
+_HEADS = bytes((VERSION_OF_HEADS,)), bytes((VERSION_OF_SHARES,)), bytes((VERSION_OF_ACCOUNTS,))
 
 
 def encode_entry(entry: Entry) -> bytes:

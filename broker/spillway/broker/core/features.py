@@ -49,6 +49,7 @@ NOTES = 4  # settings and attempts of tenants
 LANES = 4
 KEPT_SHARES = 5  # entries of shards of version 4, and the rows of kept messages by tenant
 COUNTS = KEPT_SHARES  # the same entries are counted for each tenant by the hour
+ACCOUNTS = 6  # entries of shards of version 5, and the rows of storage accounts
 HEALTH = 5  # rows about tenants that fail, GetHealth, and tenants that a policy disables
 TENANT_LIMITS = 5  # reports of the demand of single tenants
 SINGLE_LETTERS = 4  # older leaders would purge or redrive all dead letters instead of one

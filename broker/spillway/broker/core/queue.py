@@ -25,8 +25,8 @@ class Counters:
     """Counts what one destination has and had in a shard; see rows.StatsRow."""
 
     __slots__ = ("acked", "acked_ms", "cold", "dead", "dead_lettered", "deduplicated", "dirty", "discarded", "enqueued", "expired",
-                 "leased", "leases", "messages", "meter", "name", "overflowed", "purged", "queues", "redriven", "retried", "shared_ms",
-                 "size", "ttl_expired")
+                 "leased", "leases", "messages", "meter", "name", "overflowed", "overflowed_ms", "purged", "queues", "redriven", "retried",
+                 "shared_ms", "size", "ttl_expired")
 
     def __init__(self, name: bytes) -> None:
         self.name = name
@@ -37,6 +37,7 @@ class Counters:
         self.size = self.ttl_expired = self.purged = self.redriven = self.discarded = self.deduplicated = self.overflowed = 0
         self.acked_ms = 0  # when a consumer last acknowledged a message; for people, and not stored
         self.shared_ms = 0  # the same for tenants without a URL of their own; only the leader sets this
+        self.overflowed_ms = 0  # when a route last left out a copy; not stored
         self.dirty = False  # differ from their row
         self.meter: Meter | None = None  # while this node leads the shard, if somebody wants metrics
 

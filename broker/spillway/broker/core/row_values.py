@@ -62,6 +62,15 @@ class TenantRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     size: Number  # bytes of the messages
 
 
+class AccountRow(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Bytes that a tenant or a destination stores beside the bodies of its backlog; see shard.accounts."""
+
+    version: _Version
+    keys: Number  # of long keys in the backlog
+    dead: Number
+    ids: Number
+
+
 class ProducerRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """An idempotent producer."""
 

@@ -9,6 +9,10 @@
     s <dest>                counters of a destination
     g <subject>               a closed gate
     t <subject>               what a tenant has waiting
+    At <subject>            what else it stores; see `shard.accounts`
+    Ad <dest>               the same of all tenants
+    Ai <time> <subject>     bytes of a tenant's dedup ids that stop counting then
+    As                      index of the first entry that these rows count
     u <digest>              a dedup id: the sequence of its message, and until when it is remembered
     v <minute> <digest>     the same dedup id, by the minute in which it is forgotten
     x                       the shard's clock
@@ -49,6 +53,7 @@ from spillway.broker.core.erasure import Forgotten, Mark, Marked, Record
 from spillway.broker.core.errors import CorruptEntry, newer
 from spillway.broker.core.message import Message
 from spillway.broker.core.row_values import VERSION as VERSION
+from spillway.broker.core.row_values import AccountRow as AccountRow
 from spillway.broker.core.row_values import AttemptsRow as AttemptsRow
 from spillway.broker.core.row_values import ClockRow as ClockRow
 from spillway.broker.core.row_values import CopierRow as CopierRow
@@ -77,6 +82,11 @@ STATS: Final = b"s"
 GATE: Final = b"g"
 CLOCK: Final = b"x"
 TENANT: Final = b"t"
+ACCOUNTS: Final = b"A"
+ACCOUNT: Final = b"At"
+ACCOUNT_TOTAL: Final = b"Ad"
+ACCOUNT_IDS: Final = b"Ai"
+ACCOUNTS_SINCE: Final = b"As"
 DEDUP: Final = b"u"
 DEDUP_DUE: Final = b"v"
 COPIER: Final = b"c"
@@ -127,7 +137,7 @@ _decoders: dict[type, Callable[[bytes], Any]] = {
     kind: msgspec.msgpack.Decoder(kind).decode for kind in (
         QueueRow, StatsRow, TenantRow, ProducerRow, CopierRow, GateRow, ClockRow, DeadRow, TenantSettings, AttemptsRow, KeptRow,
         KeptOrderRow, KeptSpanRow, KeptTenantRow, KeptSharesRow, CountsDayRow, CountsJournalRow, HealthRow, Record, Mark, Marked,
-        Forgotten)}
+        Forgotten, AccountRow)}
 
 _decode_queue: Final = msgspec.msgpack.Decoder(QueueRow).decode
 

@@ -23,6 +23,7 @@ class Tally(msgspec.Struct, array_like=True, frozen=True, gc=False):
     until_ms: Amount = 0  # the latest time until which one of them does
     opened: Amount = 0  # how many have just opened it
     asked: Amount = 0  # how many want to know its size
+    dead: Amount = 0  # bytes of its dead letters; older nodes ignore this
 
 
 Tallies = dict[bytes, Tally]
@@ -37,7 +38,7 @@ def add(total: Tallies, part: Tallies) -> None:
         a = total.get(subject)
         total[subject] = b if a is None else Tally(
             a.size + b.size, min(a.oldest_ms or b.oldest_ms, b.oldest_ms or a.oldest_ms), a.demand + b.demand, a.weight + b.weight,
-            a.closed + b.closed, max(a.until_ms, b.until_ms), a.opened + b.opened, a.asked + b.asked)
+            a.closed + b.closed, max(a.until_ms, b.until_ms), a.opened + b.opened, a.asked + b.asked, a.dead + b.dead)
 
 
 def without(total: Tallies, part: Tallies) -> Tallies:
@@ -47,7 +48,8 @@ def without(total: Tallies, part: Tallies) -> Tallies:
         a = rest.pop(subject, None)
         if a is not None and a != b:
             rest[subject] = Tally(max(0, a.size - b.size), a.oldest_ms, max(0, a.demand - b.demand), max(0, a.weight - b.weight),
-                                max(0, a.closed - b.closed), a.until_ms, max(0, a.opened - b.opened), max(0, a.asked - b.asked))
+                                max(0, a.closed - b.closed), a.until_ms, max(0, a.opened - b.opened), max(0, a.asked - b.asked),
+                                max(0, a.dead - b.dead))
     return rest
 
 

@@ -411,6 +411,7 @@ def stats_from_pb(stats: pb.DestinationStats, shards_missing: tuple[int, ...]) -
              if field.message_type is None and field.name in DestinationStats.__dataclass_fields__}
     return DestinationStats(**plain, oldest_enqueue_time=_moment_of(stats, "oldest_enqueue_time"),
                             parked_until_time=_moment_of(stats, "parked_until_time"),
+                            last_overflow_time=_moment_of(stats, "last_overflow_time"),
                             stuck_since_time=_moment_of(stats, "stuck_since_time"), last_failure=failure_from_pb(stats),
                             enqueue_floor_time=_moment_of(stats, "enqueue_floor_time"), shards_missing=shards_missing)
 

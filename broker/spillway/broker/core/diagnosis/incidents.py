@@ -33,6 +33,7 @@ class Kind(StrEnum):
     RECOVERED = "recovered"
     DEAD_LETTERED = "dead_lettered"
     DISABLED = "disabled"
+    COPIES_SKIPPED = "copies_skipped"
 
 
 class Standing(NamedTuple):

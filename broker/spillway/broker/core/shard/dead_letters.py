@@ -79,6 +79,7 @@ class DeadLetters:
                     rows.VERSION, queue.key, attempts, reason, message.enqueue_ms, effects.now_ms, message.body, effects.index))
                 self._gone.discard(key)
                 attempts = 0
+            self._usage.accounts.add_dead(queue.key, effects.index, count, sum([len(one.body) + len(reason) for one in messages]))
             counters.dead += count
             counters.dead_lettered += count
         else:
@@ -128,6 +129,7 @@ class DeadLetters:
             self._new.pop(key, None)
             self._gone.add(key)
             self._usage.of(destination_of(letter.queue)).dead -= 1
+            self._usage.accounts.add_dead(letter.queue, letter.dead_at, -1, -len(letter.body) - len(letter.reason))
         return letter is not None
 
 

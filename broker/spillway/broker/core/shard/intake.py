@@ -6,6 +6,7 @@ from spillway.broker.core.entry import Enqueue, Option
 from spillway.broker.core.erasure import DROPPED
 from spillway.broker.core.message import Message
 from spillway.broker.core.producers import Producers
+from spillway.broker.core.shard.accounts import ID_SAMPLE
 from spillway.broker.core.shard.copiers import Copiers
 from spillway.broker.core.shard.dedup import DedupIds
 from spillway.broker.core.shard.effects import Effects
@@ -79,4 +80,6 @@ class Intake:
                 effects.duplicates[sequence] = first
                 self._usage.of(destination_of(name)).deduplicated += 1
                 return
+            if not sequence % ID_SAMPLE:
+                self._usage.accounts.add_ids(name, body, option.remember_ms)
         self._queues.append(name, Message(sequence, effects.now_ms, option.deliver_ms, body, option.expire_ms), effects)

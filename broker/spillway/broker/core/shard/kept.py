@@ -139,6 +139,10 @@ class Kept:
 
     # Reads
 
+    def size(self, subject: bytes) -> int:
+        """Returns the bytes on the lists of a destination's tenants, or of one of them."""
+        return self._shares.size(subject)
+
     def has(self, key: bytes) -> bool:
         """Returns whether a message is still kept."""
         return bool(self._rows.get(key))

@@ -192,6 +192,12 @@ class Shares:
 
     # Reads
 
+    def size(self, subject: bytes) -> int:
+        """See Kept."""
+        destination = subject.partition(b"\0")[0]
+        row = self._row_of(subject) if subject != destination and destination in self.totals else self.totals.get(subject)
+        return 0 if row is None else row.size
+
     def needs_trim(self, keep: Keep, now: int) -> bool:
         """Returns whether `trim` may have something to do."""
         total = self.totals.get(keep.destination)

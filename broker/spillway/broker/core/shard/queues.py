@@ -10,6 +10,7 @@ from spillway.broker.core.bounds import NUMBER_MAX, QUEUE_BYTES_MAX, check_queue
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.message import BY_SEQUENCE, Message, count_before
 from spillway.broker.core.queue import Queue
+from spillway.broker.core.shard.accounts import NAME_BYTES
 from spillway.broker.core.shard.effects import Effects
 from spillway.broker.core.shard.usage import Usage
 from spillway.broker.core.view import Checkpoint, View
@@ -178,6 +179,8 @@ class Queues:
                     queue.dirty = True
                     changed[name] = queue
 
+            if len(name) > NAME_BYTES:
+                usage.accounts.add_keys(name, 1)
             size = len(body)
             size_sum += size
             queue.size += size

@@ -13,10 +13,11 @@ import zlib
 from spillway.broker.core import rows
 from spillway.broker.core.bounds import check_subject
 from spillway.broker.core.diagnosis.last_failures import Failures
-from spillway.broker.core.entry import VERSION_OF_SHARES, Entry, HeadsEntry, Notes
+from spillway.broker.core.entry import VERSION_OF_ACCOUNTS, VERSION_OF_SHARES, Entry, HeadsEntry, Notes
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.producers import Producers
 from spillway.broker.core.queue import Queue
+from spillway.broker.core.shard.accounts import ROWS_BYTES
 from spillway.broker.core.shard.attempts import Attempts
 from spillway.broker.core.shard.chores import Chores
 from spillway.broker.core.shard.copiers import Copiers
@@ -74,7 +75,7 @@ class Shard:
 
         # What others call. These are the methods of the parts, as another call in between would only cost time.
         self.queues, self.leases = self._queues.memory, self._leases.live
-        self.counters = self._usage.counters
+        self.counters, self.accounts = self._usage.counters, self._usage.accounts
         self.tenant, self.top_tenants, self.waiting = self._usage.tenant, self._usage.top_tenants, self._usage.waiting
         self.messages_of, self.tenants_after = self._usage.messages_of, self._usage.tenants_after
         self.ensure, self.messages = self._queues.ensure, self._queues.messages
@@ -103,6 +104,19 @@ class Shard:
         """Returns a queue, or None if it is empty. Loads it if it is not in memory."""
         return self._queues.open(name)
 
+    def held(self, subject: bytes) -> tuple[int, int, int]:
+        """Returns the bytes of a destination or tenant: of the bodies in its backlog, of their keys and rows, and of its dead letters."""
+        if b"\0" in subject:
+            messages, size = self._usage.tenant(subject)
+        elif (counters := self.counters.get(subject)) is not None:
+            messages, size = counters.messages, counters.size
+        else:
+            return 0, 0, 0
+        if not self.accounts.totals:
+            return size, messages * ROWS_BYTES, 0
+        account = self.accounts.of(subject)
+        return size, messages * ROWS_BYTES + account.keys, account.dead
+
     # Entries
 
     def first_with(self, destination: bytes, digest: bytes, now: int) -> int:
@@ -119,6 +133,10 @@ class Shard:
         effects.index = index
         effects.now_ms = self.now_ms = max(self.now_ms, entry.now_ms)
         effects.base = sequence = index << SEQUENCE_SHIFT
+        if not self.accounts.since and entry.version >= VERSION_OF_ACCOUNTS:
+            self.accounts.begin(index)
+        if self.accounts.lapse_ms <= self.now_ms:
+            self.accounts.lapse(self.now_ms)
         notes = entry.notes if isinstance(entry, HeadsEntry) else None
         if notes is not None:
             self.kept.begin(notes.keeps, entry.version >= VERSION_OF_SHARES)
@@ -147,7 +165,11 @@ class Shard:
             self._dead_letters.purge(key)
         for name, copies in entry.overflows:
             check_subject(name)
-            self._usage.of(name).overflowed += copies
+            counters = self._usage.of(name.partition(b"\0")[0])
+            counters.overflowed += copies
+            counters.overflowed_ms = self.now_ms
+            if name != counters.name:
+                effects.counted.append((name, DISCARDED, copies))
         if entry.version >= VERSION_OF_SHARES and (effects.acked or effects.counted):
             self.counts.add(effects)
         if effects.history is not None:
@@ -238,6 +260,7 @@ class Shard:
                 if kind != rows.ATTEMPTS or any(self.attempts.of(key[1:], self.now_ms)):
                     total = zlib.crc32(key + value, total)
 
+        total = zlib.crc32(b"".join([key + value for key, value in self.accounts.rows.scan(rows.ACCOUNTS)]), total)
         total = zlib.crc32(repr(self.health.all()).encode(), total)
         for subject, slots in sorted(self.counts.kept(self.now_ms).items()):
             total = zlib.crc32(repr((subject, sorted(slots.items()))).encode(), total)

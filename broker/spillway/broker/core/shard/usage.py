@@ -9,6 +9,7 @@ from spillway.broker.core.bounds import check_subject, decoded
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.queue import Counters, Queue, Tenant
+from spillway.broker.core.shard.accounts import NAME_BYTES, Accounts
 from spillway.broker.core.subjects import destination_of
 from spillway.broker.core.view import Checkpoint, View
 
@@ -20,10 +21,12 @@ class Usage:
 
     def __init__(self) -> None:
         self.counters: dict[bytes, Counters] = {}
+        self.accounts = Accounts()
 
     def load(self, view: View) -> None:
         """Takes the counters of destinations from their rows. Tenants are loaded with their queues."""
         self._view = view
+        self.accounts.load(view)
         self.counters.clear()
         self.tenants: dict[bytes, Tenant] = {}  # by subject; of the queues in memory, and those that changed
         self.changed_counters: list[Counters] = []
@@ -79,6 +82,7 @@ class Usage:
             elif tenant.stored:
                 tenant.stored = False
                 checkpoint.deletes.append(rows.TENANT + tenant.subject)
+        self.accounts.rows.save(checkpoint)
         self.changed_counters = []
         self.changed_tenants = []
 
@@ -108,7 +112,7 @@ class Usage:
 
     def reset(self, c: Counters) -> None:
         """Begins to count anew for a destination without messages and dead letters."""
-        c.enqueued = c.acked = c.dead_lettered = c.retried = c.expired = c.acked_ms = 0
+        c.enqueued = c.acked = c.dead_lettered = c.retried = c.expired = c.acked_ms = c.overflowed_ms = 0
         c.ttl_expired = c.purged = c.redriven = c.discarded = c.deduplicated = c.overflowed = 0
         self.touch(c)
 
@@ -125,6 +129,8 @@ class Usage:
     def add(self, queue: Queue, messages: int, size: int) -> None:
         """Counts messages and their bytes that came to a queue or, negative, left it."""
         queue.size += size
+        if len(queue.key) > NAME_BYTES:
+            self.accounts.add_keys(queue.key, messages)
         tenant, counters = queue.tenant, queue.counters
         self.messages += messages
         counters.messages += messages

@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 import grpc
-from spillway.broker.core.diagnosis.incidents import Notice
+from spillway.broker.core.diagnosis.incidents import Kind, Notice
 from spillway.broker.core.redaction import told
 from spillway.broker.errors import BrokerError, NotFound
 from spillway.broker.runtime.base.calls import Call
@@ -28,6 +28,7 @@ log = logging.getLogger(__name__)
 
 EVENTS = "spillway.events"
 STREAM = 0  # the number under which events are produced; clients' streams are numbered from 1
+SKIPPED = "A route has skipped copies for this tenant, because they did not fit into a budget or its filter failed. "
 STORE_SECONDS = 5.0  # an event that takes longer is sent again later, with the same dedup id
 
 
@@ -101,7 +102,7 @@ def event(notice: Notice, explained: ExplainResponse, now: int) -> dict[str, Any
         "messages": explained.messages,
         "queues_stuck": explained.queues_stuck,
         "dead_letters": notice.dead,
-        "explanation": told(explained.sentence),
+        "explanation": (SKIPPED if notice.kind is Kind.COPIES_SKIPPED else "") + told(explained.sentence),
         "remedy": told(explained.remedy),
     }
 

@@ -97,7 +97,8 @@ class Upkeep:
             self._looked_at = self._host.busy_at
             has_ttl = bool(self._meta.ttl_destinations())
             self._expiring = [shard for shard in self._shards.led()
-                              if has_ttl or shard.leases.watched or shard.chores.expiring or shard.state.kept.destinations()]
+                              if has_ttl or shard.leases.watched or shard.chores.expiring or shard.state.kept.destinations()
+                              or shard.state.accounts.has_ids]
         self._overdue = deque(self._expiring)
         for shard in self._expiring:
             if shard.chores.sweep(now) | shard.side_rows.sweep(now, shard.led_since_ms):

@@ -10,6 +10,7 @@ from spillway.broker.runtime.base.spare_time import SCAN_PAGE, SpareTime
 from spillway.broker.runtime.replica.shards import Shards
 
 AGES_SECONDS = 1.0
+FREE_BYTES = 16 << 10  # of a subject's keys and rows, so that a budget which was sized for a few bodies holds them
 
 
 def is_shared(policy: Policy) -> bool:
@@ -44,12 +45,20 @@ class BacklogSizes:
                             if d.traits & (LIMITS | BUDGETS) or is_shared(d.policy)]
         return self._shared
 
-    def size(self, subject: bytes) -> int:
-        """Returns the bytes of a subject's messages."""
-        states = [shard.state for shard in self._shards.led()]
-        if b"\0" in subject:
-            return sum(state.tenant(subject)[1] for state in states)
-        return sum(state.counters[subject].size for state in states if subject in state.counters)
+    def held(self, subject: bytes) -> tuple[int, int, int]:
+        """Adds up `Shard.held`. The second number is negative while keys and rows are still free."""
+        bodies, overhead, dead = 0, -FREE_BYTES, 0
+        for shard in self._shards.led():
+            one = shard.state.held(subject)
+            bodies += one[0]
+            overhead += one[1]
+            dead += one[2]
+        return bodies, overhead, dead
+
+    def sizes(self, subject: bytes) -> tuple[int, int]:
+        """Returns what a subject's backlog and its dead letters count for in a budget."""
+        bodies, overhead, dead = self.held(subject)
+        return bodies + max(0, overhead), dead
 
     async def watch_ages(self, idle_timer: IdleTimer) -> None:
         """Keeps `oldest` up to date."""

@@ -4,11 +4,13 @@ from __future__ import annotations
 from spillway.broker.core.access import ANY
 from spillway.broker.core.policy import UNBOUNDED, Policy, Retention, tenant_retention
 from spillway.broker.core.redaction import named, only_for
+from spillway.broker.core.shard.accounts import ROWS_BYTES
 from spillway.broker.core.tenant_settings import BUDGETS, SettingsSource
 from spillway.broker.runtime.base.context import Context
-from spillway.broker.runtime.limits.backlog_sizes import BacklogSizes
+from spillway.broker.runtime.limits.backlog_sizes import FREE_BYTES, BacklogSizes
 from spillway.broker.runtime.limits.disk_share import DiskShare
 from spillway.broker.runtime.limits.peer_reports import PeerReports
+from spillway.broker.runtime.limits.reserve import PART, Reserve
 
 USAGE_MAX = 65_536  # subjects remembered
 USAGE_MS = 50  # how long a sum over the shards is used before it is made again
@@ -17,11 +19,19 @@ USAGE_MS = 50  # how long a sum over the shards is used before it is made again
 class Usage:
     """Counts the bytes of a destination, or of a tenant of it."""
 
-    __slots__ = ("at_ms", "size")
+    __slots__ = ("at_ms", "dead", "overhead", "size", "tenants")
 
-    def __init__(self, at_ms: int, size: int) -> None:
+    def __init__(self, at_ms: int, size: int, overhead: int = 0, dead: int = 0) -> None:
         self.at_ms = at_ms
         self.size = size  # bytes that were here and on other nodes then, and those taken in since
+        self.overhead = overhead  # of keys and rows here; negative while they are free
+        self.dead = dead
+        self.tenants: dict[bytes, Usage] = {}  # of a destination: what each has brought since then
+
+    def backlog(self, overhead: int = 0) -> int:
+        """Returns the bytes without dead letters, and with the overhead of one more message."""
+        overhead += self.overhead
+        return self.size + overhead if overhead > 0 else self.size
 
 
 class Budgets:
@@ -35,25 +45,85 @@ class Budgets:
         self._reports = reports
         self._disk_share = disk_share
         self._usage: dict[bytes, Usage] = {}
+        self._disk_usage: dict[bytes, Usage] = {}
+        self._reserves: dict[bytes, Reserve] = {}  # of destinations whose budget is full
+        self._copy_reserves: dict[bytes, Reserve] = {}  # of those that are half full
 
-    def refusal(self, policy: Policy, destination: bytes, subject: bytes, size: int, now: int = 0,
-                charged: list[Usage] | None = None) -> str | None:
+    def refusal(self, policy: Policy, destination: bytes, subject: bytes, size: int, overhead: int, now: int,
+                charged: list[Usage]) -> str | None:
         """Returns why a destination takes no more of a tenant (`subject`: `destination NUL tenant`), in words. Returns None if it takes
-        `size` bytes more. They then count, and `charged` is told where. What is judged with the same `now` adds up."""
-        if (why := self._disk_share.refusal(destination)) is not None:
-            return why
-        return self._charge(self._of(policy, destination, subject), size, now or self._context.now_ms(), charged)
-
-    def _charge(self, budgets: list[tuple[bytes, Retention]], size: int, now: int, charged: list[Usage] | None) -> str | None:
-        for name, budget in budgets:
-            if (why := self._exceeded(name, budget, size, now)) is not None:
-                return f"{_words(name)} is over its retention budget{why}"
-        for name, _ in budgets:
-            usage = self._usage[name]
-            usage.size += size
-            if charged is not None:
-                charged.append(usage)
+        a body of `size` bytes. That then counts, and `charged` is told where. What is judged with the same `now` adds up."""
+        usages: list[Usage] = []
+        if destination in self._disk_share.sizes and not self._disk_takes(destination, subject, size + overhead, now, usages):
+            return self._disk_share.refusal(destination)
+        for name, budget in self._of(policy, destination, subject):
+            if budget.age_ms_max and (why := self._too_old(subject, budget.age_ms_max, now)):
+                return why
+            if budget.bytes_max and (why := self._too_large(name, subject, budget.bytes_max, size, overhead, now, usages)):
+                return why
+        charge(usages, size, overhead)
+        charged += usages
         return None
+
+    def _too_large(self, name: bytes, subject: bytes, most: int, size: int, overhead: int, now: int, usages: list[Usage]) -> str | None:
+        """Judges by the budget of `name`, which is the tenant or its destination. Adds to `usages` where the message would count."""
+        usage = self._usage_of(name, now)
+        if usage not in usages:
+            usages.append(usage)
+        after = usage.backlog(overhead) + usage.dead + size
+        if after <= most:
+            if self._reserves:
+                self._reserves.pop(name, None)
+            # The tenant is looked up only once the budget is full. What it has brought since the last sum is in no shard yet.
+            if name != subject:
+                usages.append(self._recent(subject, usage))
+            return None
+
+        held = usage.backlog() + usage.dead
+        if name != subject:
+            own, recent = self._usage_of(subject, now), self._recent(subject, usage)
+            usages.append(own)
+            if self._reserves.setdefault(name, Reserve()).takes(most, held, max(own.backlog() + own.dead, recent.backlog()), after - held,
+                                                                self._reports.processes):
+                usages.append(recent)
+                return None
+        dead = f"; {usage.dead} of them are dead letters: redrive or purge those" if usage.dead else ""
+        return _over(name, f"{held} bytes wait there and {after - held} more do not fit into {most} (retention.bytes_max){dead}")
+
+    @staticmethod
+    def _recent(subject: bytes, total: Usage) -> Usage:
+        recent = total.tenants.get(subject)
+        if recent is None:
+            recent = total.tenants[subject] = Usage(total.at_ms, 0, -FREE_BYTES)
+        return recent
+
+    def _too_old(self, subject: bytes, most_ms: int, now: int) -> str | None:
+        age = now - min(self._backlog_sizes.oldest.get(subject) or now, self._reports.oldest(subject, now) or now)
+        if age <= most_ms:
+            return None
+        return _over(subject, f"its oldest message has waited for {age // 1000} s, longer than {most_ms / 1000:g} s (retention.age_max)")
+
+    def _disk_takes(self, destination: bytes, subject: bytes, size: int, now: int, usages: list[Usage]) -> bool:
+        """Returns whether a tenant may store more at a destination that has used up its share of the disk."""
+        share = self._disk_share
+        if len(self._disk_usage) > USAGE_MAX:
+            self._disk_usage.clear()
+        for name in (destination, subject):
+            usage = self._disk_usage.get(name)
+            if usage is None or now - usage.at_ms > USAGE_MS:
+                usage = self._disk_usage[name] = Usage(now, share.held(name) + share.elsewhere.get(name, 0))
+            usages.append(usage)
+        total, own = usages
+        return share.reserves[destination].takes(share.room, total.backlog(), own.backlog() * share.processes, size,
+                                                 self._reports.processes)
+
+    def _usage_of(self, subject: bytes, now: int) -> Usage:
+        usage = self._usage.get(subject)
+        if usage is None or now - usage.at_ms > USAGE_MS:
+            size, overhead, dead = self._backlog_sizes.held(subject)
+            usage = self._usage[subject] = Usage(now, size + self._reports.size(subject, now), overhead,
+                                                 dead + self._reports.dead(subject, now))
+        return usage
 
     def never(self, policy: Policy, destination: bytes, subject: bytes, size: int) -> str | None:
         """Returns why a message would not fit even if nothing waited; None if it would."""
@@ -74,33 +144,52 @@ class Budgets:
             self._usage.clear()
         return [one for one in ((destination, policy.retention), (subject, own)) if one[1] != UNBOUNDED]
 
-    def refusal_of_copy(self, policy: Policy, destination: bytes, subject: bytes, size: int) -> str | None:
+    def refusal_of_copy(self, policy: Policy, destination: bytes, subject: bytes, size: int, redriven: bool = False) -> str | None:
         """Does what `refusal` does for a message that is replayed or redriven. These must leave half of the destination's budget, or of its
         room on the disk, to new messages. Budgets of age do not apply: such a message starts at age 0, and makes nothing else older."""
         now = self._context.now_ms()
-        if most := policy.retention.bytes_max:
-            # An empty destination takes one of any size, or a large one would never fit.
-            if self._exceeded(destination, Retention(max(1, most // 2)), size, now) is not None and self._usage[destination].size:
-                return f"{_words(destination)} keeps half of its retention budget for new messages"
-        elif not self._disk_share.takes_copy(destination, size):
-            return f"{_words(destination)} keeps half of its disk share for new messages"
+        most = policy.retention.bytes_max
+        if not self._leaves_half(destination, subject, most, size, now, redriven):
+            return f"{_words(destination)} keeps half of its {'retention budget' if most else 'disk share'} for new messages"
 
-        budgets = [(name, Retention(budget.bytes_max)) for name, budget in self._of(policy, destination, subject)]
-        return self._charge(budgets, size, now, None)
-
-    def _exceeded(self, subject: bytes, budget: Retention, size: int, now: int) -> str | None:
-        usage = self._usage.get(subject)
-        if usage is None or now - usage.at_ms > USAGE_MS:
-            usage = self._usage[subject] = Usage(now, self._backlog_sizes.size(subject) + self._reports.size(subject, now))
-        if budget.bytes_max and usage.size + size > budget.bytes_max:
-            return _numbers(subject, f"{usage.size} bytes wait there and {size} more do not fit into {budget.bytes_max} "
-                            "(retention.bytes_max)")
-        if budget.age_ms_max:
-            ages = [age for age in (self._backlog_sizes.oldest.get(subject, 0), self._reports.oldest(subject, now)) if age]
-            if ages and now - min(ages) > budget.age_ms_max:
-                return _numbers(subject, f"its oldest message has waited for {(now - min(ages)) // 1000} s, longer than "
-                                f"{budget.age_ms_max / 1000:g} s (retention.age_max)")
+        usages: list[Usage] = []
+        if not redriven and destination in self._disk_share.sizes and not self._disk_takes(destination, subject, size, now, usages):
+            return self._disk_share.refusal(destination)
+        for name, budget in self._of(policy, destination, subject):
+            if not (most := budget.bytes_max):
+                continue
+            if redriven:  # that only moves bytes, and is how a budget that is full of dead letters gets room again
+                usages.append(self._usage_of(name, now))
+                backlog = usages[-1].backlog(ROWS_BYTES)
+                if size > most or (name == subject and backlog + size > most):
+                    return _over(name, f"{backlog} bytes wait there and {size} more do not fit into {most} (retention.bytes_max)")
+            elif why := self._too_large(name, subject, most, size, ROWS_BYTES, now, usages):
+                return why
+        charge(usages, size, ROWS_BYTES)
         return None
+
+    def _leaves_half(self, destination: bytes, subject: bytes, most: int, size: int, now: int, redriven: bool) -> bool:
+        share = self._disk_share
+        half = most // 2 if most else share.copies_room
+        total = self._usage_of(destination, now).backlog() if most else share.backlog(destination, redriven)
+        if total + size <= half or (most and not total):  # an empty destination takes one of any size, or a large one would never fit
+            self._copy_reserves.pop(destination, None)
+            return True
+        own = self._usage_of(subject, now).backlog() if most else share.backlog(subject, redriven)
+        # If others have filled the half, this tenant goes on in a small reserve.
+        return total - own > half and self._copy_reserves.setdefault(destination, Reserve()).takes(
+            half // PART, total, own, size, self._reports.processes)
+
+
+def charge(usages: list[Usage], size: int, overhead: int) -> None:
+    """Counts a message or, with negative numbers, takes it back."""
+    for usage in usages:
+        usage.size += size
+        usage.overhead += overhead
+
+
+def _over(subject: bytes, numbers: str) -> str:
+    return f"{_words(subject)} is over its retention budget{_numbers(subject, numbers)}"
 
 
 def _words(subject: bytes) -> str:

@@ -105,6 +105,15 @@ class PeerReports:
         question.wanted_ms = now
         return told or sum(size for size, at in question.answers.values() if now - at < FORGET_MS)
 
+    def dead(self, subject: bytes, now: int) -> int:
+        """Returns the same of its dead letters. Only `size` asks for them."""
+        return sum(report[subject].dead for report in self._current(now) if subject in report)
+
+    @property
+    def processes(self) -> int:
+        """How many processes the cluster has."""
+        return len(self._members.processes)
+
     def oldest(self, subject: bytes, now: int) -> int:
         """Returns when the oldest message of a subject came, in ms since 1970, among those on other nodes; 0 if none is known."""
         ages = [told.oldest_ms for report in self._current(now) if (told := report.get(subject)) is not None]
@@ -120,10 +129,11 @@ class PeerReports:
         for i, (name, policy) in enumerate(self._backlog_sizes.shared()):
             if i % PAGE == PAGE - 1:
                 await asyncio.sleep(0)
-            size, demand = self._backlog_sizes.size(name) if policy.retention.bytes_max else 0, math.ceil(self._scheduler.demand(name))
-            if size or demand:
+            size, dead = self._backlog_sizes.sizes(name) if policy.retention.bytes_max else (0, 0)
+            demand = math.ceil(self._scheduler.demand(name))
+            if size or dead or demand:
                 weight = demand and weight_of(demand, self._others.get(name, NOBODY), processes)
-                own[name] = Tally(size, 0, demand, weight)
+                own[name] = Tally(size, 0, demand, weight, dead=dead)
             if self._divides_by_tenant(name, policy):
                 demands[name] = self._scheduler.tenant_demands(name, self._tenants.elsewhere.get(name, ()), self._context.now_ms())
                 if len(demands[name]) > PAGE:
@@ -132,8 +142,9 @@ class PeerReports:
         for i, subject in enumerate([subject for subject, told in self._others.items() if told.asked and subject.count(b"\0") == 1]):
             if i % PAGE == PAGE - 1:
                 await asyncio.sleep(0)
-            if size := self._backlog_sizes.size(subject):
-                own[subject] = Tally(size)
+            size, dead = self._backlog_sizes.sizes(subject)
+            if size or dead:
+                own[subject] = Tally(size, dead=dead)
 
         now = self._context.now_ms()
         self._questions = {subject: question for subject, question in self._questions.items() if now - question.wanted_ms < FORGET_MS}
@@ -168,7 +179,7 @@ class PeerReports:
                 self._follow_gates()
         response = ShareResponse()
         for asked in request.asked[:ASKED_MAX]:
-            if asked.count(b"\0") == 1 and (size := self._backlog_sizes.size(asked)):
+            if asked.count(b"\0") == 1 and (size := self._backlog_sizes.sizes(asked)[0]):
                 response.subjects.append(SharedSubject(subject=asked, message_bytes=size))
         return response
 

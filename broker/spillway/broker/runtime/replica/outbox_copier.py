@@ -11,6 +11,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 
+from spillway.broker.core import features
 from spillway.broker.core.entry import Option
 from spillway.broker.core.message import Message, count_before
 from spillway.broker.core.outbox import OUTBOX, copy_number, decode_promise, place_of
@@ -29,6 +30,7 @@ CHUNK_COPIES = 4096
 CHUNK_MESSAGES = 1024
 PIECE_BYTES = 16 << 10  # of copies for one shard in one piece; batches of producers have the same limit
 COPY_BYTES = 48  # what a copy takes beside its body and name, roughly
+SKIPPED_MAX = 4096  # tenants that wait for a notice; others get theirs with a later copy
 RETRY_SECONDS = 0.02
 RETRY_SECONDS_MAX = 1.0
 EPOCH_SHIFT = 20  # epoch = term << 20 | retries in that term
@@ -45,6 +47,7 @@ class Copier:
         self._context = context
         self._reroute = reroute
         self._wake = wake
+        self.skipped: dict[bytes, None] = {}  # tenants that have missed a copy, until `jobs.skipped_copies` takes them
         self._epoch = 0
         self._chain: dict[int, int] = {}  # target shard -> number of the last copy sent in this epoch
         self._done = 0  # sequence up to which everything is copied
@@ -198,10 +201,20 @@ class Copier:
             return
         count = count_before(queue.front, self._done + 1)
         overflows: dict[bytes, int] = {}
-        for message in queue.front[:count]:
-            for target in decode_promise(message.body).overflowed:
-                name = place_of(target)[0].encode()
+        for i, message in enumerate(queue.front[:count]):
+            if len(overflows) >= CHUNK_COPIES:  # bounds the entry
+                count = i
+                break
+            promise = decode_promise(message.body)
+            for target in promise.overflowed:
+                destination, suffix = place_of(target)
+                name = destination.encode()
+                subject = name + b"\0" + promise.rest.partition(b"\0")[0] + suffix.encode()
+                if self._context.feature(features.ACCOUNTS):
+                    name = subject
                 overflows[name] = overflows.get(name, 0) + 1
+                if len(self.skipped) < SKIPPED_MAX:
+                    self.skipped[subject] = None
         self._trimming = queue.front[count - 1].sequence
         self._chores.copied(count, self._trimming, list(overflows.items()))
         self._wake()

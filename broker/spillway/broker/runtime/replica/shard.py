@@ -298,7 +298,7 @@ class ShardRuntime:
 
         kind, version = (HeadsEntry, e.VERSION_OF_HEADS) if self.chores.heads_wait or notes is not None else (Entry, e.VERSION)
         if self._context.feature(features.COUNTS):
-            kind, version = HeadsEntry, e.VERSION_OF_SHARES
+            kind, version = HeadsEntry, e.VERSION_OF_ACCOUNTS if self._context.feature(features.ACCOUNTS) else e.VERSION_OF_SHARES
         made = kind(version, now, enqueues, settles, expired[:EXPIRES_PER_ENTRY_MAX], self._gate_changes, grants, consumers)
         if isinstance(made, HeadsEntry):
             made.notes = notes

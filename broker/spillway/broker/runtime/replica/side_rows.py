@@ -29,11 +29,12 @@ class SideRows:
         self._attempts: deque[Attempted] = deque()
         self._attempts_bytes = 0
         self._trims: deque[bytes] = deque()
+        self._lapses = False  # dedup ids stop counting only with an entry, and a tenant that is refused causes none
 
     @property
     def waiting(self) -> bool:
         """Whether something waits for an entry."""
-        return bool(self._settings or self._health or self._logins or self._attempts or self._trims)
+        return bool(self._settings or self._health or self._logins or self._attempts or self._trims or self._lapses)
 
     @property
     def urgent(self) -> bool:
@@ -49,6 +50,7 @@ class SideRows:
         self._unapplied.clear()
         self._attempts.clear()
         self._trims.clear()
+        self._lapses = False
         self._attempts_bytes = 0
         return futures
 
@@ -89,12 +91,13 @@ class SideRows:
             self._attempts_bytes += _size(attempted)
 
     def sweep(self, now: int, led_since_ms: int) -> bool:
-        """Proposes to drop kept messages that are beyond their limits. Returns whether there are any."""
+        """Proposes to drop kept messages beyond their limits, and to stop counting old dedup ids. Returns whether there are any."""
         kept, sure = self._state.kept, now - led_since_ms > UNSURE_MS
         shared = self._context.feature(features.KEPT_SHARES)
         self._trims = deque([keep.destination for keep in map(self._keep, kept.destinations())
                              if (keep.age_ms or sure) and kept.needs_trim(keep, now, shared)])
-        return bool(self._trims)
+        self._lapses = self._state.accounts.lapse_ms <= now
+        return bool(self._trims) or self._lapses
 
     def take(self, settles: list[Settle], done: list[asyncio.Future[None]]) -> Notes | None:
         """Returns the notes for an entry with these settlements, if it needs any. Adds the futures that wait for it to `done`."""
@@ -104,6 +107,7 @@ class SideRows:
         if not keeping and not self.waiting:
             return None
 
+        self._lapses = False
         keeping += [self._trims.popleft() for _ in range(min(TRIMS_MAX, len(self._trims)))]
         notes = Notes([], [], [self._keep(name) for name in sorted(set(keeping))])
         room = NOTES_BYTES_MAX

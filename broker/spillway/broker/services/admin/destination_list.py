@@ -32,16 +32,18 @@ from spillway.v1 import admin_service_pb2 as pb
 SLICE = 512  # destinations of a shard that are counted before others get a turn
 RANKED = PAGE_MAX  # destinations that a leader ranks: one that is large on every node may be first on none
 AGES_SECONDS = 1.0  # how long a ranking by age may search; what it finds is remembered for the next one
+SKIPS_MS = 3_600_000  # for which a skipped copy is trouble
 _TOTALS = ("messages", "message_bytes", "dead_letters", "enqueued_total", "acked_total")
 
 
 class _Levels:
     """Holds what a node has counted for one destination."""
 
-    __slots__ = ("dead", "led", "messages")
+    __slots__ = ("dead", "led", "messages", "skips")
 
     def __init__(self) -> None:
         self.messages = self.dead = 0
+        self.skips = False
         self.led: list[ShardRuntime] = []
 
 
@@ -155,7 +157,8 @@ class DestinationList:
             return {name: sum(runtime.acked_per_second(name) for runtime in one.led) for name, one in levels.items()}
         if order == pb.DESTINATION_ORDER_TROUBLE:
             closed = self._gates.closed_subjects()
-            return {name: one.messages for name, one in levels.items() if one.messages and (name in closed or self._fails(name, one))}
+            return {name: one.messages or 1 for name, one in levels.items()
+                    if one.skips or (one.messages and (name in closed or self._fails(name, one)))}
         return {}
 
     def _fails(self, name: bytes, one: _Levels) -> bool:
@@ -247,6 +250,8 @@ def _rank(stats: pb.DestinationStats, order: int, now: int) -> float:
     """Returns the rank of a destination in an order, from its counts."""
     if order == pb.DESTINATION_ORDER_AGE:
         return max(1, now - stats.oldest_enqueue_time.ToMilliseconds()) if stats.HasField("oldest_enqueue_time") else 0.0
+    if order == pb.DESTINATION_ORDER_TROUBLE and stats.overflowed_total and now - stats.last_overflow_time.ToMilliseconds() < SKIPS_MS:
+        return stats.messages or 1
     if order == pb.DESTINATION_ORDER_TROUBLE and not (
             stats.queues_stuck or stats.paused or stats.HasField("parked_until_time") or not stats.consumers):
         return 0.0
@@ -265,6 +270,8 @@ def _count(runtime: ShardRuntime, counters: list[Counters], levels: dict[bytes, 
             continue
         enqueued += c.enqueued
         acked += c.acked
+        if c.overflowed_ms and now - c.overflowed_ms < SKIPS_MS:
+            one.skips = True
         if not c.messages:
             runtime.ages.nothing(c.name, now)
             if not c.dead:

@@ -109,6 +109,8 @@ class Stats:
             stats.oldest_enqueue_time.FromMilliseconds(oldest)
         if floor:
             stats.enqueue_floor_time.FromMilliseconds(floor)
+        if overflowed_ms := max([c.overflowed_ms for _, c in counted], default=0):
+            stats.last_overflow_time.FromMilliseconds(overflowed_ms)
         if stuck_since:
             stats.stuck_since_time.FromMilliseconds(stuck_since)
         if (failure := self._shards.shards.last_failure(destination)) is not None:
@@ -176,6 +178,8 @@ def add_stats(total: pb.DestinationStats, part: pb.DestinationStats) -> None:
         if part.HasField(field) and (not total.HasField(field)  # type: ignore[arg-type]
                                      or getattr(part, field).ToMilliseconds() < getattr(total, field).ToMilliseconds()):
             getattr(total, field).CopyFrom(getattr(part, field))
+    if part.last_overflow_time.ToMilliseconds() > total.last_overflow_time.ToMilliseconds():
+        total.last_overflow_time.CopyFrom(part.last_overflow_time)
     if later(part.last_failure, total.last_failure):
         total.last_failure.CopyFrom(part.last_failure)
     if part.HasField("parked_until_time") and (

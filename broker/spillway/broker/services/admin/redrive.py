@@ -80,7 +80,7 @@ class Redrive:
                     pass
                 elif (runtime, letter.queue) in self._blocked:
                     self._block(runtime, letter)
-                elif (refusal := self._budgets.refusal_of_copy(policy, self._destination, subject, letter.size)) is None:
+                elif (refusal := self._budgets.refusal_of_copy(policy, self._destination, subject, letter.size, redriven=True)) is None:
                     fitting.append(letter)
                 else:
                     if not fitting:

@@ -14,9 +14,10 @@ from typing import NamedTuple
 from spillway.broker.core.outbox import CopyTo
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.shard import Shard
+from spillway.broker.core.shard.accounts import overhead_of
 from spillway.broker.core.subjects import destination_of
 from spillway.broker.runtime.base.calls import REPETITION, Call
-from spillway.broker.runtime.limits.budgets import Budgets, Usage
+from spillway.broker.runtime.limits.budgets import Budgets, Usage, charge
 from spillway.contract.item_errors import behind
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_OVER_BUDGET
 
@@ -39,7 +40,7 @@ class Charges:
         self.held: dict[bytes, str] = {}  # queues that take no more in this call, and why
         self._digests: set[bytes] = set()  # of the dedup ids that were taken
         self._last: dict[Shard, int] = {}  # the producer's last stored number
-        self._charged: dict[int, tuple[int, list[Usage]]] = {}  # by record: its size, and where that counts
+        self._charged: dict[int, tuple[int, int, list[Usage]]] = {}  # by record: its size and overhead, and where that counts
         call.done.add_done_callback(self._refund_unstored)
 
     def repeats(self, shard: Shard, queue: bytes, producer: str, number: int, digest: bytes) -> bool:
@@ -55,22 +56,23 @@ class Charges:
         """Charges a new record to the budgets of all its targets, or of none. Returns the targets that are skipped for lack of room."""
         tenant = queue[queue.index(b"\0"):queue.rindex(b"\0")]
         why = self.held.get(queue)
+        overhead = overhead_of(len(queue))
         skipped: list[str] = []
         charged: list[Usage] = []
         for target, policy in targets if why is None else ():
             name, _, suffix = target.destination.encode().partition(b"\0")
-            if (full := self._budgets.refusal(policy, name, name + tenant + suffix, size, self._now, charged)) is None:
+            if (full := self._budgets.refusal(policy, name, name + tenant + suffix, size, overhead, self._now, charged)) is None:
                 continue
             if not target.skip_over_budget:
                 why = full
                 break
             skipped.append(target.destination)
         if why is None:
-            self._charged[i] = size, charged
+            self._charged[i] = size, overhead, charged
             self._digests.add(digest)
             return skipped
 
-        _refund(size, charged)
+        charge(charged, -size, -overhead)
         for target, policy in targets:
             name, _, suffix = target.destination.encode().partition(b"\0")
             if not target.skip_over_budget and (never := self._budgets.never(policy, name, name + tenant + suffix, size)):
@@ -83,11 +85,6 @@ class Charges:
         """Runs before the caller hears of the outcome. Records behind a gap in their producer's numbers come again at once."""
         call = self._call
         unstored = {*call.duplicates, *(error[0] for error in call.errors)}
-        for i, (size, charged) in self._charged.items():
+        for i, (size, overhead, charged) in self._charged.items():
             if i in unstored or call.results[i] == REPETITION:
-                _refund(size, charged)
-
-
-def _refund(size: int, charged: list[Usage]) -> None:
-    for usage in charged:
-        usage.size -= size
+                charge(charged, -size, -overhead)

@@ -1,7 +1,7 @@
 """Knows what has to be checked for the records of each destination or route, as of the present revision of the directory."""
 from __future__ import annotations
 
-from spillway.broker.core.outbox import place_of
+from spillway.broker.core.outbox import DESTINATION, CopyTo, place_of
 from spillway.broker.core.policy import UNBOUNDED, Policy
 from spillway.broker.core.tenant_settings import BUDGETS
 from spillway.broker.runtime.base.context import Context
@@ -75,6 +75,10 @@ class Rules:
             policy = self._context.policy(name)
             known = self._targets[target] = policy, self._takes_all(name, policy)
         return known
+
+    def of_route_ids(self) -> list[tuple[CopyTo, Policy]]:
+        """Returns where the dedup ids of routes are stored, as one more target, if there may be no room."""
+        return [(CopyTo(DESTINATION.decode(), False), PLAIN.policy)] if DESTINATION in self._disk_share.sizes else []
 
     def is_http(self, name: str) -> bool:
         """Returns whether a destination has an HTTP target."""

@@ -172,6 +172,8 @@ class Sorter:
         if len(chosen) > COPIES_MAX:
             raise RequestError(f"records[{i}].destination", f"would make {len(chosen)} copies; at most {COPIES_MAX}: remove subscriptions")
         limited, too_small = self._limited(i, record.destination, len(body), chosen, fanout)
+        if option is not None and option.digest:
+            limited += self._rules.of_route_ids()
         skipped = self._charge(i, record, runtime, name, len(body), option, limited, f"route {record.destination!r}: ")
         if skipped is None:
             return

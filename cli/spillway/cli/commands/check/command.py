@@ -50,7 +50,7 @@ def check(
     Critical: a shard has no leader, or a node refuses messages or clients because its disk is full or it has too many streams.
 
     Warning: anything else is wrong with the cluster, or a destination is parked, has failed for a minute, or has no dispatcher. Or its
-    messages have waited for a minute behind full slots: see concurrency_max.
+    messages have waited for a minute behind full slots: see concurrency_max. Or a route has skipped a copy for it in the last hour.
 
     Of many destinations, it checks the worst of each kind; for JSON and Prometheus, it reports all."""
     from spillway.cli.commands.check.formats import print_report

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from spillway.client import ClusterStatus, DestinationReport, DestinationStats, Explanation
 
 STUCK_SECONDS = 60.0  # most messages that fail succeed at the next attempt: shorter troubles are not worth a warning
+SKIPPED_SECONDS = 3600.0  # a skipped copy is a warning for this long, so that a monitor which looks rarely sees it
 BEHIND_SECONDS = 60.0  # a backlog behind full slots is a warning once its oldest message is this old; a short burst is only mentioned
 
 
@@ -87,6 +88,9 @@ def troubles(report: DestinationReport, today: datetime) -> list[str]:
     """Says why messages of a destination are not delivered, and which command tells more. Skips what an operator paused."""
     stats, name = report.stats, shlex.quote(report.name)
     found: list[str] = []
+    if stats.last_overflow_time is not None and (ago := (today - stats.last_overflow_time).total_seconds()) < SKIPPED_SECONDS:
+        found.append(f"routes have skipped {stats.overflowed_total:,} of its copies, the last {span(max(ago, 0.0))} ago, for a full budget "
+                     f"or a failing filter; see whose are discarded: {program()} counts {name}")
     if not stats.messages or stats.paused:
         return found
 

@@ -33,14 +33,14 @@ async def look(world: World) -> int:
     return free
 
 
-async def fill(world: World, name: str) -> int:
+async def fill(world: World, name: str, says: str = "holds {} MiB, and the disk has") -> int:
     """Produces until a message is refused. Returns how many were accepted."""
     for count in range(DISK // len(MESSAGE)):
         try:
             await world.put(name, MESSAGE, key=str(count))
         except Problem as refused:
             assert (refused.code, refused.field) == (ERROR_CODE_OVER_BUDGET, "records[0].destination")
-            assert f"destination {name!r} holds {count} MiB, and the disk has" in refused.description
+            assert f"destination {name!r} {says.format(count)}" in refused.description
             return count
         await look(world)
     return count
@@ -69,9 +69,11 @@ async def test_how_much_it_may_be_is_a_setting(tmp_path: Path, percent: int, tak
 
 
 async def test_a_budget_of_its_own_counts_instead(world: World) -> None:
-    """If an operator has given a destination a budget, that budget applies instead."""
+    """If an operator has given a destination a budget, that budget applies instead, until the disk is nearly full."""
     world.know("dead", policy=Policy(retention=Retention(bytes_max=2 * DISK)))
-    assert await fill(world, "dead") == 99
+    assert await fill(world, "dead", "has nearly filled the disk") == 95
+    await world.put("quiet", MESSAGE)
+    await world.put("dead", MESSAGE, tenant="neighbour")
 
 
 async def test_a_route_to_it_is_refused_too(world: World) -> None:

@@ -137,8 +137,8 @@ async def test_a_budget_counts_what_others_have_until_they_fall_silent(world: Wo
     """A destination's budget counts what the other nodes hold, until they have reported nothing for a while. Nodes ask each other for the
     bytes of a tenant when they need them."""
     world.know("d", policy=Policy(retention=Retention(bytes_max=1000), tenant_retention=Retention(bytes_max=500)))
-    tell(world, 1, SharedSubject(subject=b"d", message_bytes=950))
-    with pytest.raises(Problem):
+    tell(world, 1, SharedSubject(subject=b"d", message_bytes=950), SharedSubject(subject=b"d\0t", message_bytes=350))
+    with pytest.raises(Problem, match="950 bytes wait"):
         await world.put("d", bytes(98))
     world.now += peer_reports.FORGET_MS + 1
     await world.put("d", bytes(98))
@@ -149,8 +149,8 @@ async def test_a_budget_counts_what_others_have_until_they_fall_silent(world: Wo
     assert [(s.subject, s.message_bytes) for s in answer.subjects] == [(b"d\0t", 100)]
 
 
-async def test_an_old_message_stops_producers_of_its_destination_or_tenant(world: World) -> None:
-    """With a budget of age, an old message stops the producers of its tenant, or of its whole destination."""
+async def test_an_old_message_stops_producers_of_its_tenant_only(world: World) -> None:
+    """With a budget of age, an old message stops the producers of its tenant, whether the budget is the tenant's or the destination's."""
     world.know("d", policy=Policy(retention=Retention(age_ms_max=60 * SECOND), tenant_retention=Retention(age_ms_max=10 * SECOND)))
     await world.put("d", b"x")
     world.now += 11 * SECOND
@@ -162,8 +162,9 @@ async def test_an_old_message_stops_producers_of_its_destination_or_tenant(world
     world.now += 50 * SECOND
     await world.node.backlog_sizes.look_at_ages()
     with pytest.raises(Problem) as refused:
-        await world.put("d", b"y", tenant="third")
-    assert "destination 'd'" in refused.value.description
+        await world.put("d", b"y")
+    assert "longer than 60 s" in refused.value.description
+    await world.put("d", b"y", tenant="third")
 
 
 async def test_a_limit_is_divided_as_others_tell_their_demand(world: World) -> None:

@@ -1,0 +1,114 @@
+"""Counts the bytes that tenants and destinations store beside the bodies of their backlog: long keys, dead letters and dedup ids.
+
+Counting begins with the first entry of VERSION_OF_ACCOUNTS, so it is the same on all replicas. What was stored before stays free: an
+upgrade reads none of it, and refuses nobody because of it. The constants here are part of the format.
+"""
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import islice
+from typing import Final
+
+from spillway.broker.core import rows
+from spillway.broker.core.errors import CorruptEntry
+from spillway.broker.core.outbox import DESTINATION, OUTBOX, decode_promise
+from spillway.broker.core.row_values import AccountRow
+from spillway.broker.core.shard.overlay import Overlay
+from spillway.broker.core.subjects import destination_of, tenant_subject_of
+from spillway.broker.core.view import View
+
+ROWS_BYTES: Final = 256  # of the rows of a message and its queue, without the body
+NAME_BYTES: Final = 96  # of a queue's name, which ROWS_BYTES covers. So most messages change no account
+ID_BYTES: Final = 70  # of the two rows of a dedup id
+ID_SAMPLE: Final = 251  # one id in so many is charged for all. A prime, so that both the index and the position in a sequence matter
+ID_STEP_MS: Final = 60_000  # a tenant's ids that expire within this time share a row
+LAPSES_MAX: Final = 256  # such rows that one entry removes
+_NEVER: Final = 1 << 62
+_EMPTY: Final = AccountRow(rows.VERSION, 0, 0, 0)
+
+
+def overhead_of(name_bytes: int) -> int:
+    """Returns what a message costs beside its body, by the length of its queue's name, which is in both rows."""
+    return ROWS_BYTES + 2 * (name_bytes - NAME_BYTES) if name_bytes > NAME_BYTES else ROWS_BYTES
+
+
+class Accounts:
+    """Holds the accounts of a shard. Only those of destinations take memory."""
+
+    def __init__(self) -> None:
+        self.rows = Overlay()
+
+    def load(self, view: View) -> None:
+        """Starts with what is in the store."""
+        self.rows.load(view)
+        self.since = rows.sequence_of(self.rows.get(rows.ACCOUNTS_SINCE))  # index of the first entry that counts; 0: none has
+        self.totals = {key[2:]: rows.decode_row(AccountRow, value) for key, value in self.rows.scan(rows.ACCOUNT_TOTAL)}
+        first = next(self.rows.scan(rows.ACCOUNT_IDS), None)
+        self.lapse_ms = _NEVER if first is None else _time_of(first[0])  # when the next dedup ids stop counting
+
+    @property
+    def has_ids(self) -> bool:
+        """Whether `lapse` will have something to do."""
+        return self.lapse_ms != _NEVER
+
+    def of(self, subject: bytes) -> AccountRow:
+        """Returns the account of a destination, or of a tenant of it."""
+        if b"\0" not in subject:
+            return self.totals.get(subject, _EMPTY)
+        value = self.rows.get(rows.ACCOUNT + subject) if destination_of(subject) in self.totals else b""
+        return rows.decode_row(AccountRow, value) if value else _EMPTY
+
+    def begin(self, index: int) -> None:
+        """Counts from this entry on."""
+        self.since = index
+        self.rows.put(rows.ACCOUNTS_SINCE, index.to_bytes(8, "big"))
+
+    def add_keys(self, queue: bytes, messages: int) -> None:
+        """Counts messages that came to a queue with a long name or, negative, left it."""
+        self._add(tenant_subject_of(queue), messages * (overhead_of(len(queue)) - ROWS_BYTES), 0, 0)
+
+    def add_dead(self, queue: bytes, dead_at: int, letters: int, size: int) -> None:
+        """Counts dead letters of the entry `dead_at` with the bytes of their bodies and reasons. Both are negative if they go."""
+        if dead_at >= self.since:
+            self._add(tenant_subject_of(queue), 0, size + letters * overhead_of(len(queue)), 0)
+
+    def add_ids(self, queue: bytes, body: bytes, until_ms: int) -> None:
+        """Counts ID_SAMPLE dedup ids for a message's tenant. Those of all routes count at the outbox's destination."""
+        if not self.since:
+            return
+        if queue == OUTBOX:
+            with suppress(CorruptEntry):  # the copier reports that
+                queue = DESTINATION + b"\0" + decode_promise(body).rest
+        subject, due = tenant_subject_of(queue), (until_ms // ID_STEP_MS + 1) * ID_STEP_MS
+        key = rows.ACCOUNT_IDS + due.to_bytes(8, "big") + subject
+        self.rows.put(key, (rows.sequence_of(self.rows.get(key)) + ID_SAMPLE * ID_BYTES).to_bytes(8, "big"))
+        self.lapse_ms = min(self.lapse_ms, due)
+        self._add(subject, 0, 0, ID_SAMPLE * ID_BYTES)
+
+    def lapse(self, now: int) -> None:
+        """Stops counting some of the dedup ids whose time has passed."""
+        after, self.lapse_ms = rows.ACCOUNT_IDS + self.lapse_ms.to_bytes(8, "big"), _NEVER
+        for i, (key, value) in enumerate(list(islice(self.rows.scan(rows.ACCOUNT_IDS, after), LAPSES_MAX + 1))):
+            if i == LAPSES_MAX or _time_of(key) > now:
+                self.lapse_ms = _time_of(key)
+                return
+            self.rows.put(key, b"")
+            self._add(key[10:], 0, 0, -rows.sequence_of(value))
+
+    def _add(self, subject: bytes, keys: int, dead: int, ids: int) -> None:
+        if not self.since:
+            return
+        destination = subject.partition(b"\0")[0]
+        own, total = self.of(subject), self.of(destination)
+        keys = max(keys, -own.keys)  # messages from before `since` give back what they never paid
+        for key, old in ((rows.ACCOUNT + subject, own), (rows.ACCOUNT_TOTAL + destination, total)):
+            new = AccountRow(rows.VERSION, old.keys + keys, old.dead + dead, old.ids + ids)
+            self.rows.put(key, b"" if new == _EMPTY else rows.encode_row(new))
+        if new == _EMPTY:
+            self.totals.pop(destination, None)
+        else:
+            self.totals[destination] = new
+
+
+def _time_of(key: bytes) -> int:
+    return int.from_bytes(key[2:10], "big")

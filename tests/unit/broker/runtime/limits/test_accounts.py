@@ -1,0 +1,172 @@
+"""Tests what counts as a tenant's storage, that only those who fill a budget or a disk are refused, and that no copy is lost in silence."""
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+from spillway.broker.core import features, tallies
+from spillway.broker.core.directory import Target
+from spillway.broker.core.policy import Policy, Retention
+from spillway.broker.core.tallies import Tally
+from spillway.broker.runtime.jobs.notices import EVENTS
+from spillway.broker.runtime.limits.budgets import USAGE_MS
+from spillway.broker.serving import incident_service
+from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1.counts_pb2 import ListDeliveryCountsRequest
+from spillway.v1.message_pb2 import ERROR_CODE_OVER_BUDGET
+from spillway.v1.queue_service_pb2 import ProduceRecord
+
+from tests.unit.broker.node_world import Problem, payloads
+from tests.unit.broker.services.traffic.test_budget_check import codes, until_done
+
+BUDGET = Retention(100_000)
+EITHER = pytest.mark.parametrize("policy", [Policy(tenant_retention=BUDGET), Policy(retention=BUDGET)])
+
+
+@pytest.fixture
+async def world(leader):
+    yield leader
+    for runtime in leader.node.shards.values():
+        runtime.copier.stop()
+
+
+async def send(world, count, size, tenant="t", to="d", key="", ids="", **fields):
+    """Sends messages with their own keys, and returns how many are accepted."""
+    world.tick(USAGE_MS + 1)
+    found = await codes(world, world.ingest(*(ProduceRecord(
+        destination=to, tenant=tenant, key=f"{key}{i}", dedup_id=ids and f"{ids}{i}", message={"payload": bytes(size)}, **fields)
+        for i in range(count))))
+    assert set(found) <= {0, ERROR_CODE_OVER_BUDGET}
+    world.tick(USAGE_MS + 1)
+    return found.count(0)
+
+
+async def leave(world, room):
+    await world.node.disk_share.look(1 << 40, world.node.context.config.disk_free_bytes_min + room)
+
+
+@EITHER
+@pytest.mark.parametrize(("key", "about"), [("", 450), ("k" * 240, 210)])
+async def test_an_empty_message_costs_its_key_and_rows(world, policy, key, about):
+    world.know("d", policy=policy)
+    assert await send(world, 1000, 0, key=key) == pytest.approx(about, rel=0.05)
+    assert await send(world, 1000, 0, key=key) <= 1
+    assert world.totals("d").size == 0, "message_bytes counts bodies"
+
+
+@EITHER
+@pytest.mark.parametrize("remedy", ["redrive", "purge"])
+async def test_dead_letters_fill_only_their_tenants_account_and_can_leave_it(world, policy, remedy):
+    world.know("d", policy=policy)
+    assert [await send(world, 3, 10_000, ttl={"nanos": 1_000_000}) for _ in range(5)] == [3, 3, 3, 0, 0]
+    assert (world.totals("d").dead, world.totals("d").messages) == (9, 0)
+    with pytest.raises(Problem, match="are dead letters"):
+        await world.put("d", bytes(10_000))
+    assert await send(world, 1, 10_000, "quiet") == 1
+    if remedy == "purge":
+        await world.admin("PurgeDeadLetters", pb.PurgeDeadLettersRequest(destination="d"))
+    else:
+        world.clock_runs = True
+        running = asyncio.ensure_future(world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(
+            destination="d", messages_per_second=1e5)))
+        consumer = world.consumer(100)
+        while not running.done() or world.totals("d").messages:
+            await world.drain(consumer)
+            world.tick(100)
+        assert (await running)[-1].done
+    assert await send(world, 8, 10_000) == 8
+
+
+@pytest.mark.parametrize("lowered", [False, True])
+async def test_a_shared_budget_refuses_only_who_fills_it(world, lowered):
+    world.know("d", policy=Policy() if lowered else Policy(retention=BUDGET))
+    await send(world, 500, 1000)
+    world.know("d", policy=Policy(retention=BUDGET))
+    for _ in range(30):
+        assert (await send(world, 1, 1000), await send(world, 10, 1000, "quiet")) == (0, 10)
+        await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d", tenant="quiet"))
+
+
+@pytest.mark.parametrize("policy", [Policy(), Policy(retention=BUDGET)])
+async def test_a_neighbour_of_the_filler_can_redrive(world, policy):
+    world.know("d", policy=policy)
+    await send(world, 2, 500, "quiet", ttl={"nanos": 1_000_000})
+    await send(world, 200, 1000)
+    await leave(world, 100_000)
+    assert world.totals("d").dead == 2
+    await world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d", messages_per_second=1e5))
+    assert world.totals("d").dead == 0
+
+
+async def test_any_number_of_tenants_stay_within_the_reserve(world):
+    world.know("d", policy=Policy(retention=BUDGET))
+    for tenant in range(60):
+        await send(world, 10, 2000, str(tenant))
+    assert 150_000 < world.totals("d").size <= 200_000
+
+
+@pytest.mark.parametrize("to", ["d", "hub"])
+async def test_what_expires_by_itself_takes_no_retention_budget(world, to):
+    world.know("d", policy=Policy(tenant_retention=BUDGET, keep_delivered_ms=3_600_000))
+    world.route("hub", "d")
+    consumer = world.consumer(10_000, 1 << 30)
+    for turn in range(12):
+        assert await send(world, 200, 100, to=to, ids=f"{turn}-") == 200
+        await world.drain(consumer)
+
+
+@pytest.mark.parametrize("kind", ["backlog", "rows", "dead", "kept"])
+async def test_a_share_of_the_disk_refuses_only_who_fills_it(world, kind):
+    world.know("d", policy=Policy(keep_delivered_ms=3_600_000))
+    await send(world, *((500, 0) if kind == "rows" else (50, 10_000)), **{"ttl": {"nanos": 1_000_000}} if kind == "dead" else {})
+    if kind == "kept":
+        await world.drain(world.consumer(100))
+    assert bool(world.totals("d").size) == (kind == "backlog")
+    await leave(world, 100_000)
+    assert (await send(world, 1, 100), await send(world, 20, 100, "quiet")) == (0, 20)
+
+
+@pytest.mark.parametrize("to", ["d", "hub"])
+async def test_dedup_ids_take_their_tenants_share_of_the_disk_until_they_expire(world, to):
+    world.know("d", policy=Policy(retention=Retention(1 << 30)))
+    world.route("hub", "d")
+    await send(world, 4000, 0, to=to, ids="a")
+    await world.admin("PurgeMessages", pb.PurgeMessagesRequest(destination="d", tenant="t"))
+    await leave(world, 20_000)
+    assert (await send(world, 1, 0, to=to, ids="b"), await send(world, 5, 0, "quiet", to, ids="b")) == (0, 5)
+    world.tick(12 * 60_000)
+    await leave(world, 20_000)
+    assert not any(runtime.state.accounts.totals for runtime in world.node.shards.values())
+    assert await send(world, 1, 0, to=to, ids="b") == 1
+
+
+@pytest.mark.parametrize("budget", [Retention(1500), Retention(age_ms_max=1000)])
+@pytest.mark.parametrize("level", [features.ACCOUNTS - 1, features.ACCOUNTS])
+async def test_only_the_fillers_copies_are_skipped_and_that_shows(world, budget, level):
+    world.node.meta.directory.level = level
+    world.know("d", policy=Policy(retention=budget))
+    world.know("a", EVENTS)
+    world.route("hub", Target("d", "", True))
+    await send(world, 1, 1450, to="hub")
+    world.tick(2000)
+    await world.node.backlog_sizes.look_at_ages()
+    job = incident_service(world.node).skipped
+    for _ in range(2):
+        assert (await send(world, 3, 100, to="hub"), await send(world, 1, 100, "quiet", "hub")) == (3, 1)
+        await until_done(world, job.look())
+    assert len(payloads(await world.drain(world.consumer(100, 1 << 20, "d")))) == 3
+
+    counts = (await world.admin("ListDeliveryCounts", ListDeliveryCountsRequest(destination="d", total=True))).counts
+    assert {one.tenant: one.discarded for one in counts} == {"t": 6 if level == features.ACCOUNTS else 0, "quiet": 0}
+    event, = map(json.loads, payloads(await world.drain(world.consumer(100, 1 << 20, EVENTS))))
+    assert (event["type"], event["destination"], event["tenant"]) == ("copies_skipped", "d", "t")
+    worst, = (await world.admin("ListDestinationStats", pb.ListDestinationStatsRequest(
+        order=pb.DESTINATION_ORDER_TROUBLE, page_size=1))).destinations
+    assert (worst.name, worst.stats.overflowed_total) == ("d", 6) and worst.stats.HasField("last_overflow_time")
+
+
+def test_reports_pool_dead_letters():
+    total = {b"d": Tally(1, dead=2)}
+    tallies.add(total, tallies.decode(tallies.encode({b"d": Tally(dead=5)})))
+    assert tallies.without(total, {b"d": Tally(1, dead=2)}) == {b"d": Tally(dead=5)}
