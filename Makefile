@@ -16,7 +16,7 @@ COMPILED := $(addprefix tests/,torture/test_torture.py delivery $(patsubst %,int
   web/test_segment.py tidy/test_tidy.py) $(COMPUTED)
 LATER := $(if $(ONCE),$(COMPUTED:%=--compiled-later=%))
 
-.PHONY: help archive kube tofu test-go go-code run native wheel demo test test-all test-native test-newest lock sim sim-raft seeds torture delivery kafka fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
+.PHONY: help archive kube tofu test-go go-code run native wheel demo test test-all test-native test-newest lock sim sim-priced sim-raft seeds torture delivery kafka fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
 
 help:  ## list these commands
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 15
@@ -69,6 +69,9 @@ lock:  ## pin the newest releases of all dependencies in requirements/; run the 
 
 sim: dev  ## simulate a cluster under faults with 2,000 seeds (ARGS="--seeds 100 --first 7" or "--seed 7")
 	@$(PY) -m tests.simulation $(ARGS)
+
+sim-priced: dev  ## simulate quiet customers beside troublemakers, with prices for work (ARGS="--rows flood --nodes 3" or "--prices")
+	@$(PY) -m tests.simulation.priced $(ARGS)
 
 sim-raft: dev  ## simulate Raft alone under faults with 300 seeds (ARGS="--seeds 2000 --first 0" or "--seed 7")
 	@$(PY) -m tests.simulation.raft --seeds 300 --first 10000 $(ARGS)

@@ -540,7 +540,7 @@ def _follow(members: Members) -> Any:
 
 
 @contextmanager
-def underneath(world: World) -> Iterator[None]:
+def system(world: World) -> Iterator[None]:
     """Replaces what nodes use of the system while a world runs."""
     def opened(path: str, options: Any, families: Any) -> rocks.Rdict:
         node, _, which = path.rpartition("/")
@@ -556,7 +556,6 @@ def underneath(world: World) -> Iterator[None]:
         def disk_usage(path: Any) -> Usage:
             return Usage(world.nodes[str(path).strip("/")].free_bytes)
 
-    options = world.options
     with ExitStack() as stack:
         for module in (state_store, log_disk):
             stack.enter_context(patch.object(module, "Rdict", opened))
@@ -570,6 +569,16 @@ def underneath(world: World) -> Iterator[None]:
         stack.enter_context(patch.object(upkeep, "_malloc_trim", None))
         for module in subscriptions, trial:
             stack.enter_context(patch.object(module, "secrets", Secrets(world.rnd)))
+        for module in (links, lease_proxy):
+            stack.enter_context(patch.object(module, "grpc", world.rpc.module()))
+        yield
+
+
+@contextmanager
+def underneath(world: World) -> Iterator[None]:
+    """Replaces the system, and shrinks the nodes' constants so that a few messages reach every path."""
+    options = world.options
+    with system(world), ExitStack() as stack:
         stack.enter_context(patch.multiple(feed, LISTED_MAX=2, SCAN_ROWS=2, SCAN_PAGE=2))  # so that a few erasures make pages and scans
         stack.enter_context(patch.object(erasure_changes, "BYTES_MAX", 2000))
         if options.searches:  # so that a few messages split and join blocks
@@ -577,8 +586,6 @@ def underneath(world: World) -> Iterator[None]:
             stack.enter_context(patch.multiple(id_indexes, LOOK_SECONDS=0.2, TIDY_SECONDS=1.0))
         if not options.shared_names:  # so many faults can make a name look shared, and its leases would then last beyond the run
             stack.enter_context(patch.object(workers, "CLASHES_MIN", 1 << 30))
-        for module in (links, lease_proxy):
-            stack.enter_context(patch.object(module, "grpc", world.rpc.module()))
         stack.enter_context(patch.object(host_module, "INLINE_SYNC_BYTES", 0))
         stack.enter_context(patch.object(upkeep, "TICK_SECONDS", 0.04))
         stack.enter_context(patch.object(upkeep, "CHECKPOINT_SECONDS", options.checkpoint_seconds))

@@ -248,6 +248,7 @@ class World:
     """Runs one seed."""
 
     MEDDLES = True  # whether operators may take away and add messages, by erasures and test events
+    LOOP, NODE = SimLoop, SimNode
 
     def __init__(self, seed: int, options: Options | None = None, show: Callable[[str], None] | None = None, nodes: int = 0) -> None:
         self.seed = seed
@@ -264,7 +265,7 @@ class World:
         self._show = show
         self._failure: BaseException | None = None
         self.calm = False
-        self.loop = SimLoop()
+        self.loop = self.LOOP()
         self.names = [f"n{i + 1}" for i in range(self.options.nodes)]
         self.placement = place(sorted(self.names), self.options.shards, min(self.options.replicas, len(self.names)))
         self.lags: dict[tuple[str, str], float] = {}
@@ -276,7 +277,7 @@ class World:
         self.elected, self.stale = ElectedByMajority(), NothingStale()
         self.configurations = OneChangeAtATime()
         self.histories = Histories()
-        self.nodes = {n: SimNode(self, n) for n in self.names}  # by the id of the process
+        self.nodes = {n: self.NODE(self, n) for n in self.names}  # by the id of the process
         self.retired: dict[str, SimNode] = {}  # processes that their node no longer has
         self.faults = Faults(self)
         self.members = Members(self, list(self.observers), voters_min=3)
