@@ -17,7 +17,6 @@ from spillway.broker.datadir import claim, format_of, raise_format
 from spillway.broker.errors import ConfigError, Unavailable
 from spillway.broker.file_descriptors import at_most, client_connections_max, peer_connections_max
 from spillway.broker.history_file import HistoryFile
-from spillway.broker.idle_connections import keep_room
 from spillway.broker.metrics.collect import Collector
 from spillway.broker.metrics.exporters import Telemetry
 from spillway.broker.ports import check_free
@@ -36,6 +35,7 @@ from spillway.broker.services.peer.erasure import ErasureService
 from spillway.broker.services.peer.process import ProcessService
 from spillway.broker.services.peer.reports import ShareService
 from spillway.broker.services.peer.tenant_settings import SettingsService
+from spillway.broker.services.rpc.idle_connections import keep_room
 from spillway.broker.services.rpc.intercept import Wrappers
 from spillway.broker.services.rpc.parsing import with_parse_errors
 from spillway.broker.services.rpc.principal import TOKEN_CHARACTERS_MAX, AdminFile, Authenticator, Limits

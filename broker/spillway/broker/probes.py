@@ -34,8 +34,8 @@ from grpc_health.v1 import health_pb2
 from spillway.broker.config import split_address
 from spillway.broker.errors import ConfigError
 from spillway.broker.file_descriptors import at_most, probe_connections_max
-from spillway.broker.idle_connections import keep_room
 from spillway.broker.ports import check_free
+from spillway.broker.services.rpc.idle_connections import keep_room
 
 log = logging.getLogger(__name__)
 
