@@ -38,8 +38,6 @@ log = logging.getLogger("spillway.archive")
 QUEUED_MAX = 10_000
 SAVE_SECONDS = 1.0
 LOOK_SECONDS = 0.2  # between looks at what is queued; also how old the list of erasures may be when a batch goes
-# After a batch, a replay rests for some times as long as that took, to leave the nodes most of their time. A slow one shows a busy node.
-REST, REST_IF_SLOW, SLOW_SECONDS, REST_SECONDS_MAX = 2, 6, 0.04, 0.6
 STOP_SECONDS = 3.0  # for the batch on its way, after a signal
 
 Batch = list[tuple[Place, Event]]
@@ -108,10 +106,8 @@ class Replay:
             await self._wait_for_room(len(batch))
             if saving.done():
                 saving.result()
-            began, sending = time.monotonic(), asyncio.create_task(self._send(producer, batch))
+            sending = asyncio.create_task(self._send(producer, batch))
             await asyncio.shield(sending)
-            took = time.monotonic() - began
-            await asyncio.sleep(min(took * (REST_IF_SLOW if took > SLOW_SECONDS else REST), REST_SECONDS_MAX))
 
         async with self._client.producer(close_timeout=STOP_SECONDS) as producer:
             try:

@@ -50,6 +50,7 @@ class NodeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     erase_within_seconds: Annotated[int, "erased data leaves this node's files within this time; after erasures, the node rewrites its "
                                          "stores at most twice in it"] = 86_400
     payload_bytes_max: Annotated[int, f"largest payload, at most {PAYLOAD_BYTES_CEILING}"] = PAYLOAD_BYTES_MAX
+    admission: Annotated[bool, "slow down bursts, imports, backlogs and scans so that quiet tenants do not wait for them"] = True
     ingress_bytes_max: Annotated[int, "maximum bytes accepted from producers and not yet committed; beyond it producers wait "
                                       "(backpressure)"] = 64 << 20
     disk_free_bytes_min: Annotated[int, "below this much free disk, Produce is refused; leases and acks continue"] = 256 << 20

@@ -5,14 +5,15 @@ from spillway.contract.native import Library
 
 _PACKAGES = {
     "broker.core": "gates producers queue rows subjects",
+    "broker.core.admission": "lease_funds prices",
     "broker.core.diagnosis": "history last_deliveries",
-    "broker.core.scheduler": "background demands flows index limits names scheduler",
+    "broker.core.scheduler": "demands flows index limits names scheduler",
     "broker.core.shard": "chores copiers dedup effects intake leases queues shard usage",
     "broker.runtime.base": "calls lease_buffers lease_frames linger",
     "broker.runtime.leasing": "bundling granting on_demand pacing runs",
     "broker.runtime.peers": "copies",
     "broker.runtime.replica": "arrivals bundle chores id_index inbox leases outbox_copier settling shard side_rows",
-    "broker.services.traffic": "acks fast_parse record_checks route_copies rules sorting",
+    "broker.services.traffic": "acks fast_parse pricing record_checks route_copies rules sorting",
     "cluster.raft": "group guard journal outgoing progress wire",
 }
 LIBRARY = Library(Path(__file__).parent, _PACKAGES, sources=("broker", "cluster", "contract"))

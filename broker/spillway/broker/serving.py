@@ -59,7 +59,7 @@ from spillway.broker.services.traffic.trial import Trial
 def intake_of(node: Node, peer: bool = False) -> Intake:
     """Returns the part that takes in Produce requests."""
     return Intake(node.context, node.shards, node.reroute, MetaLeader(node.meta, node.leaders, node.links, peer), node.budgets,
-                  node.disk_share, node.disk, node.load, node.spare_time, node.subscribed)
+                  node.disk_share, node.disk, node.load, node.subscribed)
 
 
 def queue_service(node: Node, peer: bool = False, audit: Audit | None = None) -> QueueService:
@@ -107,7 +107,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         Destinations(leader, sealer, node.context.config.payload_bytes_max, destination_list.report, tenants.exist, node.erasure_steps,
                      node.mapping_checks, node.context.searches),
         Erasure(node.context, leader, shards, node.erasure_steps, node.erasure_feed), stats, destination_list,
-        explain, Find(leader, shards, explain, node.spare_time, now_ms), Messages(leader, shards), Queues(leader, shards),
+        explain, Find(leader, shards, explain, node.context.searches, now_ms), Messages(leader, shards), Queues(leader, shards),
         StuckQueues(leader, shards, gates, node.levels, now_ms), DeadLetters(node.context, leader, shards, node.budgets),
         TopTenants(leader, shards), DeliveryCounts(leader, shards, now_ms),
         OperatedGates(leader, shards, gates, now_ms), Routes(leader, tenants.exist), Tokens(leader, now_ms), tenants,

@@ -203,7 +203,10 @@ class Run(Protocol):
 class Leases(Protocol):
     """Gives leases on demand, of all destinations with an HTTP target that were subscribed to."""
 
-    def ask(self, node: str, destination: str, leases: int, run_messages_max: int, bundle: BundleDemand | None) -> None:
+    load: float
+    """The part of a core that the dispatcher has used lately, which nodes are told."""
+
+    def ask(self, node: str, destination: str, leases: int, run_messages_max: int, bundle: BundleDemand | None, spare: int) -> None:
         """Asks a node for more leases; a negative number takes some back. `Listener.unused` is told of those that will not come."""
 
     @property

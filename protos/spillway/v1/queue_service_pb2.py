@@ -27,7 +27,7 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from spillway.v1 import message_pb2 as spillway_dot_v1_dot_message__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fspillway/v1/queue_service.proto\x12\x0bspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19spillway/v1/message.proto\"R\n\x0eProduceRequest\x12\x13\n\x0bproducer_id\x18\x01 \x01(\t\x12+\n\x07records\x18\x02 \x03(\x0b\x32\x1a.spillway.v1.ProduceRecord\"\xb8\x02\n\rProduceRecord\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x19\n\x11producer_sequence\x18\x04 \x01(\x06\x12(\n\x05\x64\x65lay\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12%\n\x07message\x18\x06 \x01(\x0b\x32\x14.spillway.v1.Message\x12&\n\x03ttl\x18\x07 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x10\n\x08\x64\x65\x64up_id\x18\x08 \x01(\t\x12.\n\ndeliver_at\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x1f\n\x04lane\x18\n \x01(\x0e\x32\x11.spillway.v1.Lane\"`\n\x0fProduceResponse\x12\x11\n\tsequences\x18\x01 \x03(\x06\x12&\n\x06\x65rrors\x18\x02 \x03(\x0b\x32\x16.spillway.v1.ItemError\x12\x12\n\nduplicates\x18\x03 \x03(\r\"\x94\x01\n\x0cLeaseRequest\x12+\n\tsubscribe\x18\x01 \x01(\x0b\x32\x16.spillway.v1.SubscribeH\x00\x12%\n\x06\x63redit\x18\x02 \x01(\x0b\x32\x13.spillway.v1.CreditH\x00\x12%\n\x06\x64\x65mand\x18\x03 \x01(\x0b\x32\x13.spillway.v1.DemandH\x00\x42\t\n\x07request\">\n\x06\x44\x65mand\x12\x34\n\x0c\x64\x65stinations\x18\x01 \x03(\x0b\x32\x1e.spillway.v1.DestinationDemand\"}\n\x11\x44\x65stinationDemand\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x0e\n\x06leases\x18\x02 \x01(\x05\x12\x18\n\x10run_messages_max\x18\x03 \x01(\r\x12)\n\x06\x62undle\x18\x04 \x01(\x0b\x32\x19.spillway.v1.BundleDemand\"h\n\x0c\x42undleDemand\x12\x10\n\x08messages\x18\x01 \x01(\r\x12\r\n\x05\x62ytes\x18\x02 \x01(\r\x12\x0f\n\x07wait_ms\x18\x03 \x01(\r\x12\x15\n\rone_per_queue\x18\x04 \x01(\x08\x12\x0f\n\x07\x62\x61tches\x18\x05 \x01(\r\"\xa2\x03\n\tSubscribe\x12\x14\n\x0c\x64\x65stinations\x18\x01 \x03(\t\x12\x10\n\x08\x63onsumer\x18\x02 \x01(\t\x12#\n\x06\x63redit\x18\x03 \x01(\x0b\x32\x13.spillway.v1.Credit\x12\x18\n\x10run_messages_max\x18\x04 \x01(\r\x12\x31\n\x0elease_duration\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x12\n\nlocal_only\x18\x06 \x01(\x08\x12\x0f\n\x07session\x18\x07 \x01(\t\x12$\n\x04held\x18\x08 \x03(\x0b\x32\x16.spillway.v1.HeldLease\x12\x0e\n\x06stream\x18\t \x01(\x06\x12\x14\n\x0cstreams_open\x18\n \x03(\x06\x12\x11\n\ton_demand\x18\x0b \x01(\x08\x12\x11\n\thttp_only\x18\x0c \x01(\x08\x12\x30\n\rrelease_after\x18\r \x01(\x0b\x32\x19.google.protobuf.Duration\x12\r\n\x05hints\x18\x0e \x01(\x08\x12\x11\n\tendpoints\x18\x0f \x01(\x08\x12\x10\n\x08reopened\x18\x10 \x01(\x08\"1\n\tHeldLease\x12\r\n\x05shard\x18\x01 \x01(\x07\x12\x15\n\rfencing_token\x18\x02 \x01(\x06\")\n\x06\x43redit\x12\x10\n\x08messages\x18\x01 \x01(\x03\x12\r\n\x05\x62ytes\x18\x02 \x01(\x03\"\xe2\x01\n\rLeaseResponse\x12$\n\x04runs\x18\x01 \x03(\x0b\x32\x16.spillway.v1.LeasedRun\x12\x10\n\x08\x64raining\x18\x02 \x01(\x08\x12,\n\x05ready\x18\x03 \x03(\x0b\x32\x1d.spillway.v1.ReadyDestination\x12.\n\x06unused\x18\x04 \x03(\x0b\x32\x1e.spillway.v1.DestinationDemand\x12\x11\n\ton_demand\x18\x05 \x01(\x08\x12\x0e\n\x06wanted\x18\x06 \x01(\r\x12\x10\n\x03\x64ry\x18\x07 \x01(\x08H\x00\x88\x01\x01\x42\x06\n\x04_dry\"E\n\x10ReadyDestination\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x0e\n\x06leases\x18\x02 \x01(\r\x12\x0c\n\x04\x65tag\x18\x03 \x01(\t\"\xa0\x02\n\tLeasedRun\x12\r\n\x05shard\x18\x01 \x01(\x07\x12\x15\n\rfencing_token\x18\x02 \x01(\x06\x12\x16\n\x0e\x65xpire_unix_ms\x18\x03 \x01(\x06\x12\x13\n\x0b\x64\x65stination\x18\x04 \x01(\t\x12\x0e\n\x06tenant\x18\x05 \x01(\t\x12\x0b\n\x03key\x18\x06 \x01(\t\x12,\n\x08messages\x18\x07 \x03(\x0b\x32\x1a.spillway.v1.LeasedMessage\x12\x1d\n\x03gap\x18\x08 \x01(\x0b\x32\x10.spillway.v1.Gap\x12\x10\n\x08lease_ms\x18\t \x01(\x07\x12\x1f\n\x04lane\x18\n \x01(\x0e\x32\x11.spillway.v1.Lane\x12\x10\n\x08\x65ndpoint\x18\x0b \x01(\x0c\x12\x11\n\tfollowers\x18\x0c \x01(\r\"r\n\rLeasedMessage\x12\x10\n\x08sequence\x18\x01 \x01(\x06\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\x07\x12\x17\n\x0f\x65nqueue_unix_ms\x18\x03 \x01(\x06\x12%\n\x07message\x18\x04 \x01(\x0b\x32\x14.spillway.v1.Message\"C\n\x03Gap\x12\r\n\x05\x63ount\x18\x01 \x01(\x04\x12\x16\n\x0e\x66irst_sequence\x18\x02 \x01(\x06\x12\x15\n\rlast_sequence\x18\x03 \x01(\x06\":\n\nAckRequest\x12,\n\x0bsettlements\x18\x01 \x03(\x0b\x32\x17.spillway.v1.Settlement\"\xa5\x01\n\nSettlement\x12\r\n\x05shard\x18\x01 \x01(\x07\x12\x15\n\rfencing_token\x18\x02 \x01(\x06\x12\x10\n\x08sequence\x18\x03 \x01(\x06\x12%\n\x07outcome\x18\x04 \x01(\x0e\x32\x14.spillway.v1.Outcome\x12(\n\x05\x64\x65lay\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06reason\x18\x06 \x01(\t\"e\n\x0b\x41\x63kResponse\x12.\n\x07results\x18\x01 \x03(\x0e\x32\x1d.spillway.v1.SettlementResult\x12&\n\x06\x65rrors\x18\x02 \x03(\x0b\x32\x16.spillway.v1.ItemError*:\n\x04Lane\x12\x14\n\x10LANE_UNSPECIFIED\x10\x00\x12\r\n\tLANE_LIVE\x10\x01\x12\r\n\tLANE_BULK\x10\x02*\xbe\x01\n\x07Outcome\x12\x17\n\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x0f\n\x0bOUTCOME_ACK\x10\x01\x12\x11\n\rOUTCOME_RETRY\x10\x02\x12\x15\n\x11OUTCOME_THROTTLED\x10\x03\x12\x10\n\x0cOUTCOME_DOWN\x10\x04\x12\x12\n\x0eOUTCOME_REJECT\x10\x05\x12\x13\n\x0fOUTCOME_RELEASE\x10\x06\x12\x12\n\x0eOUTCOME_EXTEND\x10\x07\x12\x10\n\x0cOUTCOME_SKIP\x10\x08*\x95\x01\n\x10SettlementResult\x12!\n\x1dSETTLEMENT_RESULT_UNSPECIFIED\x10\x00\x12\x18\n\x14SETTLEMENT_RESULT_OK\x10\x01\x12%\n!SETTLEMENT_RESULT_ALREADY_SETTLED\x10\x02\x12\x1d\n\x19SETTLEMENT_RESULT_REFUSED\x10\x03\x32\xda\x01\n\x0cQueueService\x12H\n\x07Produce\x12\x1b.spillway.v1.ProduceRequest\x1a\x1c.spillway.v1.ProduceResponse(\x01\x30\x01\x12\x42\n\x05Lease\x12\x19.spillway.v1.LeaseRequest\x1a\x1a.spillway.v1.LeaseResponse(\x01\x30\x01\x12<\n\x03\x41\x63k\x12\x17.spillway.v1.AckRequest\x1a\x18.spillway.v1.AckResponse(\x01\x30\x01\x42\x18Z\x16spillway/v1;spillwayv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fspillway/v1/queue_service.proto\x12\x0bspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19spillway/v1/message.proto\"R\n\x0eProduceRequest\x12\x13\n\x0bproducer_id\x18\x01 \x01(\t\x12+\n\x07records\x18\x02 \x03(\x0b\x32\x1a.spillway.v1.ProduceRecord\"\xb8\x02\n\rProduceRecord\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x19\n\x11producer_sequence\x18\x04 \x01(\x06\x12(\n\x05\x64\x65lay\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12%\n\x07message\x18\x06 \x01(\x0b\x32\x14.spillway.v1.Message\x12&\n\x03ttl\x18\x07 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x10\n\x08\x64\x65\x64up_id\x18\x08 \x01(\t\x12.\n\ndeliver_at\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x1f\n\x04lane\x18\n \x01(\x0e\x32\x11.spillway.v1.Lane\"`\n\x0fProduceResponse\x12\x11\n\tsequences\x18\x01 \x03(\x06\x12&\n\x06\x65rrors\x18\x02 \x03(\x0b\x32\x16.spillway.v1.ItemError\x12\x12\n\nduplicates\x18\x03 \x03(\r\"\x94\x01\n\x0cLeaseRequest\x12+\n\tsubscribe\x18\x01 \x01(\x0b\x32\x16.spillway.v1.SubscribeH\x00\x12%\n\x06\x63redit\x18\x02 \x01(\x0b\x32\x13.spillway.v1.CreditH\x00\x12%\n\x06\x64\x65mand\x18\x03 \x01(\x0b\x32\x13.spillway.v1.DemandH\x00\x42\t\n\x07request\"T\n\x06\x44\x65mand\x12\x34\n\x0c\x64\x65stinations\x18\x01 \x03(\x0b\x32\x1e.spillway.v1.DestinationDemand\x12\x14\n\x0cload_percent\x18\x02 \x01(\r\"\x8c\x01\n\x11\x44\x65stinationDemand\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x0e\n\x06leases\x18\x02 \x01(\x05\x12\x18\n\x10run_messages_max\x18\x03 \x01(\r\x12)\n\x06\x62undle\x18\x04 \x01(\x0b\x32\x19.spillway.v1.BundleDemand\x12\r\n\x05spare\x18\x05 \x01(\r\"h\n\x0c\x42undleDemand\x12\x10\n\x08messages\x18\x01 \x01(\r\x12\r\n\x05\x62ytes\x18\x02 \x01(\r\x12\x0f\n\x07wait_ms\x18\x03 \x01(\r\x12\x15\n\rone_per_queue\x18\x04 \x01(\x08\x12\x0f\n\x07\x62\x61tches\x18\x05 \x01(\r\"\xa2\x03\n\tSubscribe\x12\x14\n\x0c\x64\x65stinations\x18\x01 \x03(\t\x12\x10\n\x08\x63onsumer\x18\x02 \x01(\t\x12#\n\x06\x63redit\x18\x03 \x01(\x0b\x32\x13.spillway.v1.Credit\x12\x18\n\x10run_messages_max\x18\x04 \x01(\r\x12\x31\n\x0elease_duration\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x12\n\nlocal_only\x18\x06 \x01(\x08\x12\x0f\n\x07session\x18\x07 \x01(\t\x12$\n\x04held\x18\x08 \x03(\x0b\x32\x16.spillway.v1.HeldLease\x12\x0e\n\x06stream\x18\t \x01(\x06\x12\x14\n\x0cstreams_open\x18\n \x03(\x06\x12\x11\n\ton_demand\x18\x0b \x01(\x08\x12\x11\n\thttp_only\x18\x0c \x01(\x08\x12\x30\n\rrelease_after\x18\r \x01(\x0b\x32\x19.google.protobuf.Duration\x12\r\n\x05hints\x18\x0e \x01(\x08\x12\x11\n\tendpoints\x18\x0f \x01(\x08\x12\x10\n\x08reopened\x18\x10 \x01(\x08\"1\n\tHeldLease\x12\r\n\x05shard\x18\x01 \x01(\x07\x12\x15\n\rfencing_token\x18\x02 \x01(\x06\")\n\x06\x43redit\x12\x10\n\x08messages\x18\x01 \x01(\x03\x12\r\n\x05\x62ytes\x18\x02 \x01(\x03\"\xe2\x01\n\rLeaseResponse\x12$\n\x04runs\x18\x01 \x03(\x0b\x32\x16.spillway.v1.LeasedRun\x12\x10\n\x08\x64raining\x18\x02 \x01(\x08\x12,\n\x05ready\x18\x03 \x03(\x0b\x32\x1d.spillway.v1.ReadyDestination\x12.\n\x06unused\x18\x04 \x03(\x0b\x32\x1e.spillway.v1.DestinationDemand\x12\x11\n\ton_demand\x18\x05 \x01(\x08\x12\x0e\n\x06wanted\x18\x06 \x01(\r\x12\x10\n\x03\x64ry\x18\x07 \x01(\x08H\x00\x88\x01\x01\x42\x06\n\x04_dry\"E\n\x10ReadyDestination\x12\x13\n\x0b\x64\x65stination\x18\x01 \x01(\t\x12\x0e\n\x06leases\x18\x02 \x01(\r\x12\x0c\n\x04\x65tag\x18\x03 \x01(\t\"\xa0\x02\n\tLeasedRun\x12\r\n\x05shard\x18\x01 \x01(\x07\x12\x15\n\rfencing_token\x18\x02 \x01(\x06\x12\x16\n\x0e\x65xpire_unix_ms\x18\x03 \x01(\x06\x12\x13\n\x0b\x64\x65stination\x18\x04 \x01(\t\x12\x0e\n\x06tenant\x18\x05 \x01(\t\x12\x0b\n\x03key\x18\x06 \x01(\t\x12,\n\x08messages\x18\x07 \x03(\x0b\x32\x1a.spillway.v1.LeasedMessage\x12\x1d\n\x03gap\x18\x08 \x01(\x0b\x32\x10.spillway.v1.Gap\x12\x10\n\x08lease_ms\x18\t \x01(\x07\x12\x1f\n\x04lane\x18\n \x01(\x0e\x32\x11.spillway.v1.Lane\x12\x10\n\x08\x65ndpoint\x18\x0b \x01(\x0c\x12\x11\n\tfollowers\x18\x0c \x01(\r\"r\n\rLeasedMessage\x12\x10\n\x08sequence\x18\x01 \x01(\x06\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\x07\x12\x17\n\x0f\x65nqueue_unix_ms\x18\x03 \x01(\x06\x12%\n\x07message\x18\x04 \x01(\x0b\x32\x14.spillway.v1.Message\"C\n\x03Gap\x12\r\n\x05\x63ount\x18\x01 \x01(\x04\x12\x16\n\x0e\x66irst_sequence\x18\x02 \x01(\x06\x12\x15\n\rlast_sequence\x18\x03 \x01(\x06\":\n\nAckRequest\x12,\n\x0bsettlements\x18\x01 \x03(\x0b\x32\x17.spillway.v1.Settlement\"\xa5\x01\n\nSettlement\x12\r\n\x05shard\x18\x01 \x01(\x07\x12\x15\n\rfencing_token\x18\x02 \x01(\x06\x12\x10\n\x08sequence\x18\x03 \x01(\x06\x12%\n\x07outcome\x18\x04 \x01(\x0e\x32\x14.spillway.v1.Outcome\x12(\n\x05\x64\x65lay\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06reason\x18\x06 \x01(\t\"e\n\x0b\x41\x63kResponse\x12.\n\x07results\x18\x01 \x03(\x0e\x32\x1d.spillway.v1.SettlementResult\x12&\n\x06\x65rrors\x18\x02 \x03(\x0b\x32\x16.spillway.v1.ItemError*:\n\x04Lane\x12\x14\n\x10LANE_UNSPECIFIED\x10\x00\x12\r\n\tLANE_LIVE\x10\x01\x12\r\n\tLANE_BULK\x10\x02*\xbe\x01\n\x07Outcome\x12\x17\n\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x0f\n\x0bOUTCOME_ACK\x10\x01\x12\x11\n\rOUTCOME_RETRY\x10\x02\x12\x15\n\x11OUTCOME_THROTTLED\x10\x03\x12\x10\n\x0cOUTCOME_DOWN\x10\x04\x12\x12\n\x0eOUTCOME_REJECT\x10\x05\x12\x13\n\x0fOUTCOME_RELEASE\x10\x06\x12\x12\n\x0eOUTCOME_EXTEND\x10\x07\x12\x10\n\x0cOUTCOME_SKIP\x10\x08*\x95\x01\n\x10SettlementResult\x12!\n\x1dSETTLEMENT_RESULT_UNSPECIFIED\x10\x00\x12\x18\n\x14SETTLEMENT_RESULT_OK\x10\x01\x12%\n!SETTLEMENT_RESULT_ALREADY_SETTLED\x10\x02\x12\x1d\n\x19SETTLEMENT_RESULT_REFUSED\x10\x03\x32\xda\x01\n\x0cQueueService\x12H\n\x07Produce\x12\x1b.spillway.v1.ProduceRequest\x1a\x1c.spillway.v1.ProduceResponse(\x01\x30\x01\x12\x42\n\x05Lease\x12\x19.spillway.v1.LeaseRequest\x1a\x1a.spillway.v1.LeaseResponse(\x01\x30\x01\x12<\n\x03\x41\x63k\x12\x17.spillway.v1.AckRequest\x1a\x18.spillway.v1.AckResponse(\x01\x30\x01\x42\x18Z\x16spillway/v1;spillwayv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,12 +35,12 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'spillway.v1.queue_service_p
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\026spillway/v1;spillwayv1'
-  _globals['_LANE']._serialized_start=2707
-  _globals['_LANE']._serialized_end=2765
-  _globals['_OUTCOME']._serialized_start=2768
-  _globals['_OUTCOME']._serialized_end=2958
-  _globals['_SETTLEMENTRESULT']._serialized_start=2961
-  _globals['_SETTLEMENTRESULT']._serialized_end=3110
+  _globals['_LANE']._serialized_start=2745
+  _globals['_LANE']._serialized_end=2803
+  _globals['_OUTCOME']._serialized_start=2806
+  _globals['_OUTCOME']._serialized_end=2996
+  _globals['_SETTLEMENTRESULT']._serialized_start=2999
+  _globals['_SETTLEMENTRESULT']._serialized_end=3148
   _globals['_PRODUCEREQUEST']._serialized_start=140
   _globals['_PRODUCEREQUEST']._serialized_end=222
   _globals['_PRODUCERECORD']._serialized_start=225
@@ -50,33 +50,33 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LEASEREQUEST']._serialized_start=638
   _globals['_LEASEREQUEST']._serialized_end=786
   _globals['_DEMAND']._serialized_start=788
-  _globals['_DEMAND']._serialized_end=850
-  _globals['_DESTINATIONDEMAND']._serialized_start=852
-  _globals['_DESTINATIONDEMAND']._serialized_end=977
-  _globals['_BUNDLEDEMAND']._serialized_start=979
-  _globals['_BUNDLEDEMAND']._serialized_end=1083
-  _globals['_SUBSCRIBE']._serialized_start=1086
-  _globals['_SUBSCRIBE']._serialized_end=1504
-  _globals['_HELDLEASE']._serialized_start=1506
-  _globals['_HELDLEASE']._serialized_end=1555
-  _globals['_CREDIT']._serialized_start=1557
-  _globals['_CREDIT']._serialized_end=1598
-  _globals['_LEASERESPONSE']._serialized_start=1601
-  _globals['_LEASERESPONSE']._serialized_end=1827
-  _globals['_READYDESTINATION']._serialized_start=1829
-  _globals['_READYDESTINATION']._serialized_end=1898
-  _globals['_LEASEDRUN']._serialized_start=1901
-  _globals['_LEASEDRUN']._serialized_end=2189
-  _globals['_LEASEDMESSAGE']._serialized_start=2191
-  _globals['_LEASEDMESSAGE']._serialized_end=2305
-  _globals['_GAP']._serialized_start=2307
-  _globals['_GAP']._serialized_end=2374
-  _globals['_ACKREQUEST']._serialized_start=2376
-  _globals['_ACKREQUEST']._serialized_end=2434
-  _globals['_SETTLEMENT']._serialized_start=2437
-  _globals['_SETTLEMENT']._serialized_end=2602
-  _globals['_ACKRESPONSE']._serialized_start=2604
-  _globals['_ACKRESPONSE']._serialized_end=2705
-  _globals['_QUEUESERVICE']._serialized_start=3113
-  _globals['_QUEUESERVICE']._serialized_end=3331
+  _globals['_DEMAND']._serialized_end=872
+  _globals['_DESTINATIONDEMAND']._serialized_start=875
+  _globals['_DESTINATIONDEMAND']._serialized_end=1015
+  _globals['_BUNDLEDEMAND']._serialized_start=1017
+  _globals['_BUNDLEDEMAND']._serialized_end=1121
+  _globals['_SUBSCRIBE']._serialized_start=1124
+  _globals['_SUBSCRIBE']._serialized_end=1542
+  _globals['_HELDLEASE']._serialized_start=1544
+  _globals['_HELDLEASE']._serialized_end=1593
+  _globals['_CREDIT']._serialized_start=1595
+  _globals['_CREDIT']._serialized_end=1636
+  _globals['_LEASERESPONSE']._serialized_start=1639
+  _globals['_LEASERESPONSE']._serialized_end=1865
+  _globals['_READYDESTINATION']._serialized_start=1867
+  _globals['_READYDESTINATION']._serialized_end=1936
+  _globals['_LEASEDRUN']._serialized_start=1939
+  _globals['_LEASEDRUN']._serialized_end=2227
+  _globals['_LEASEDMESSAGE']._serialized_start=2229
+  _globals['_LEASEDMESSAGE']._serialized_end=2343
+  _globals['_GAP']._serialized_start=2345
+  _globals['_GAP']._serialized_end=2412
+  _globals['_ACKREQUEST']._serialized_start=2414
+  _globals['_ACKREQUEST']._serialized_end=2472
+  _globals['_SETTLEMENT']._serialized_start=2475
+  _globals['_SETTLEMENT']._serialized_end=2640
+  _globals['_ACKRESPONSE']._serialized_start=2642
+  _globals['_ACKRESPONSE']._serialized_end=2743
+  _globals['_QUEUESERVICE']._serialized_start=3151
+  _globals['_QUEUESERVICE']._serialized_end=3369
 # @@protoc_insertion_point(module_scope)

@@ -335,6 +335,11 @@ class Demand(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DESTINATIONS_FIELD_NUMBER: _builtins.int
+    LOAD_PERCENT_FIELD_NUMBER: _builtins.int
+    load_percent: _builtins.int
+    """How much of its CPU time the consumer has used lately, 0 to 100. Nodes slow down imports and
+    backlogs while it is high and quiet tenants would wait. Since 0.6.0.
+    """
     @_builtins.property
     def destinations(self) -> _containers.RepeatedCompositeFieldContainer[Global___DestinationDemand]:
         """1 to 4096 destinations."""
@@ -343,10 +348,11 @@ class Demand(_message.Message):
         self,
         *,
         destinations: _abc.Iterable[Global___DestinationDemand] | None = ...,
+        load_percent: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["destinations", b"destinations"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destinations", b"destinations", "load_percent", b"load_percent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -362,6 +368,7 @@ class DestinationDemand(_message.Message):
     LEASES_FIELD_NUMBER: _builtins.int
     RUN_MESSAGES_MAX_FIELD_NUMBER: _builtins.int
     BUNDLE_FIELD_NUMBER: _builtins.int
+    SPARE_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     leases: _builtins.int
@@ -370,6 +377,10 @@ class DestinationDemand(_message.Message):
     """
     run_messages_max: _builtins.int
     """As in Subscribe, for this destination from now on."""
+    spare: _builtins.int
+    """How many further leases the consumer could work on, beyond those that it has and has asked for.
+    They count towards the reserve that is kept for quiet tenants. Since 0.6.0.
+    """
     @_builtins.property
     def bundle(self) -> Global___BundleDemand:
         """If set, each of `leases` stands for a bundle from now on. Since 0.4.0."""
@@ -381,10 +392,11 @@ class DestinationDemand(_message.Message):
         leases: _builtins.int = ...,
         run_messages_max: _builtins.int = ...,
         bundle: Global___BundleDemand | None = ...,
+        spare: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["bundle", b"bundle"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bundle", b"bundle", "destination", b"destination", "leases", b"leases", "run_messages_max", b"run_messages_max"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bundle", b"bundle", "destination", b"destination", "leases", b"leases", "run_messages_max", b"run_messages_max", "spare", b"spare"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -30,9 +30,14 @@ class SendRequest(_message.Message):
 
     RECORDS_FIELD_NUMBER: _builtins.int
     LIST_ERRORS_FIELD_NUMBER: _builtins.int
+    PROMPT_ONLY_FIELD_NUMBER: _builtins.int
     list_errors: _builtins.bool
     """Lists refused records in the response. Otherwise the call fails with one of their errors.
     Either way, the other records are stored.
+    """
+    prompt_only: _builtins.bool
+    """Stores only the records that need not wait for their tenant's turn, and lists the others in
+    `deferred`. For callers that join the records of many tenants. Since 0.6.0.
     """
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[_queue_service_pb2.ProduceRecord]:
@@ -43,10 +48,11 @@ class SendRequest(_message.Message):
         *,
         records: _abc.Iterable[_queue_service_pb2.ProduceRecord] | None = ...,
         list_errors: _builtins.bool = ...,
+        prompt_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["list_errors", b"list_errors", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["list_errors", b"list_errors", "prompt_only", b"prompt_only", "records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -60,6 +66,7 @@ class SendResponse(_message.Message):
 
     RECEIPTS_FIELD_NUMBER: _builtins.int
     ERRORS_FIELD_NUMBER: _builtins.int
+    DEFERRED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def receipts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Receipt]:
         """One for each record, in order; empty for a refused one."""
@@ -68,15 +75,20 @@ class SendResponse(_message.Message):
     def errors(self) -> _containers.RepeatedCompositeFieldContainer[_message_pb2.ItemError]:
         """With `list_errors`: the refused records."""
 
+    @_builtins.property
+    def deferred(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """With `prompt_only`: the indexes of the records that were not stored. Send them again without it."""
+
     def __init__(
         self,
         *,
         receipts: _abc.Iterable[Global___Receipt] | None = ...,
         errors: _abc.Iterable[_message_pb2.ItemError] | None = ...,
+        deferred: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "receipts", b"receipts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deferred", b"deferred", "errors", b"errors", "receipts", b"receipts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

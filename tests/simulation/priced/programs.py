@@ -16,6 +16,7 @@ from spillway.dispatcher.ports import Clocks
 from spillway.v1.simple_service_pb2 import SendRequest
 from spillway.web.api.coalescing import Joining
 from spillway.web.errors import of_item
+from spillway.web.guards.parse_time import ParseTime
 from spillway.web.nodes import CALL_SECONDS, Node
 
 from tests.simulation.cluster.applications import _Application
@@ -52,6 +53,7 @@ class Web(Program):
         super().__init__(world, "web")
         self._nodes = {name: Node(channel.address, channel) for name, channel in self.channels.items()}
         self.node = self._nodes["n1"]
+        self._parse_time = ParseTime()
         self._joining = Joining(self, self)
 
     async def post(self, request: SendRequest) -> None:
@@ -62,6 +64,7 @@ class Web(Program):
         charge = self.world.loop.charge
         charge("post")
         charge("kib", request.ByteSize() / 1024)
+        await self._parse_time.turn(request.ByteSize())
         charge("parse", len(request.records))
         result = await self._joining.send(request, "")
         if result.errors:

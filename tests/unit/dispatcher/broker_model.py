@@ -159,7 +159,7 @@ class Leases:
         self.told: dict[str, int] = {}  # destination -> leases that it was told of and has not asked for
         self.run_messages_max = 1
 
-    def ask(self, node: str, destination: str, leases: int, run_messages_max: int, bundle: object) -> None:
+    def ask(self, node: str, destination: str, leases: int, run_messages_max: int, bundle: object, spare: int) -> None:
         assert node == NODE and leases > 0
         self.asked[destination] = self.asked.get(destination, 0) + leases
         self.told[destination] = self.told.get(destination, 0) - leases

@@ -72,6 +72,7 @@ def application(nodes: Nodes, hooks: Mapping[str, Hook], own_token: Callable[[],
                 if not checks_origin:
                     check(request, for_pages)
                 body, customer = await admit(request)
+                await parse_time.turn(len(body))
                 return await handler(request, body, Work(parse_time, customer))
             except Refusal as refusal:
                 # A future that has the refusal makes a cycle with these frames, which would keep the body until a garbage collection.

@@ -1,7 +1,7 @@
 """Finds what no counter knows: the oldest message of a destination, and which tenants have the largest backlogs.
 
-A walk looks at every queue of the shards that this node leads, a page at a time. It rests between pages, so that it takes a hundredth of
-the loop's time at most. So a scrape costs the same however many queues there are, but with more queues its answer may be older. What a walk
+A walk looks at every queue of the shards that this node leads, a page at a time. It is a chore of `admission`, and rests between
+pages. So a scrape costs the same however many queues there are, but with more queues its answer may be older. What a walk
 has found is checked again when somebody asks: a message that is gone by then is never reported.
 """
 from __future__ import annotations
@@ -16,7 +16,6 @@ from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.telemetry.registry import TENANTS_MAX
 
 PAGE = 64  # queues looked at in a row: a fraction of a millisecond
-REST = 99  # the pause after a page is this many times as long as the page took
 PAUSE_SECONDS = 1.0  # between walks
 CANDIDATES = 8  # messages remembered per destination: if the oldest is gone, the next one counts
 TENANTS_HELD_MAX = 4096  # tenants remembered during a walk; if there are more, the smallest half is forgotten
@@ -80,7 +79,7 @@ class Walk:
                 tenants.clear()
                 tenants.update(kept)
 
-            await asyncio.sleep((monotonic() - begin) * REST)
+            await asyncio.sleep(self._context.admission.rest_after(monotonic() - begin))
             if len(queues) < PAGE:
                 return
             start = queues[-1] + b"\0"

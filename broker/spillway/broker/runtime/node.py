@@ -14,6 +14,7 @@ from spillway.broker.config import NodeConfig, meta_founders
 from spillway.broker.core import features
 from spillway.broker.core.directory.directory import NODES_MAX_BEFORE
 from spillway.broker.core.scheduler import Scheduler
+from spillway.broker.runtime.base.admission import Admission
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.disk import Disk
 from spillway.broker.runtime.base.idle_timer import IdleTimer
@@ -94,11 +95,14 @@ class Node:
         meta.level_changed = self.levels.check
 
         # What shards share
-        self.context = context = Context(config, clock or SystemClock(), chance, meta.policy, host.wake, host.fatal,
-                                         idle_timer=IdleTimer(lambda: host.idle), tenancy=meta.tenancy, feature=meta.feature,
-                                         searches=SpareTime(lambda: self.context.clock.monotonic(), lambda: self.context.clock.busy()))
+        clock = clock or SystemClock()
+        admission = Admission(clock, config.admission)
+        self.context = context = Context(config, clock, chance, meta.policy, host.wake, host.fatal, admission,
+                                         SpareTime(lambda: self.context.clock.monotonic(), admission),
+                                         idle_timer=IdleTimer(lambda: host.idle), tenancy=meta.tenancy, feature=meta.feature)
         news = asyncio.Event()  # set when other nodes should hear something soon
         self.scheduler = scheduler = Scheduler(context.policy)
+        scheduler.funds, admission.funded = admission.funds, self._demanded
         self.checkpoints = Checkpoints()
         self.shards = shards = Shards(host.wake, context.now_ms())
         self.timers = shards.timers
@@ -109,7 +113,7 @@ class Node:
                                    lambda: meta.feature(features.PARCELS), tls)
         self.reroute = Reroute(context, shards, leaders, links, members)
         unscheduled: list[ShardRuntime] = []
-        self.linger = linger = Linger(context.clock)
+        self.linger = linger = Linger(clock, admission)
         self._shared = Surroundings(context, scheduler, self.timers, shards.deliveries, shards.history, gates, self.checkpoints,
                                     self.topology, self.reroute, linger, meta.ttl_destinations, unscheduled)
 
@@ -126,8 +130,7 @@ class Node:
         self.budgets = Budgets(context, self.backlog_sizes, self.reports, self.disk_share, self.settings)
         self.disk = Disk(config)
         self.load = Load()
-        self.spare_time = SpareTime(context.clock.monotonic)
-        self.mapping_checks = MappingChecks()
+        self.mapping_checks = MappingChecks(admission)
 
         # The cluster
         self.status = NodeStatus(config, own_levels, meta, host, self.disk, self.load, links, members)

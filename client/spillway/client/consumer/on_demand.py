@@ -93,10 +93,10 @@ class _NoCredits(Credits[LeaseStream]):
 class _Asked:
     """Counts what was asked for of one destination since the last request."""
 
-    __slots__ = ("bundle", "leases", "run_messages_max", "taken_back")
+    __slots__ = ("bundle", "leases", "run_messages_max", "spare", "taken_back")
 
     def __init__(self) -> None:
-        self.leases = self.taken_back = self.run_messages_max = 0
+        self.leases = self.taken_back = self.run_messages_max = self.spare = 0
         self.bundle: pb.BundleDemand | None = None
 
 
@@ -111,6 +111,8 @@ class OnDemandConsumer(Consumer):
         check_seconds("gather_seconds", gather_seconds)
         if not 0 <= gather_seconds <= GATHER_SECONDS_MAX:
             raise InvalidArgument("gather_seconds", f"{gather_seconds}; it must be 0 to {GATHER_SECONDS_MAX}")
+        self.load = 0.0
+        """The part of a core that the program has used lately. If it sets this, nodes spare it backlogs while quiet tenants would wait."""
         self._listener = listener
         self._http_only = http_only
         self._asked: defaultdict[LeaseStream, dict[str, _Asked]] = defaultdict(dict)  # by destination; not sent yet
@@ -128,8 +130,10 @@ class OnDemandConsumer(Consumer):
         super().__init__(router, channels, destinations, name=name, lease_seconds=lease_seconds, tracing=tracing, endpoints=endpoints)
         self._settler.on_demand = True
 
-    def ask(self, node: str, destination: str, leases: int, run_messages_max: int = 0, bundle: pb.BundleDemand | None = None) -> None:
-        """Asks a node for more leases; a negative number takes some back. `Listener.unused` is told of those that will not come."""
+    def ask(self, node: str, destination: str, leases: int, run_messages_max: int = 0, bundle: pb.BundleDemand | None = None,
+            spare: int = 0) -> None:
+        """Asks a node for more leases; a negative number takes some back. `Listener.unused` is told of those that will not come.
+        `spare` is how many more of the destination the program could work on."""
         stream = self._streams.get(node)
         if stream is None:
             return  # the program was told that the node's stream has ended
@@ -139,7 +143,7 @@ class OnDemandConsumer(Consumer):
             asked = of_stream[destination] = _Asked()
         if leases > 0:
             asked.leases += leases
-            asked.run_messages_max, asked.bundle = run_messages_max, bundle
+            asked.run_messages_max, asked.bundle, asked.spare = run_messages_max, bundle, spare
         else:
             asked.taken_back -= leases
         if not self._gathered or leases < 0 or stream in self._announced:
@@ -184,7 +188,8 @@ class OnDemandConsumer(Consumer):
                 self._listener.unused(stream.node, destination, unsent)
             if leases := one.leases - one.taken_back:
                 request.demand.destinations.add(destination=destination, leases=leases, run_messages_max=one.run_messages_max,
-                                                bundle=one.bundle)
+                                                bundle=one.bundle, spare=one.spare)
+                request.demand.load_percent = int(100 * self.load)
         if asked:
             stream.wake()
         return request if request.HasField("demand") else None

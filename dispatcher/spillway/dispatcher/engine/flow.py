@@ -228,12 +228,13 @@ class Flow:
         if self.leases is None or self.stopping:
             return
 
+        self.leases.load = self._turns.busy()
         slots = self._pace.slots(now)
         for node, name, leases in self._slots.plan(slots):
             destination = self.destinations.active[name]
             courier, batching = destination.courier, destination.batching
             assert courier is not None, "no slots are given without a target"
-            self.leases.ask(node, name, leases, courier.run_messages_max, batching.demand() if batching else None)
+            self.leases.ask(node, name, leases, courier.run_messages_max, batching.demand() if batching else None, self._slots.spare(name))
 
         if not self._stepping and self._slots.full(slots):
             self._stepping = True

@@ -144,6 +144,11 @@ class Slots:
         claim = self._claims.get(destination)
         return 0 if claim is None else claim.taken
 
+    def spare(self, destination: str) -> int:
+        """Returns how many more slots a destination could take."""
+        claim = self._claim(destination)
+        return max(0, min(claim.limit - claim.taken, room(claim.taken, self._max - self._taken, self._max)))
+
     # What happens
 
     def limit(self, destination: str, concurrency_max: int) -> None:

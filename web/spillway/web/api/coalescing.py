@@ -1,4 +1,8 @@
-"""Joins the small requests of one token into one call. A gRPC call costs several times as much as the HTTP request that causes it."""
+"""Joins the small requests of one token into one call. A gRPC call costs several times as much as the HTTP request that causes it.
+
+A call has one response, so no request may share it with another tenant's that has to wait for its turn. The node hands such requests back,
+and they go again in a call of their tenant.
+"""
 from __future__ import annotations
 
 import asyncio
@@ -8,7 +12,7 @@ from typing import Any, NamedTuple
 from spillway.contract.hashing import queue_key
 from spillway.contract.item_errors import moved
 from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE, ItemError
-from spillway.v1.queue_service_pb2 import ProduceRecord
+from spillway.v1.queue_service_pb2 import LANE_BULK, ProduceRecord
 from spillway.v1.simple_service_pb2 import Receipt, SendRequest, SendResponse, SettleRequest, SettleResponse
 from spillway.web.api.leaders import Leaders
 from spillway.web.errors import Refusal
@@ -17,6 +21,7 @@ from spillway.web.nodes import Nodes
 
 WAIT_SECONDS = 0.002  # for more requests, while another call is under way
 ITEMS_MAX, BYTES_MAX = 1024, 256 << 10
+JOINED_RECORDS_MAX = 64  # a larger request would mostly be handed back
 SAMPLE = 32  # records of a call that decide where it goes
 HELD_BYTES_MAX = 256 << 20  # of all calls under way, which go on when their callers hang up
 
@@ -37,15 +42,21 @@ class _Kind(NamedTuple):
 
 _SEND = _Kind("SimpleService/Send", "records", SendRequest(list_errors=True).SerializeToString(), SendResponse)
 _SETTLE = _Kind("SimpleService/Settle", "handles", SettleRequest(list_errors=True).SerializeToString(), SettleResponse)
-_Key = tuple[_Kind, str, bytes]  # with the token, and the fields that all requests of the call share
+_PROMPT_ONLY = SendRequest(prompt_only=True).SerializeToString()
+_Key = tuple[_Kind, str, object]  # with the token, and what all requests of the call share
+
+
+class _Request(NamedTuple):
+    data: bytes
+    items: int
+    queues: list[bytes]  # of its first records
+    customer: Customer
+    result: asyncio.Future[Result]
 
 
 class _Call:
     def __init__(self) -> None:
-        self.parts: list[bytes] = []
-        self.waiting: list[tuple[int, int, asyncio.Future[Result]]] = []  # each with the start and end of its items
-        self.held: list[tuple[Customer, int]] = []
-        self.queues: list[bytes] = []  # of its first records
+        self.requests: list[_Request] = []
         self.items = self.size = 0
 
 
@@ -61,7 +72,11 @@ class Joining:
 
     def send(self, request: SendRequest, token: str) -> asyncio.Future[Result]:
         """Stores records."""
-        return self._add((_SEND, token, b""), request.SerializeToString(), len(request.records), request.records)
+        records = request.records
+        # A node defers all records of one destination, tenant and lane, or none of them.
+        senders = frozenset([(one.destination, one.tenant, one.lane == LANE_BULK) for one in records])
+        joins_all = len(senders) == 1 and len(records) <= JOINED_RECORDS_MAX and records[0].lane != LANE_BULK
+        return self._add((_SEND, token, None if joins_all else senders), request.SerializeToString(), len(records), records)
 
     def settle(self, request: SettleRequest, token: str) -> asyncio.Future[Result]:
         """Settles messages."""
@@ -72,50 +87,61 @@ class Joining:
         """Settlements have a name that no tenant has, so that sends do not use up their share."""
         customer = key[1], records[0].tenant if records else "\0"
         self._shares.take(customer, len(data), len(data))
+        queues = [queue_key(one.destination, one.tenant, one.key) for one in records[:SAMPLE]]
+        request = _Request(data, items, queues, customer, asyncio.get_running_loop().create_future())
+        self._join(key, request)
+        return request.result
 
-        loop = asyncio.get_running_loop()
+    def _join(self, key: _Key, request: _Request) -> None:
         call = self._filling.get(key)
-        if call is None or call.items + items > ITEMS_MAX or call.size + len(data) > BYTES_MAX:
+        if call is None or call.items + request.items > ITEMS_MAX or call.size + len(request.data) > BYTES_MAX:
             call = self._filling[key] = _Call()
-            task = loop.create_task(self._make(key, call, WAIT_SECONDS if self._calls else 0))
+            task = asyncio.get_running_loop().create_task(self._make(key, call, WAIT_SECONDS if self._calls else 0))
             self._calls.add(task)
             task.add_done_callback(self._calls.discard)
-        result: asyncio.Future[Result] = loop.create_future()
-        call.parts.append(data)
-        call.held.append((customer, len(data)))
-        call.waiting.append((call.items, call.items + items, result))
-        call.queues += [queue_key(one.destination, one.tenant, one.key) for one in records[:SAMPLE - len(call.queues)]]
-        call.items += items
-        call.size += len(data)
-        return result
+        call.requests.append(request)
+        call.items += request.items
+        call.size += len(request.data)
 
     async def _make(self, key: _Key, call: _Call, wait: float) -> None:
         await asyncio.sleep(wait)
         if self._filling.get(key) is call:
             del self._filling[key]
-        kind, token, _ = key
-        leader = self._leaders.node_for(call.queues, token)
+        kind, token, shared = key
+        leader = self._leaders.node_for([queue for one in call.requests[:SAMPLE] for queue in one.queues][:SAMPLE], token)
         node = leader or self._nodes.node
+        mixed = shared is None and len({one.customer for one in call.requests}) > 1
+        held = call.requests
         try:
-            request = b"".join([*call.parts, kind.ending])
-            response = kind.response.FromString(await self._nodes.call(kind.method, request, token, at=leader))
+            data = b"".join([*[one.data for one in call.requests], kind.ending, _PROMPT_ONLY if mixed else b""])
+            response = kind.response.FromString(await self._nodes.call(kind.method, data, token, at=leader))
+            if kind is _SEND:
+                self._leaders.succeeded(token)
+            node.doubted |= any(one.code == ERROR_CODE_UNAVAILABLE for one in response.errors)
+            held = self._respond(key, call, response)
         except Refusal as refusal:
-            for _, _, result in call.waiting:
-                if not result.done():
-                    result.set_exception(refusal)
-            return
+            for one in call.requests:
+                if not one.result.done():
+                    one.result.set_exception(refusal)
         finally:
-            for customer, size in call.held:
-                self._shares.give_back(customer, size)
+            for one in held:
+                self._shares.give_back(one.customer, len(one.data))
 
-        if kind is _SEND:
-            self._leaders.succeeded(token)
-        node.doubted |= any(one.code == ERROR_CODE_UNAVAILABLE for one in response.errors)
+    def _respond(self, key: _Key, call: _Call, response: Any) -> list[_Request]:
+        """Gives each request its part of a response, or sends it again. Returns those that have ended."""
+        kind, token, _ = key
         receipts, errors = getattr(response, "receipts", ()), {one.index: one for one in response.errors}
-        for start, end, result in call.waiting:
+        deferred, ended, end = set(getattr(response, "deferred", ())), [], 0
+        for request in call.requests:
+            start, end = end, end + request.items
+            if start in deferred:
+                self._join((kind, token, request.customer), request)
+                continue
             own = [errors[i] for i in range(start, end) if i in errors] if errors else []
             for error in own:
                 error.index -= start
                 error.field = moved(error.field, kind.items, error.index)
-            if not result.done():
-                result.set_result(Result(receipts[start:end], own))
+            if not request.result.done():
+                request.result.set_result(Result(receipts[start:end], own))
+            ended.append(request)
+        return ended

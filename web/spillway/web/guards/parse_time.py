@@ -1,6 +1,7 @@
 """Divides the time that the server's only thread spends on bodies, so that one who exceeds its part is refused, and not the others."""
 from __future__ import annotations
 
+import asyncio
 import math
 import time
 from collections.abc import Callable
@@ -11,6 +12,8 @@ from spillway.web.guards.memory_shares import Customer
 TOKEN_PART, TENANT_PART = 0.5, 0.25  # of each second
 BURST_SECONDS = 2.0  # for which an unused part is saved up
 COMPANY_SECONDS = 5.0  # who has been the only caller for so long is in nobody's way, and may take all
+LARGE_BYTES = 32 << 10  # of a body: about a millisecond
+PASSES = 4  # of the event loop between two large bodies; a small request needs about a dozen
 STRANGERS: Customer = ("", "\0")  # all whose signature or write key is not checked yet; no tenant has this name
 
 
@@ -20,8 +23,16 @@ class ParseTime:
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._paid_at: dict[str | Customer, float] = {}  # when its part will have paid for what it has used
+        self._large = asyncio.Lock()
         self._last = STRANGERS
         self._other_token_at = self._other_customer_at = self._swept_at = -math.inf
+
+    async def turn(self, size: int) -> None:
+        """Returns when a body may be parsed. Large ones that come together go one by one, so that small ones pass between them."""
+        if size > LARGE_BYTES:
+            async with self._large:
+                for _ in range(PASSES):
+                    await asyncio.sleep(0)
 
     def owed(self, customer: Customer) -> float:
         """Returns the seconds until a customer is within its part again; 0 or less if it is."""

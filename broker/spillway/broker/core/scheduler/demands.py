@@ -30,8 +30,9 @@ class Demands(Index):
         elif known is not None:
             self._end_demand(destination, known)
 
-    def ask(self, consumer: Consumer, name: bytes, leases: int) -> bool:
-        """Notes that a consumer asks for more leases of a destination. Returns False if that has nothing to lease."""
+    def ask(self, consumer: Consumer, name: bytes, leases: int, spare: int = 0) -> bool:
+        """Notes that a consumer asks for more leases of a destination, and has `spare` slots beyond them. Returns False if the
+        destination has nothing to lease."""
         if consumer.subscription is None:
             subscription = self.demands.get(name)
             if subscription is None:
@@ -39,6 +40,7 @@ class Demands(Index):
             subscription.consumers.add(consumer)
             consumer.subscription = subscription
             consumer.bytes = LEASE_BYTES
+        consumer.subscription.spare = spare
         self.credit(consumer, leases, 0)
         return True
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final, NamedTuple
 
+from spillway.broker.core.admission import prices
 from spillway.broker.core.gates import FOR_EVER, OPEN
 from spillway.broker.core.policy import UNLIMITED, Adaptive, Limit, Policy, TenantPolicy, tenant_limit, tenant_policy
 from spillway.broker.core.scheduler.limits import Bucket, Congestion, lower, slots
@@ -58,8 +59,8 @@ class Tenant(FlowAccount):
     """A tenant inside a destination."""
 
     __slots__ = ("asleep_until", "blocked", "bucket", "choosy", "concurrency", "destination", "failing_until", "failures", "gate", "hold",
-                 "leases_max", "limit_fraction", "limited", "name", "pressed", "prober", "probes", "queued", "ready", "settings", "sheds",
-                 "slots", "ticket", "waits_until", "weight")
+                 "leases_max", "limit_fraction", "limited", "name", "pressed", "price", "prober", "probes", "queued", "ready", "settings",
+                 "sheds", "slots", "ticket", "waits_until", "weight")
 
     def __init__(self, name: bytes, destination: Destination, hold: int, now_ms: int) -> None:
         super().__init__()
@@ -84,7 +85,8 @@ class Tenant(FlowAccount):
         self.failures = 0  # grows with each failed lease, and shrinks with each that succeeds
         self.failing_until = 0  # not 0: it is one of the failing tenants, until a success after this ms
         self.probes = 0  # how many it has sent
-        self.ticket = False  # it has waited for its next background lease
+        self.ticket = 0.0  # what was paid for its next lease, which is elastic
+        self.price = prices.REQUEST  # of its last lease
         self.settings: TenantSettings = UNSET
         self.sheds = False  # the policy has disabled it, and drops its messages
         self.choosy = False  # it sheds, or has a filter
@@ -117,8 +119,8 @@ class Tenant(FlowAccount):
         """Returns whether it can get no lease now, but may have messages to drop; see `unsifted`."""
         return self.choosy and (self.waits_until == FOR_EVER or self.gate != OPEN or self.destination.gate != OPEN)
 
-    def in_background(self) -> bool:
-        """Returns whether its next lease is background work; see `background`."""
+    def is_elastic(self) -> bool:
+        """Returns whether its next lease is elastic work, however young its message is."""
         return self.gate != OPEN or self.failures >= FAILING or self.ready.only_bulk()
 
     def look(self) -> None:
@@ -264,7 +266,8 @@ class Subscription:
     A subscription on demand is of a single destination, and exists while that has work. Its credit is counted in leases."""
 
     __slots__ = ("_use", "accounts", "busy", "busy_ms", "busy_squares", "consumers", "free", "globs", "heap", "internal", "names",
-                 "on_demand", "patterns", "probers", "probes", "queued", "round", "taken", "usual_ms", "variance", "virtual", "weights")
+                 "on_demand", "patterns", "probers", "probes", "queued", "round", "spare", "taken", "usual_ms", "variance", "virtual",
+                 "weights")
 
     def __init__(self, patterns: frozenset[str], internal: bool = False, on_demand: bool = False) -> None:
         self.patterns = patterns  # its key; patterns of consumers have no NUL
@@ -277,6 +280,7 @@ class Subscription:
         self.consumers: set[Consumer] = set()
         self.round: deque[Consumer] = deque()  # consumers with credit, which take turns
         self.free = 0  # credit that its consumers have left, in messages or leases
+        self.spare = 0  # on demand: further slots, for which the last demand did not ask
         self.taken = 0  # credit that leases use
 
         self.heap: list[tuple[float, int, Destination]] = []  # (start tag, order, destination)

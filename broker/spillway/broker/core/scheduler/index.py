@@ -10,9 +10,9 @@ from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
 
+from spillway.broker.core.admission.lease_funds import LeaseFunds
 from spillway.broker.core.gates import CLOSED, FOR_EVER, HALF_OPEN, OPEN, PASSABLE, PROBING
 from spillway.broker.core.policy import ENDPOINT_SUFFIXES, Policy, owner_subject
-from spillway.broker.core.scheduler.background import Background
 from spillway.broker.core.scheduler.flows import WHOLE, Consumer, Destination, FlowAccount, Subscription, Tenant, TenantFractions
 from spillway.broker.core.scheduler.limits import lower
 from spillway.broker.core.scheduler.names import Lanes
@@ -23,7 +23,7 @@ from spillway.contract.hashing import BULK
 _PLAIN = Policy()
 _UNDIVIDED = 1.0, WHOLE
 PRESSED_MS = 5_000  # a tenant keeps a part of its own of its limit for this long after its last lease
-YIELD_MS = 50  # between looks at the tenants whose background work waits, and at unsifted queues
+YIELD_MS = 50  # between looks at the tenants whose elastic leases wait, and at unsifted queues
 WELL_MS = 2_000  # for which a success shows that a destination has a tenant that is not failing
 LINGER_MS = 60_000  # an empty flow is remembered for this long after one of its leases came back
 LINGERING_MAX = 32  # flows of a destination, or of a subscription, that are remembered so; among more, some always have something
@@ -61,9 +61,9 @@ class Index:
         self.listeners: Callable[[bytes], int] = lambda name: 0
         """Returns how many consumers lease from a destination on demand."""
         self.settings = NO_SETTINGS
-        self.background = Background()
+        self.funds = LeaseFunds()
         self.unsifted = Unsifted()
-        self._yielding: dict[Tenant, None] = {}  # tenants that wait for it, in order
+        self._yielding: dict[Tenant, None] = {}  # tenants that wait for funds, in order
         self._order = 0  # of flows with the same tag, the first one that came goes first
         self._now_ms = 0  # the latest time that a caller gave
 
@@ -95,7 +95,7 @@ class Index:
         else:
             tenant.ready.append(queue)
         tenant.destination.ready += 1
-        if tenant.blocked and tenant in self._yielding and not tenant.in_background():
+        if tenant.blocked and tenant in self._yielding and not tenant.is_elastic():
             del self._yielding[tenant]
             tenant.blocked = False
         if not tenant.queued and not tenant.blocked and tenant.gate in PASSABLE:
@@ -341,12 +341,24 @@ class Index:
                 who.asleep_until = 0
                 self._unblock(who)
 
-        self.background.follow(now_ms)
-        while self._yielding and self.background.take():
-            tenant = next(iter(self._yielding))
+        while self._yielding and self._pay(tenant := next(iter(self._yielding))):
             del self._yielding[tenant]
-            tenant.ticket = True
             self._unblock(tenant)
+
+    def lacks_funds(self) -> bool:
+        """Returns whether elastic work waits for a slice."""
+        return self.funds.limited and self.funds.balance <= 0 and bool(self._yielding or self.unsifted.tenants)
+
+    def is_paced(self, subject: bytes) -> bool:
+        """Returns whether the leases of a tenant, or of any tenant of a destination, wait for funds."""
+        if b"\0" in subject:
+            return self.known_tenant(subject) in self._yielding
+        return any(tenant.destination.name == subject for tenant in self._yielding)
+
+    def _pay(self, tenant: Tenant) -> bool:
+        if not tenant.ticket and self.funds.take(tenant.price):
+            tenant.ticket = tenant.price
+        return tenant.ticket > 0
 
     def next_wake_ms(self) -> int | None:
         """Returns when `wake_due` has something to do next, None if nothing sleeps."""
@@ -356,9 +368,8 @@ class Index:
         return due
 
     def _yields(self, tenant: Tenant) -> bool:
-        """Returns whether a tenant's background work has to wait. Then it is out of the index until its turn comes."""
-        if tenant.ticket or (not self._yielding and self.background.take()):
-            tenant.ticket = True
+        """Returns whether a tenant's elastic lease has to wait. Then it is out of the index until its turn comes."""
+        if tenant.ticket or (not self._yielding and self._pay(tenant)):
             return False
         self._yielding[tenant] = None
         tenant.blocked = True

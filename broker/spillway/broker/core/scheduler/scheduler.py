@@ -48,6 +48,7 @@ from heapq import heappop, heappush, heapreplace
 from math import sqrt
 from typing import Final
 
+from spillway.broker.core.admission import prices
 from spillway.broker.core.gates import HALF_OPEN, OPEN, PASSABLE, Event, after
 from spillway.broker.core.scheduler.demands import Demands
 from spillway.broker.core.scheduler.flows import (
@@ -108,9 +109,9 @@ class Scheduler(Demands):
 
         self._now_ms = now_ms
         heap = subscription.heap
-        total = subscription.free + subscription.taken
+        total = subscription.free + subscription.spare + subscription.taken
         ceiling = total // HEADROOM  # how much a tenant may hold and still get some of the last credit; -1: there is enough for all
-        if subscription.free > ceiling:
+        if subscription.free + subscription.spare > ceiling:
             ceiling = -1
         restrained: list[tuple[float, int, Destination]] = []  # whose tenants must all leave the last credit to others
         found = None
@@ -210,7 +211,7 @@ class Scheduler(Demands):
                         restrained = []
                     restrained.append(heappop(heap))
                     continue
-                elif not (tenant.in_background() and self._yields(tenant)):
+                elif not ((tenant.is_elastic() or (tenant.blocked and tenant in self._yielding)) and self._yields(tenant)):
                     if tag > destination.virtual:
                         destination.virtual = tag
                     found = tenant
@@ -262,13 +263,22 @@ class Scheduler(Demands):
             return True
         use = subscription.use(self._now_ms)
         # A flow uses more than its average now and then. If leases begin at random moments, hardly ever by more than two deviations.
-        room = use + 2 * sqrt(subscription.variance) + (subscription.free + subscription.taken) // HEADROOM
-        return use > USE_MIN and subscription.free <= room
+        free = subscription.free + subscription.spare
+        return use > USE_MIN and free <= use + 2 * sqrt(subscription.variance) + (free + subscription.taken) // HEADROOM
 
     # What becomes of a pick
 
     def discard(self, pick: Pick) -> None:
         """Forgets a pick, as the queue has changed since it was added and cannot be leased now. It has left the index."""
+
+    def defers(self, pick: Pick) -> bool:
+        """Treats a pick as elastic, since its queue is a backlog. Returns whether it has to wait; then the queue is taken back."""
+        tenant = pick.tenant
+        if pick.probe or not self._yields(tenant):
+            return False
+        tenant.ready.appendleft(pick.queue)
+        tenant.destination.ready += 1
+        return True
 
     def another_of(self, pick: Pick) -> bytes | None:
         """Takes a further queue of a pick's tenant for a bundle. Returns None if it has no more."""
@@ -302,7 +312,7 @@ class Scheduler(Demands):
         subscription.taken += credit
         tenant.taken += credit
         account.taken += credit
-        if not tenant.ready and tenant.taken <= (subscription.free + subscription.taken) // HEADROOM:
+        if not tenant.ready and tenant.taken <= (subscription.free + subscription.spare + subscription.taken) // HEADROOM:
             destination.light = tenant
             destination.light_ms = now_ms
 
@@ -321,11 +331,14 @@ class Scheduler(Demands):
             destination.bucket.take(messages)
         if tenant.bucket is not None:
             tenant.bucket.take(messages)
+        tenant.price = prices.of_leases(messages, size, subscription.on_demand and consumer.bundle is None)
+        if pick.probe or tenant.failures >= FAILING:
+            tenant.price += prices.FAILURE
         if tenant.ticket:
-            tenant.ticket = False
-            self.background.granted += 1
+            self.funds.balance += tenant.ticket - tenant.price
+            tenant.ticket = 0.0
         elif not subscription.internal:
-            self.background.live += 1
+            self.funds.spend(tenant.name, tenant.price)
         if tenant.failing_until and not pick.probe:
             pick.failing = True
             destination.failing_held += 1

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from spillway.broker.config import NodeConfig
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.tenant_settings import NO_SETTINGS, Tenancy
+from spillway.broker.runtime.base.admission import Admission
 from spillway.broker.runtime.base.idle_timer import IdleTimer
 from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.runtime.base.tracing import Tracing
@@ -40,10 +41,11 @@ class Context:
     """Asks the Raft host to give a group a turn."""
     fatal: Callable[[BaseException], None]
     """Ends the node because of an error."""
+    admission: Admission
+    searches: SpareTime
+    """Runs all scans."""
     instruments: Instruments = field(default_factory=Instruments)
     idle_timer: IdleTimer = field(default_factory=IdleTimer)
-    searches: SpareTime = field(default_factory=lambda: SpareTime(lambda: 0.0))
-    """Paces all scans of backlogs: for ages, lists and dry runs."""
     age_search: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Lets one search for an oldest message run at a time, as thousands may be due and other scans take turns with each."""
     tenancy: Callable[[bytes], Tenancy] = NO_SETTINGS.tenancy

@@ -11,7 +11,7 @@ from collections import OrderedDict
 from typing import NamedTuple
 
 from spillway.broker.errors import RequestError
-from spillway.broker.runtime.base.spare_time import PAUSES
+from spillway.broker.runtime.base.admission import CHECKS, Admission
 from spillway.v1.admin_service_pb2 import HttpTarget
 from spillway.v1.http_pb2 import HttpMapping
 
@@ -27,9 +27,10 @@ class Check(NamedTuple):
 
 
 class MappingChecks:
-    """Checks one mapping at a time, for a third of the time."""
+    """Checks one mapping at a time."""
 
-    def __init__(self) -> None:
+    def __init__(self, admission: Admission) -> None:
+        self._admission = admission
         self._turn = asyncio.Lock()
         self._accepted: OrderedDict[bytes, None] = OrderedDict()  # by digest; the oldest first
 
@@ -62,10 +63,12 @@ class MappingChecks:
     async def _in_turn(self, http: HttpTarget) -> tuple[str, str] | None:
         """The turn lasts until the thread is done, also if the caller leaves. Otherwise impatient callers could take all threads, which
         the stores need, too."""
+        await self._admission.turn(CHECKS)
         await self._turn.acquire()
         loop = asyncio.get_running_loop()
         begun, done = loop.time(), loop.run_in_executor(None, _fault_of, http)
-        done.add_done_callback(lambda _: loop.call_later(PAUSES * (loop.time() - begun), self._turn.release))
+        done.add_done_callback(lambda _: self._admission.charge(CHECKS, loop.time() - begun))
+        done.add_done_callback(lambda _: self._turn.release())
         return await asyncio.shield(done)
 
 

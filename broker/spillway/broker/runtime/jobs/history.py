@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable, Iterator
 
 from spillway.broker.core.diagnosis.history import EVERYTHING, HOUR_MS, MINUTE_MS, TENANT_STEP_MS
 from spillway.broker.core.scheduler.flows import INTERNAL
+from spillway.broker.runtime.base.admission import HISTORY
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.meta_group import MetaRuntime
-from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.replica.shards import Shards
 
@@ -25,7 +25,6 @@ class HistoryUpkeep:
         self._history = shards.history
         self._members = members
         self._nodes = set(members)
-        self._spare_time = SpareTime(context.clock.monotonic)  # its own, as cells pile up while it waits
         self.minute = context.now_ms() // MINUTE_MS
         """The first minute since 1970 whose backlogs are not noted yet."""
         self.save: Callable[[], Awaitable[None]] | None = None
@@ -49,9 +48,9 @@ class HistoryUpkeep:
         if now // MINUTE_MS == self.minute:
             return
         if now // MINUTE_MS == self.minute + 1:  # else the clock has jumped, or the process stood still
-            await self._spare_time.finish(self._note_backlogs(self.minute))
+            await self._context.searches.finish(self._note_backlogs(self.minute), HISTORY)
         self.minute = now // MINUTE_MS
-        await self._spare_time.finish(self._history.upkeep(self._context.now_ms()))
+        await self._context.searches.finish(self._history.upkeep(self._context.now_ms()), HISTORY)
 
         if now // HOUR_MS != before // HOUR_MS:
             born = self._history.born

@@ -17,11 +17,10 @@ PAUSE_SECONDS_MAX = 1.0
 TIDY_SECONDS = 600.0
 BLOCKS_MAX = 20_000  # of all shards together: for 5 million ids or more, in 30 to 100 MB
 BYTES_PER_SECOND = 64 << 20  # that are read at most
-BUSY_PAUSES = 49  # in a busy process, a pause is this many times as long as the work before it
 
 
 class IdIndexes:
-    """Does that work in glances."""
+    """Does that work as a patient scan."""
 
     def __init__(self, context: Context, shards: Shards) -> None:
         self._context = context
@@ -49,11 +48,9 @@ class IdIndexes:
 
         steps, done = self._steps(tidy), False
         while not done:
-            async with spare_time.glance(patient=True):
-                begun = now()
+            async with spare_time.page(patient=True):
                 done = spare_time.begin(steps)
-                worked = now() - begun
-            pause, self._bytes = max(self._bytes / BYTES_PER_SECOND, spare_time.busy * BUSY_PAUSES * worked), 0
+            pause, self._bytes = self._bytes / BYTES_PER_SECOND, 0
             await asyncio.sleep(min(pause, PAUSE_SECONDS_MAX))
 
     def _steps(self, tidy: bool) -> Iterator[None]:

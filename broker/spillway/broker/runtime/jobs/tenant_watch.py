@@ -16,6 +16,7 @@ from typing import Any, Protocol
 import grpc
 from msgspec.structs import replace
 from spillway.broker.core import features, rows
+from spillway.broker.core.admission import prices
 from spillway.broker.core.diagnosis import tenant_health
 from spillway.broker.core.diagnosis.incidents import CALM, TENANTS_APART_MAX, Standing, failing_tenants, joined, outages
 from spillway.broker.core.diagnosis.tenant_health import UNKNOWN, Circumstances, Sighting, TenantHealth
@@ -25,6 +26,7 @@ from spillway.broker.core.row_values import HealthRow
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.tenant_settings import SOME, UNSET, TenantSettings
 from spillway.broker.errors import BrokerError
+from spillway.broker.runtime.base.admission import NOTICES
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.jobs.failing_tenants import ASK_SECONDS, FailingTenants
@@ -42,7 +44,6 @@ log = logging.getLogger(__name__)
 
 TENANTS_MAX = 65_536  # of a destination that are watched at a time, an equal part in each shard; further ones wait for a place
 AT_ONCE = 8  # tenants that are told of or disabled together
-REST_SECONDS = 0.02  # after each such group, so at most 400 a second
 ACT_SECONDS_MIN = 1.0  # that a look may spend on them; else half the time between looks
 STORE_SECONDS = 5.0
 PASSED_MS_MIN = 1000  # a look adds at most max(this, `recent_ms`) of dead time, as a process that hung saw nothing
@@ -264,7 +265,8 @@ class TenantWatch:
                 if subject is not None and (self._watched[subject].dead or subject.partition(b"\0")[0] not in refused))
         while self._context.clock.monotonic() < until and (some := list(islice(left, AT_ONCE))):
             await asyncio.gather(*(self._act_for(subject, refused) for subject in some))
-            await asyncio.sleep(REST_SECONDS)
+            await asyncio.sleep(0)
+            await self._context.admission.turn(NOTICES, len(some) * prices.ENTRY)
 
     async def _act_for(self, subject: bytes, refused: set[bytes]) -> None:
         """Adds the tenant's destination to `refused` if an event cannot be stored."""

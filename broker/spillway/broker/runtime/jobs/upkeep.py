@@ -6,7 +6,9 @@ import ctypes
 from collections import deque
 from contextlib import suppress
 
+from spillway.broker.core.admission import prices
 from spillway.broker.core.scheduler import Scheduler
+from spillway.broker.runtime.base.admission import EXPIRY
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.disk import Disk
 from spillway.broker.runtime.base.meta_group import MetaRuntime
@@ -30,7 +32,6 @@ CHECKPOINT_SECONDS = 5.0  # a shard with unsaved changes is saved about this oft
 BUSY_BYTES = 512 << 10  # of log in that time; such a shard is left to its own limit, as most of what it has now will be gone by then
 SYNC_SECONDS = 1.0
 SAMPLE_SECONDS = 5.0
-SWEEP_REST = 50  # the rest between sweeps of the scheduler is this many times as long as a sweep, which is long with many tenants
 TRIM_SECONDS = 10.0
 QUIET_SECONDS = 5.0  # after this long without a checkpoint the stores give back their write buffers, too
 _malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # glibc only; ctypes releases the GIL meanwhile
@@ -107,10 +108,11 @@ class Upkeep:
     def _end_leases(self, now: int) -> None:
         """Ends a limited number of expired leases. Shards take turns."""
         left = EXPIRES_PER_TICK_MAX
-        while left and self._overdue:
+        while left and self._overdue and not self._context.admission.is_over(EXPIRY):
             shard = self._overdue.popleft()
             if shard.leading and (found := shard.leases.expire_due(now, left)):
                 self._context.wake(shard.number)
+                self._context.admission.charge(EXPIRY, found * prices.MESSAGE)
                 left -= found
                 if not left:
                     self._overdue.append(shard)
@@ -156,7 +158,7 @@ class Upkeep:
                 self._scheduler.sweep(self._context.now_ms())
                 self._on_demand.sweep()
                 end = clock.monotonic()
-                sweep_at = end + SWEEP_REST * (end - begin)
+                sweep_at = end + self._context.admission.rest_after(end - begin)
             await self._disk_share.look(*self._disk.look())
             await self._trim_memory()
 

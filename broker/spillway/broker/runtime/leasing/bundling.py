@@ -45,7 +45,7 @@ class Bundling:
             return
         if not full and demand.wait_ms:
             policy = pick.tenant.destination.policy
-            waited = now - min([_due_ms(part.queue) for part in parts])
+            waited = now - min([due_ms(part.queue) for part in parts])
             left = min([demand.wait_ms - waited, *[at - now for part in parts for at in _half_lives(part, policy.ttl_ms)]])
             if left > 0 and waited > -demand.wait_ms:  # a clock that was set back must not stop the tenant
                 until = now + min(left, LOOK_MS_MAX, max(LOOK_MS_MIN, waited))
@@ -98,7 +98,7 @@ def _messages_max(pick: Pick, demand: BundleDemand) -> int:
     return min(demand.messages * (1 if tenant.settings.filter else demand.batches), max(pick.messages_max, borrowed))
 
 
-def _due_ms(queue: Queue) -> int:
+def due_ms(queue: Queue) -> int:
     """Returns since when the head of a queue could have been delivered."""
     head = queue.front[0]
     return max(head.enqueue_ms, head.deliver_ms, queue.not_before)

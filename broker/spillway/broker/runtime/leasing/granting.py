@@ -15,7 +15,7 @@ from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.lease_buffers import LeaseStreams, is_over, stream_of
 from spillway.broker.runtime.base.linger import Linger
 from spillway.broker.runtime.base.timers import Timers
-from spillway.broker.runtime.leasing.bundling import Bundling
+from spillway.broker.runtime.leasing.bundling import Bundling, due_ms
 from spillway.broker.runtime.leasing.credit_hints import Hints
 from spillway.broker.runtime.leasing.on_demand import OnDemand
 from spillway.broker.runtime.leasing.pacing import Pacing
@@ -30,7 +30,8 @@ from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
 PICKS_PER_TURN_MAX = 512  # leases granted in one turn: a turn stays a few milliseconds
 PICKS_IN_A_ROW = 16  # of them for one subscription before the next one gets some
 REBUILD_PER_TURN = 2048  # queues that a new leader schedules per turn
-FOLLOW_SECONDS, FOLLOW_REST = 0.002, 20  # an update of the scheduler that takes longer is followed by a rest of this many times its length
+FOLLOW_SECONDS = 0.002  # an update of the scheduler that takes longer is a chore
+BACKLOG_MS = 1000  # a message that has been due for so long is part of a backlog
 TIMERS_PER_TICK_MAX = 2048  # many may be due at one moment, midnight for one; the rest follows a tick later
 NO_STREAM = 1 << 64  # higher than the number of any stream
 
@@ -80,7 +81,9 @@ class Granting:
         due = self._begin_round() if rested or (linger.rest and not linger.resting) else []
         now = self._context.now_ms()
         filling = [shard for shard in self._shards.values() if shard.filling]
-        if self._pacing.stage(filling, now, self._behind, rested):
+        admission = self._context.admission
+        # If grants are behind, more messages would only pile up. After a rest, they have waited in order to share this turn.
+        if self._pacing.stage(filling, self._behind or (admission.limited and not rested)):
             self._shards.take_turn()
         self._proposing = {shard.number: shard for shard in filling + due}
         if not self._shards.stopping and not self._shards.outdated:
@@ -93,6 +96,8 @@ class Granting:
             self._pick_some(now)
             if self._scheduler.unsifted.tenants and not linger.resting:
                 self._sifting.take_turn(now)
+            if self._scheduler.lacks_funds():
+                admission.fund_leases()
             self.hints.follow(now)
             rests = linger.rest > 0 and not linger.resting and bool(self._proposing) and not self._behind
             if rests:
@@ -164,13 +169,27 @@ class Granting:
             self._proposing[number] = shard
         return shard
 
+    def _is_backlog(self, pick: Pick, now: int) -> bool:
+        shard = self._shards.leading(shard_of(pick.queue, self._shard_count))
+        if shard is None:
+            return False
+        queue = shard.state.queues.get(pick.queue) if pick.queue in shard.arrivals else shard.state.open(pick.queue)
+        if queue is None:
+            return False
+        if not queue.front:
+            shard.state.ensure(queue, 1)
+        bundle = pick.consumer.bundle
+        return now - due_ms(queue) > BACKLOG_MS + (0 if bundle is None else bundle.wait_ms)
+
     def _grant(self, pick: Pick, now: int) -> None:
         """Proposes a lease of the picked queue, if that can be leased."""
+        if not pick.tenant.ticket and self._is_backlog(pick, now) and self._scheduler.defers(pick):
+            return
         name, consumer = pick.queue, pick.consumer
         policy = self._policy_of(pick.tenant.destination.name)
         deadline = now + min(consumer.lease_ms or policy.lease_ms, policy.lease_ms_max)
         if pick.subscription.on_demand:
-            self._linger.count(pick.tenant.name)
+            self._linger.operations += 1
         else:
             self._linger.others += 1
         if consumer.bundle is not None:
@@ -249,7 +268,7 @@ class Granting:
                 self._on_demand.changed(name)
         self._policies = policies
         now = clock.monotonic()
-        self._follow_after = now + FOLLOW_REST * (now - begin) if now - begin > FOLLOW_SECONDS else 0.0
+        self._follow_after = now + self._context.admission.rest_after(now - begin) if now - begin > FOLLOW_SECONDS else 0.0
 
     def fire_timers(self, now: int) -> None:
         """Gives queues and gates that are due back to the scheduler, a limited number at a time."""

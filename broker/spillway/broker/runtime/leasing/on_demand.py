@@ -169,7 +169,7 @@ class OnDemand:
                     self._forget(name, stream)
             destination = self._destination(one.destination)
             allowed = destination is not None and stream.wants(destination)
-            if not allowed or not self._scheduler.ask(consumer, name, min(leases, DEMAND_LEASES_MAX - consumer.messages)):
+            if not allowed or not self._scheduler.ask(consumer, name, min(leases, DEMAND_LEASES_MAX - consumer.messages), one.spare):
                 answers.unused(stream, name, leases)
 
         answers.send()

@@ -4,7 +4,7 @@ A turn and an entry cost nearly the same however little they carry, so a flood i
 turn under way. Two rules serve both:
 
 - Shards take turns to store a flood, each a large piece. Light streams do not wait for that: their messages are stored in every turn.
-- Turns are short while somebody sends small requests, and long while there are only floods.
+- Turns are short while `admission` has quiet tenants, and long while there are only floods.
 """
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from spillway.broker.runtime.replica.shard import ShardRuntime
 
 TURN_BYTES = 128 << 10  # of floods in a short turn, and as much of light streams: bounds what a flood adds to others' latency
 LONG_TURN = 4  # a long turn takes this many times as much
-SHORT_MS = 10_000  # turns are short for this long after a small request
 
 
 class Pacing:
@@ -21,18 +20,11 @@ class Pacing:
     def __init__(self) -> None:
         self._pieces = 0
         self._served: dict[int, int] = {}  # shard -> number of its last large piece
-        self._short_until = 0
 
-    def stage(self, shards: list[ShardRuntime], now: int, behind: bool, rested: bool = False) -> bool:
+    def stage(self, shards: list[ShardRuntime], short: bool) -> bool:
         """Fills the next entries of shards that have messages and no entry in flight. Returns whether some got nothing, and need another
-        turn. `behind`: the last turn could not grant all that consumers wait for, so more messages would only pile up. `rested`: the
-        messages have waited for this turn, in order to share it."""
-        for shard in shards:
-            if shard.hurried:
-                shard.hurried = False
-                self._short_until = now + SHORT_MS
-
-        left = TURN_BYTES if behind or (now < self._short_until and not rested) else TURN_BYTES * LONG_TURN
+        turn."""
+        left = TURN_BYTES if short else TURN_BYTES * LONG_TURN
         least = left // 4  # a smaller piece is not worth an entry
         again = False
         for shard in self._in_turn(shards):

@@ -1,9 +1,10 @@
 """Drops messages of tenants that get no lease: those that their filter leaves out, or all if the policy has disabled the tenant and says
-so. This needs no consumer. It has a rate of its own, so that a large backlog holds up no delivery."""
+so. This needs no consumer. It is elastic work, so that a large backlog holds up no delivery."""
 from __future__ import annotations
 
 from collections.abc import Callable
 
+from spillway.broker.core.admission import prices
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.scheduler.flows import Tenant
@@ -11,7 +12,7 @@ from spillway.broker.runtime.leasing.runs import UNWANTED_MAX, Runs
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.contract.policy import DEAD_LETTER
 
-WORK_PER_MS, WORK_MAX = 4, 512  # counted in picks: about a sixth of the time, and no more at once than the picks of a turn
+WORK_MAX = 512  # counted in picks: no more at once than the picks of a turn
 MESSAGES_PER_PICK, BYTES_PER_PICK = 4, 4 << 10  # to drop this much is about as much work as a pick
 BYTES_MAX = 256 << 10  # that are read of a queue at a time
 
@@ -24,18 +25,18 @@ class Sifting:
         self._scheduler = scheduler
         self._runs = runs
         self._shard_of = shard_of
-        self._credit = self._credit_ms = 0
 
     def take_turn(self, now: int) -> None:
-        """Looks at as many of the scheduler's unsifted queues as the rate allows."""
+        """Looks at as many of the scheduler's unsifted queues as its funds allow."""
         runs, unsifted = self._runs, self._scheduler.unsifted
-        enough = runs.work + min(WORK_MAX, self._credit + max(0, now - self._credit_ms) * WORK_PER_MS)
-        while unsifted.tenants and runs.work < enough:
+        funds, enough = self._scheduler.funds, runs.work + WORK_MAX
+        while unsifted.tenants and runs.work < enough and funds.take(0.0):
+            before = runs.work
             runs.work += 1
             tenant, name = unsifted.pop()
             if not tenant.sifts() or self._stays(tenant, name, now):
                 self._scheduler.add_sifted(tenant, name)
-        self._credit, self._credit_ms = enough - runs.work, now
+            funds.balance -= (runs.work - before) * prices.REQUEST
 
     def _stays(self, tenant: Tenant, name: bytes, now: int) -> bool:
         """Returns whether a queue waits for a lease. If not, it is empty, or comes back to the scheduler by itself."""

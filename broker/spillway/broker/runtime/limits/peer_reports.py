@@ -240,7 +240,7 @@ class PeerReports:
             self._follow_gates()
 
             # Woken often, it still rests; and with very many destinations it takes a small part of the node's time.
-            await asyncio.sleep(min(most, max(least, 20 * (clock.monotonic() - begin))))
+            await asyncio.sleep(min(most, max(least, self._context.admission.rest_after(clock.monotonic() - begin))))
 
     async def _await_round(self) -> None:
         """Waits for news, or until a regular round is due. An idle process with nothing to report or forget skips regular rounds."""

@@ -124,7 +124,7 @@ class Ages:
         async with self._turn:
             done = False
             while not done:
-                async with self._spare_time.glance(patient=True):
+                async with self._spare_time.page(patient=True):
                     done = self._go_on(destination, steps)
 
     def _go_on(self, destination: bytes, steps: Iterator[None]) -> bool:

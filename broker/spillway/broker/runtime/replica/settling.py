@@ -10,6 +10,7 @@ from spillway.broker.core import entry as e
 from spillway.broker.core import features
 from spillway.broker.core.diagnosis.last_failures import REASON_CHARACTERS_MAX
 from spillway.broker.core.entry import Settle
+from spillway.broker.core.gates import OPEN
 from spillway.broker.core.message import count_before
 from spillway.broker.core.outcomes import OUTCOMES
 from spillway.broker.core.policy import backoff_ms, dead_reason
@@ -54,7 +55,7 @@ class Settling:
         """Forgets what waits."""
         self._settles: list[Settle] = []
         self._asked: list[Asked] = []
-        self.urgent = False  # a settlement cannot wait for a round: it closes a gate, or its lease is not on demand
+        self.urgent = False  # a settlement cannot wait for a round: it closes an open gate, or its lease is not on demand
 
     def __bool__(self) -> bool:
         return bool(self._settles)
@@ -120,7 +121,9 @@ class Settling:
             if not pick.tenant.settings.has_url:
                 queue.counters.shared_ms = self._state.now_ms
         if not self.urgent:
-            self.urgent = pick is None or not pick.subscription.on_demand or (outcome != e.ACK and OUTCOMES[outcome].closes is not None)
+            self.urgent = pick is None or not pick.subscription.on_demand or (
+                outcome != e.ACK and OUTCOMES[outcome].closes is not None and pick.tenant.destination.gate == OPEN
+                and (outcome == e.DOWN or pick.tenant.gate == OPEN))
         call.waiting += 1
         self._settles.append(Settle(token, position, sequence, outcome, argument, reason))
         self._asked.append((call, index))

@@ -13,6 +13,7 @@ from typing import Final
 
 from spillway.broker.core import entry as e
 from spillway.broker.core import features
+from spillway.broker.core.admission import prices
 from spillway.broker.core.diagnosis.history import History
 from spillway.broker.core.diagnosis.last_deliveries import Deliveries
 from spillway.broker.core.entry import Enqueue, Entry, HeadsEntry, decode_entry, encode_entry
@@ -66,7 +67,6 @@ from spillway.v1.queue_service_pb2 import (
 
 GRANTS_BYTES_MAX = 224 << 10  # of the grants of one entry
 GRANT_BYTES: Final = 128  # of one without the name of its queue, at most
-SMALL_REQUEST_BYTES: Final = 16 << 10  # the sender of such a request probably waits for it
 ENOUGH_BYTES: Final = 128 << 10  # of messages are worth an entry, so they do not wait for a round
 EXPIRES_PER_ENTRY_MAX = 4096
 UNSAVED_BYTES_MAX = 512 << 10  # a checkpoint is due: keeps memory bounded and one checkpoint a few milliseconds
@@ -164,7 +164,6 @@ class ShardRuntime:
 
     def _clear_pending(self) -> None:
         self.inbox = Inbox()
-        self.hurried = False  # a small request has come; `pacing` takes note
         self.due = False  # the next entry does not wait for the end of a rest; see `linger`
         self.staged: list[RecordBatch] = []  # what `pacing` took from the inbox for the next entry
         self.arrivals: dict[bytes, Arrival] = {}  # queues that the scheduler knows already, until their entry is applied
@@ -194,11 +193,12 @@ class ShardRuntime:
     def enqueue(self, stream: int, batch: RecordBatch) -> None:
         """Takes messages of a producer's stream."""
         self.inbox.add(stream, batch)
-        if batch.call.size <= SMALL_REQUEST_BYTES:
-            self.hurried = True
+        if batch.promised is None and batch.names:
+            scheduler = self._shared.scheduler
+            singly = batch.copies is not None or batch.names[0].partition(b"\0")[0] in scheduler.demands
+            scheduler.funds.balance += prices.of_leases(len(batch.names), batch.size, singly)
         if batch.copies is not None:
-            for name in batch.names:
-                self._linger.count(name.split(b"\0")[1])
+            self._linger.operations += len(batch.names)
         elif batch.promised is None or len(batch.promised) < len(batch.names):
             self.due = True
             self._linger.others += len(batch.names)
@@ -567,8 +567,6 @@ class ShardRuntime:
         scheduler, gates = shared.scheduler, shared.gates
         now = self._context.now_ms()
 
-        if picks:
-            scheduler.background.committed(now - picks[0].since_ms)
         for i, queue in enumerate(effects.granted):
             pick = picks[i]
             if queue is None:

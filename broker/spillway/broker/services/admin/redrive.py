@@ -5,6 +5,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import NamedTuple
 
+from spillway.broker.core.admission import prices
 from spillway.broker.core.rows import DeadRow
 from spillway.broker.core.subjects import tenant_subject_of
 from spillway.broker.errors import TooMuch
@@ -102,6 +103,9 @@ class Redrive:
     async def _store(self, runtime: ShardRuntime, letters: list[_Letter]) -> None:
         self._full_since = None
         self._due = max(self._due, self._time() - SLICE_SECONDS) + len(letters) / self._rate
+        admission = self._context.admission
+        price = prices.of_leases(len(letters), sum(letter.size for letter in letters), True)  # their leases pay as a backlog
+        admission.leave(await admission.enter(letters[0].queue.split(b"\0")[1], price))
         results = [runtime.chores.redrive(letter.key, letter.size) for letter in letters]
         self._context.wake(runtime.number)
         for letter, done in zip(letters, await asyncio.gather(*results), strict=True):

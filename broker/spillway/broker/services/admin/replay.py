@@ -10,6 +10,7 @@ import hashlib
 from typing import Any
 
 import grpc
+from spillway.broker.core.admission import prices
 from spillway.broker.core.entry import Option
 from spillway.broker.core.rows import DEAD, KEPT, KeptRow, numbered_key, sequence_of
 from spillway.broker.core.shard.kept import REPLAYED
@@ -186,7 +187,12 @@ class Replay:
 
         if batch.names:
             await wait_for_messages(len(batch.names))
-            await self._store(number, batch)
+            admission = self._context.admission
+            entered = await admission.enter(batch.names[0].split(b"\0")[1], prices.of_records(len(batch.names), batch.size, 1))
+            try:
+                await self._store(number, batch)
+            finally:
+                admission.leave(entered)
         return full
 
     async def _store(self, number: int, batch: RecordBatch) -> None:

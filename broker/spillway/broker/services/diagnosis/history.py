@@ -169,7 +169,7 @@ class Histories:
         steps = self._read(names, tenant, day, deleted_ms, total, present)
         done = searches.begin(steps)
         while not done:
-            async with searches.glance():
+            async with searches.page():
                 done = searches.begin(steps)
         return total
 

@@ -58,7 +58,7 @@ class Part:
         owed = 0  # glances that the page has yet to get, however long it waits for them
         with closing(self._describe() if order.progress is None else self._sweep(order.progress)) as steps:
             while True:
-                async with spare_time.glance(order.patient):
+                async with spare_time.page(order.patient):
                     owed += -1 if self._begun else USEFUL_GLANCES
                     if spare_time.begin(steps):
                         return

@@ -69,7 +69,7 @@ class Order(msgspec.Struct, array_like=True):
     scopes: list[tuple[int, str, str]] | None  # of the caller, as a stored Scope refuses a link's; None: it may do everything
     seconds: float
     limit: int  # of a sweep, its copies; else the bytes of one copy's attempts
-    patient: bool = False  # see `SpareTime.glance`
+    patient: bool = False  # see `SpareTime.page`
     shards: list[int] = []
     progress: Progress | None = None
     copies: list[Copy] = []

@@ -39,7 +39,6 @@ class ShardLeaders:
         self.shards = shards
         self.wake = context.wake
         self._searches = context.searches
-        self.glance = context.searches.glance
         self.peer = peer
         self._leaders = leaders
         self._links = links
@@ -47,7 +46,7 @@ class ShardLeaders:
 
     def page(self) -> AbstractAsyncContextManager[None]:
         """Gives a scan its turn; see `SpareTime.page`. A customer's yields to traffic."""
-        return self._searches.glance(patient=True) if slow_rate() else self._searches.page()
+        return self._searches.page(patient=bool(slow_rate()))
 
     # Who leads what
 
@@ -160,10 +159,10 @@ class ShardLeaders:
         return parts, sorted(missing.union(*(part.shards_missing for part in parts)))
 
     async def look(self, steps: Iterator[None], seconds: float, patient: bool = False) -> bool:
-        """Runs the steps of a scan in glances, until about `seconds` have passed. Returns whether all are done."""
+        """Runs the steps of a scan, until about `seconds` have passed. Returns whether all are done."""
         deadline = asyncio.get_running_loop().time() + seconds
         while True:
-            async with self.glance(patient):
+            async with self._searches.page(patient):
                 done = self._begin(steps)
             if done or asyncio.get_running_loop().time() > deadline:
                 return done

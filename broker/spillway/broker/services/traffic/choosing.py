@@ -47,7 +47,8 @@ class Choosing:
             await self._reading.wait(PEER_WAIT_SECONDS if peer else WAIT_SECONDS)
             if self._spare_time.begin(self._steps):
                 return
-        await self._spare_time.finish(self._steps)
+        tenant = max(self._groups, key=lambda group: len(self._groups[group]))[1]
+        await self._spare_time.finish(self._steps, tenant.encode())
 
     def _choose(self) -> Iterator[None]:
         request = self._request

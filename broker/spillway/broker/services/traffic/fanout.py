@@ -52,6 +52,8 @@ class Fanout:
         self.subscribed_sources = list(self._offered)
         """The routes whose subscriptions `choose` needs."""
         self.by_subscription = {name for ways in self._offered.values() for name in ways}
+        self.copies_for_all = sum(way.copy.destination in ends for ways in self._routes.values() for way in ways)
+        """How many copies a message makes at most, without subscriptions."""
         self._always: Choice | None = None  # the choice for every message
         if not self._filters and not self._offered:
             self._always = self.targets(Message(), "", "")

@@ -2,12 +2,13 @@
 
 Most records have short names and a payload, nothing else, and go to a known destination without special rules. A Produce request of only
 such records takes a short way (`fast_parse`). Any other goes through these steps: `choosing`, `sorting`, creating destinations.
+Before either, the request of a client's stream is priced, and waits if it is elastic. What other nodes pass on has waited there.
 """
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from functools import lru_cache
 
 from google.protobuf.message import DecodeError
@@ -19,7 +20,6 @@ from spillway.broker.runtime.base.calls import Call, RecordBatch, joined
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.disk import Disk
 from spillway.broker.runtime.base.load import Load
-from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.runtime.limits.budgets import Budgets
 from spillway.broker.runtime.limits.disk_share import DiskShare
 from spillway.broker.runtime.peers.answers import NOT_LEADER
@@ -32,9 +32,11 @@ from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.traffic import fast_parse
 from spillway.broker.services.traffic.auto_create import create, without
 from spillway.broker.services.traffic.choosing import Choosing
+from spillway.broker.services.traffic.pricing import Bill, Part, charge_plain
 from spillway.broker.services.traffic.record_checks import check_message, headers_bytes
 from spillway.broker.services.traffic.route_copies import COPIES, Pieces, batch_of_copies, shard_of_copies
 from spillway.broker.services.traffic.rules import Rules
+from spillway.broker.services.traffic.slices import take_in_slices
 from spillway.broker.services.traffic.sorting import Request, Sorter
 from spillway.contract.ids import is_unique
 from spillway.contract.limits import (
@@ -43,7 +45,7 @@ from spillway.contract.limits import (
     RECORDS_PER_REQUEST_MAX,
 )
 from spillway.contract.telemetry.context import sampled
-from spillway.peer.v1.queue_view_pb2 import ProduceRequestView
+from spillway.peer.v1.queue_view_pb2 import ProduceRecordView, ProduceRequestView
 from spillway.v1.message_pb2 import (
     ERROR_CODE_OVER_BUDGET,
     ERROR_CODE_RESOURCE_EXHAUSTED,
@@ -53,14 +55,15 @@ from spillway.v1.message_pb2 import (
 from spillway.v1.queue_service_pb2 import ProduceRequest
 
 BATCH_BYTES_MAX = 16 << 10  # of one batch for a shard: entries are filled batch by batch, and streams take turns
-Taken = Call | Coroutine[None, None, Call]  # the latter if a destination has to be created, or choosing takes long
+Taken = Call | Coroutine[None, None, Call]  # the latter if it is elastic, a destination has to be created, or choosing takes long
+PLAIN_SLICES_MAX = 3  # a plain request up to this size enters whole, which is much cheaper
 
 
 class Intake:
     """Takes in records, from clients or from other nodes."""
 
     def __init__(self, context: Context, shards: Shards, reroute: Reroute, leader: MetaLeader, budgets: Budgets, disk_share: DiskShare,
-                 disk: Disk, load: Load, spare_time: SpareTime, subscribed: SubscriptionCache) -> None:
+                 disk: Disk, load: Load, subscribed: SubscriptionCache) -> None:
         self._context = context
         self._shards = shards
         self._reroute = reroute
@@ -71,7 +74,7 @@ class Intake:
         self._rules = Rules(context, leader.meta, disk_share)
         self._disk = disk
         self._load = load
-        self._spare_time = spare_time
+        self.admission = context.admission
         self._subscribed = subscribed
         self._loop = asyncio.get_running_loop()
 
@@ -90,10 +93,15 @@ class Intake:
         self._rules.refresh()
         filtered = self._rules.filtered
         if filtered and any(record.destination in filtered for record in request.views):
-            choosing = Choosing(request, self._rules, self._subscribed, self._spare_time)
+            choosing = Choosing(request, self._rules, self._subscribed, self._context.searches)
             if not choosing.begin():
                 return self._finish_choosing_then_sort(choosing, stream, request)
         return self._sort(stream, request)
+
+    def bill(self, views: Sequence[ProduceRecordView], grants: Grants | None) -> Bill:
+        """Begins to price records."""
+        self._rules.refresh()
+        return Bill(views, grants, self._context, self._rules, self._subscribed)
 
     def _call(self, count: int, size: int) -> Call:
         call = Call(count, size, self._loop, self._load.call_done, self.peer)
@@ -102,7 +110,7 @@ class Intake:
             call.traced_ns = time.time_ns()
         return call
 
-    def _ingest_plain(self, stream: int, data: bytes, grants: Grants | None) -> Call | None:
+    def _ingest_plain(self, stream: int, data: bytes, grants: Grants | None) -> Taken | None:
         """Takes in a request of which every record is stored as it is. Returns None, and has done nothing, for any other."""
         producer = fast_parse.producer_of(data)
         if producer is None or self._disk.full or (producer and not _needs_no_origin(producer)):
@@ -118,10 +126,30 @@ class Intake:
                 if not grants.allows(PRODUCE, *subject.decode().split("\0")):
                     return None
 
-        call = self._call(len(records.names), len(data))
+        if self.peer or (elastic := charge_plain(records, len(data), self._context, self._rules)) is None:
+            return self._submit_plain(stream, records, len(data))
+        if elastic.price > PLAIN_SLICES_MAX * self.admission.slice:
+            return None
+        return self._wait_then_submit_plain(stream, data, grants, records, elastic)
+
+    async def _wait_then_submit_plain(self, stream: int, data: bytes, grants: Grants | None, records: fast_parse.Plain,
+                                      elastic: Part) -> Call:
+        revision = self._rules.revision
+        entered = await self.admission.enter(elastic.account, elastic.price, weight=elastic.weight)
+        self._rules.refresh()
+        if self._rules.revision == revision and not self._disk.full:
+            call = self._submit_plain(stream, records, len(data))
+        else:  # it may no longer be plain
+            parsed, view = _parse(data)
+            call = await call_of(self.take(stream, Request(parsed.records, view.records, view.producer_id, len(data), grants)))
+        call.done.add_done_callback(lambda _: self.admission.leave(entered))
+        return call
+
+    def _submit_plain(self, stream: int, records: fast_parse.Plain, size: int) -> Call:
+        call = self._call(len(records.names), size)
         if self._context.instruments.tracing is not None:
             call.traced = {i: found for i in records.unchecked if (found := sampled(records.bodies[i])) is not None} or None
-        self._submit(stream, call, records.batches(call, config.shards, BATCH_BYTES_MAX))
+        self._submit(stream, call, records.batches(call, self._context.config.shards, BATCH_BYTES_MAX))
         return call
 
     def _is_valid(self, records: fast_parse.Plain, i: int) -> bool:
@@ -146,7 +174,21 @@ class Intake:
                 request.origins = origins
         if self.peer and view.choices:
             request.choices = _choices_of(view)
-        return self.take(stream, request)
+        if self.peer:
+            return self.take(stream, request)
+        bill = self.bill(request.views, grants)
+        return self._admit(stream, request, bill) if bill.ready else self._read_then_admit(stream, request, bill)
+
+    async def _read_then_admit(self, stream: int, request: Request, bill: Bill) -> Call:
+        await bill.read()
+        return await call_of(self._admit(stream, request, bill))
+
+    def _admit(self, stream: int, request: Request, bill: Bill) -> Taken:
+        if not (elastic := bill.charge()):
+            return self.take(stream, request)
+        # It takes no ingress bytes while it waits, as those stop all streams. Its slices do.
+        whole = Call(len(request.views), request.size, self._loop, lambda call: None)
+        return take_in_slices(request, whole, elastic, bill.prices, self.admission, lambda some: call_of(self.take(stream, some)))
 
     def _ingest_copies(self, stream: int, view: ProduceRequestView, size: int) -> Call:
         shard = shard_of_copies(view, self._context.config.shards)

@@ -36,17 +36,17 @@ class Rules:
         self.plain: set[bytes] = set()  # those of them without special rules
         self.filtered: set[str] = set()  # sources whose messages go through filters or subscriptions
         self._targets: dict[str, tuple[Policy, bool]] = {}
-        self._revision = (-1, 0)
+        self.revision = (-1, 0)
         self._routes_revision = -1
 
     def refresh(self) -> None:
         """Forgets what has changed. Call it before each request."""
         revision = (self._meta.revision, self._disk_share.changes)
-        if self._revision != revision:
+        if self.revision != revision:
             self.known.clear()
             self.plain.clear()
             self._targets.clear()
-            self._revision = revision
+            self.revision = revision
             directory = self._meta.directory
             if self._routes_revision != directory.routes_revision:
                 self._routes_revision = directory.routes_revision

@@ -33,18 +33,32 @@ class Sent(NamedTuple):
     views: list[ProduceRecordView]
     size: int
     list_errors: bool
+    prompt_only: bool = False
 
     @staticmethod
     def parse(data: bytes) -> Sent:
         """Raises DecodeError."""
         request = SendRequest.FromString(data)
         views = SendRequestView.FromString(data).records if len(request.records) <= RECORDS_PER_REQUEST_MAX else ()  # else it is refused
-        return Sent(request.records, list(views), len(data), request.list_errors)
+        return Sent(request.records, list(views), len(data), request.list_errors, request.prompt_only)
 
     def only(self, indexes: list[int]) -> Sent:
         """Returns some of the records."""
+        if indexes == list(range(len(self.views))):
+            return self
         views = [self.views[i] for i in indexes]
-        return Sent([self.records[i] for i in indexes], views, sum(one.ByteSize() for one in views), self.list_errors)
+        return Sent([self.records[i] for i in indexes], views, self.size * len(views) // len(self.views), self.list_errors)
+
+
+class Outcome:
+    """Collects what becomes of the records of a call."""
+
+    def __init__(self, shards: list[int]) -> None:
+        self.shards = shards
+        self.sequences = [0] * len(shards)
+        self.duplicates: set[int] = set()
+        self.errors: list[ItemError] = []
+        self.held: dict[tuple[str, str, str, bool], tuple[int, str]] = {}  # by queue: the first refusal that may pass
 
 
 class _Producer:
@@ -60,6 +74,7 @@ class Sending:
 
     def __init__(self, intake: Intake, shard_count: int) -> None:
         self._intake = intake
+        self.bill = intake.bill
         self._shard_count = shard_count
         self._idle: list[_Producer] = []
         self._streams = itertools.count(FIRST_STREAM)
@@ -69,26 +84,36 @@ class Sending:
 
     async def send(self, sent: Sent, grants: Grants | None) -> tuple[bytes, list[ItemError]]:
         """Returns the field `receipts` of the response, and the errors."""
-        shards = shards_of([f"{one.destination}\0{one.tenant}\0{one.key}".encode() for one in sent.views], self._shard_count)
+        outcome = self.outcome_of(sent)
+        await self.store(sent, list(range(len(sent.views))), grants, outcome)
+        return self.response(outcome)
+
+    def outcome_of(self, sent: Sent) -> Outcome:
+        """Returns the outcome of a call of which nothing is stored yet."""
+        return Outcome(shards_of([f"{one.destination}\0{one.tenant}\0{one.key}".encode() for one in sent.views], self._shard_count))
+
+    async def store(self, sent: Sent, left: list[int], grants: Grants | None, outcome: Outcome) -> None:
+        """Stores some records of a call. Earlier ones of their queues must be in the outcome already."""
+        if outcome.held:
+            left = [i for i in left if not _is_behind(i, sent.views[i], outcome)]
         producer = self._idle.pop() if self._idle else _Producer()
-        call = await self._round(producer, sent, shards, grants)
-        sequences, duplicates, errors = call.results, set(call.duplicates), list[ItemError]()
-        left = list(range(len(shards)))
         rounds_left = ROUNDS_MAX
-        while call.errors:
+        while left:
+            call = await self._round(producer, sent.only(left), [outcome.shards[i] for i in left], grants)
+            for i, sequence in zip(left, call.results, strict=True):
+                outcome.sequences[i] = sequence
+            outcome.duplicates.update([left[position] for position in call.duplicates])
+            if not call.errors:
+                break
             if not _numbers_are_known(call):
                 producer = _Producer()
             rounds_left -= 1
-            if not (left := _sort_out(call, left, sent.views, shards, rounds_left > 0, errors)):
-                break
-            call = await self._round(producer, sent.only(left), [shards[i] for i in left], grants)
-            for i, sequence in zip(left, call.results, strict=True):
-                sequences[i] = sequence
-            duplicates.update(left[position] for position in call.duplicates)
-
+            left = _sort_out(call, left, sent.views, rounds_left > 0, outcome)
         self._idle.append(producer)  # not after a cancellation, which leaves its numbers unknown
-        errors.sort(key=lambda error: error.index)
-        return self._receipts(shards, sequences, duplicates), errors
+
+    def response(self, outcome: Outcome) -> tuple[bytes, list[ItemError]]:
+        """Returns what `send` does."""
+        return self._receipts(outcome.shards, outcome.sequences, outcome.duplicates), sorted(outcome.errors, key=lambda error: error.index)
 
     def _receipts(self, shards: list[int], sequences: list[int], duplicates: set[int]) -> bytes:
         heads = self._heads
@@ -111,20 +136,31 @@ class Sending:
         return call
 
 
-def _sort_out(call: Call, sent: list[int], records: list[ProduceRecordView], shards: list[int], may_repeat: bool,
-              refused: list[ItemError]) -> list[int]:
-    """Returns which records go again, of those that were `sent` in a call. Adds the errors of the others to `refused`.
+def _queue_of(record: ProduceRecordView) -> tuple[str, str, str, bool]:
+    return record.destination, record.tenant, record.key, record.lane == LANE_BULK
+
+
+def _is_behind(i: int, record: ProduceRecordView, outcome: Outcome) -> bool:
+    """Refuses a record that would overtake one of an earlier slice. Returns whether it did."""
+    if (held := outcome.held.get(_queue_of(record))) is not None:
+        outcome.errors.append(ItemError(index=i, code=held[0], field=f"records[{i}]", description=held[1]))  # type: ignore[arg-type]
+    return held is not None
+
+
+def _sort_out(call: Call, sent: list[int], records: list[ProduceRecordView], may_repeat: bool, outcome: Outcome) -> list[int]:
+    """Returns which records go again, of those that were `sent` in a call. Adds the errors of the others to the outcome.
 
     A shard stores nothing behind a refused record, so those go again with new numbers. Those of its own queue do not, if the refusal may
     pass: the caller will send it again, and they would have overtaken it.
     """
+    shards, refused = outcome.shards, outcome.errors
     errors = [in_doubt_if_repeated(error, call.repeated) for error in sorted(call.errors)]
     unsure = {shards[sent[position]] for position, code, _, _ in errors if code == ERROR_CODE_UNAVAILABLE}
     again = []
     held: dict[tuple[str, str, str, bool], tuple[int, str]] = {}  # by queue: the first refusal that may pass
     for position, code, field, description in errors:
         i = sent[position]
-        queue = records[i].destination, records[i].tenant, records[i].key, records[i].lane == LANE_BULK
+        queue = _queue_of(records[i])
         if code in PASSING:
             held.setdefault(queue, (code, behind(description)))
         elif code == ERROR_CODE_OUT_OF_SEQUENCE and queue in held:
@@ -134,6 +170,8 @@ def _sort_out(call: Call, sent: list[int], records: list[ProduceRecordView], sha
             continue
         elif code == ERROR_CODE_OUT_OF_SEQUENCE:  # it must not overtake a record that the caller will send again
             code, field, description = ERROR_CODE_UNAVAILABLE, "", "an earlier record of its shard failed; send it again"
+        if code in PASSING:
+            outcome.held.setdefault(queue, (code, behind(description)))
         refused.append(ItemError(index=i, code=code, field=moved(field, "records", i), description=description))  # type: ignore[arg-type]
     return again
 

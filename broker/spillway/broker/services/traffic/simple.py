@@ -21,6 +21,7 @@ from spillway.broker.services.rpc.redaction import tell
 from spillway.broker.services.rpc.status import error_of_item, guard
 from spillway.broker.services.traffic.acks import Acks
 from spillway.broker.services.traffic.gathering import Gathering
+from spillway.broker.services.traffic.paced_send import PacedSending
 from spillway.broker.services.traffic.receive import Receivers, Taking, Terms
 from spillway.broker.services.traffic.send import Sending, Sent
 from spillway.broker.services.traffic.settle import Settlements
@@ -48,7 +49,8 @@ class SimpleService:
                  audit: Audit) -> None:
         self._context = context
         self._leaders = leaders
-        self._sending = sending
+        self._bill = sending.bill
+        self._sending = PacedSending(sending, context.admission)
         self._receivers = receivers
         self._acks = acks
         self._load = load
@@ -70,18 +72,26 @@ class SimpleService:
     async def Send(self, request: Sent, context: Any) -> bytes:
         """See simple_service.proto."""
         records = _some("records", request.records, limits.RECORDS_PER_REQUEST_MAX)
+        bill = self._bill(request.views, grants := restricted(PRODUCE))
+        if not bill.ready:
+            await bill.read()
+        elastic = bill.charge()
+        deferred = sorted([i for part in elastic for i in part.positions]) if request.prompt_only else []
+
         if (quota := current_quota()) is not None:
-            await self._wait_for(quota, current().key or context.peer(), len(records), request.size)
+            await self._wait_for(quota, current().key or context.peer(), len(records) - len(deferred), request.size)
+            if elastic:  # what waits for its turn has a bound of its own, and must not stop the token's other tenants
+                quota.hold(-(request.size * sum([len(part.positions) for part in elastic]) // len(records)))
         await self._gathering.join(token := _token(), request.size)
         if self._load.ingress_bytes > 2 * self._context.config.ingress_bytes_max:  # streams stop at half of this, so they leave room
             raise TooMuch("this node is overloaded (ingress_bytes_max); nothing was stored, so retry")
-        receipts, errors = await self._sending.send(request, restricted(PRODUCE))
+        receipts, errors = await self._sending.send(request, grants, elastic, bill.prices)
         if (meters := self._context.instruments.meters) is not None:
             for error in errors:
                 meters.refused[error.code] = meters.refused.get(error.code, 0) + 1
         self._report("Send", errors, len(records), request.list_errors, context)
         self._gathering.responded(token)
-        return receipts + pb.SendResponse(errors=errors).SerializeToString() if errors else receipts
+        return receipts + pb.SendResponse(errors=errors, deferred=deferred).SerializeToString() if errors or deferred else receipts
 
     async def _wait_for(self, quota: Quota, caller: str, records: int, size: int) -> None:
         """Waits until the caller's limits allow a call. A stream is not read meanwhile, but a call is in memory. Raises TooMuch."""

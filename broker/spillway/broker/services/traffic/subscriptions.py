@@ -110,6 +110,7 @@ class Subscriptions:
         """Asks for leases on demand. Raises RequestError."""
         subscriber.buffer.consumer.silent_until = 0
         _check_demand(demand)
+        self._context.admission.heard(min(100, demand.load_percent) / 100)
         self._on_demand.ask(subscriber.buffer, demand)
 
     def close(self, subscriber: Subscriber, unsent: Iterable[bytes] = ()) -> None:

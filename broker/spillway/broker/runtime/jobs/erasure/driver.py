@@ -1,7 +1,6 @@
 """Completes the erasures that are recorded in the shards which this process leads. A new leader simply begins them again.
 
-A round takes the waiting erasures of one tenant through all steps. Tenants take turns, and each rests after a round, so that one who files
-erasures all day gets fewer and larger rounds.
+A round takes the waiting erasures of one tenant through all steps. Tenants take turns.
 """
 from __future__ import annotations
 
@@ -27,7 +26,6 @@ LOOK_SECONDS = 0.2
 ROUNDS_MAX = 8  # at a time
 STEP_SECONDS, STEP_SECONDS_MAX = 15.0, 1500.0  # doubles whenever it was too short: a leader may hang, or have much to read
 AGAIN_SECONDS = 0.5  # after a failure
-REST_SECONDS_MAX = 30.0  # else a rest is as long as its round
 
 
 class _Turn:
@@ -79,7 +77,6 @@ class Driver:
         begun = now()
         try:
             await self._round(Led(self._context, self._shards, number), tenant, turn)
-            turn.due = now() + min(REST_SECONDS_MAX, now() - begun)
         except (BrokerError, grpc.aio.AioRpcError) as error:
             log.info("erasure: retrying for tenant %r: %s", tenant.decode(), error if isinstance(error, BrokerError) else error.details())
             if now() - begun >= turn.step_seconds:

@@ -178,7 +178,7 @@ class _Page:
 
     async def _scan(self, led: Led, place: pb.FeedPlace) -> None:
         while place.scanning and self._scan_room > 0 and self._context.clock.monotonic() < self._scan_until:
-            async with self._context.searches.glance(patient=True):
+            async with self._context.searches.page(patient=True):
                 self._scan_rows(led, place)
 
     def _scan_rows(self, led: Led, place: pb.FeedPlace) -> None:

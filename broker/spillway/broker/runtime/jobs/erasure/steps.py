@@ -12,15 +12,16 @@ from typing import TypeVar
 from msgspec.structs import replace
 from spillway.broker.core import erasure as x
 from spillway.broker.core import rows
+from spillway.broker.core.admission import prices
 from spillway.broker.core.entry import PutSettings
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.policy import owner_of
 from spillway.broker.core.shard import SEQUENCE_SHIFT
 from spillway.broker.core.shard.erasures import MARK_MS
 from spillway.broker.errors import RequestError, Unavailable
+from spillway.broker.runtime.base.admission import ERASURES
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.meta_group import MetaRuntime
-from spillway.broker.runtime.base.spare_time import PAUSES
 from spillway.broker.runtime.jobs.erasure.finder import LOOKS, Finder, Found
 from spillway.broker.runtime.peers.leaders import Leaders
 from spillway.broker.runtime.peers.links import Links, raise_own_cancellation
@@ -33,7 +34,6 @@ from spillway.peer.v1 import erasure_service_pb2 as pb
 ORDERS_AT_ONCE = 32  # in one entry: about a millisecond
 REMOVED_AT_ONCE = 48  # likewise
 PAGE = 256  # rows of settings, or subjects
-PAUSE_SECONDS_MAX = 0.01  # caps the pause after an entry: a slower entry waited for disks and peers, and used no more CPU
 OUTBOX_SECONDS = 0.05  # between looks at an outbox
 
 T = TypeVar("T")
@@ -57,13 +57,11 @@ class Led:
             raise Unavailable(f"shard {self.shard.number}: the leader changed; retry")
 
     async def propose(self, *steps: x.Step) -> None:
-        """Applies operations, and then pauses so that other work gets some turns."""
+        """Applies operations, and then waits for the next turn of erasures."""
         self.check()
-        begun = self._context.clock.monotonic()
         await self._wait(self.shard.erasing.propose(list(steps)))
-        if steps:
-            await asyncio.sleep(min(PAUSE_SECONDS_MAX, PAUSES * (self._context.clock.monotonic() - begun)))
-            self.check()
+        await self._context.admission.turn(ERASURES, prices.ENTRY)
+        self.check()
 
     async def put_settings(self, puts: list[PutSettings]) -> None:
         """Returns when settings are applied."""
@@ -78,7 +76,7 @@ class Led:
     async def pages(self, pages: Iterator[T]) -> AsyncIterator[T]:
         """Reads each page in spare time."""
         while True:
-            async with self._context.searches.page():
+            async with self._context.searches.page(account=ERASURES):
                 self.check()
                 page = next(pages, None)
             if page is None:

@@ -1,0 +1,65 @@
+"""Keeps an account for each tenant and each kind of job, which says whether its work is within the allowance. Times are in seconds."""
+from __future__ import annotations
+
+from typing import Final
+
+ALLOWANCE_MAX = 0.1  # of work in a second: 400 copies
+ALLOWANCE_MIN = 0.01
+BURST = 0.06  # of work at once
+USUAL_TIMES: Final = 4  # a tenant that uses less than this many times the median is not what makes a process busy
+HEAVY_SECONDS: Final = 2.0  # after a tenant exceeded the allowance, it does not count as quiet
+QUIET_SECONDS: Final = 10.0  # for which a quiet tenant is expected back
+SWEEP_SECONDS: Final = 2.0
+
+
+class Accounts:
+    """Forgets an account as soon as it says nothing, so memory follows the work of the last seconds."""
+
+    def __init__(self) -> None:
+        self.allowance = ALLOWANCE_MAX
+        self.allowance_min = ALLOWANCE_MAX
+        """The lowest allowance that spares the usual tenant."""
+        self.quiet: dict[bytes, float] = {}
+        """The tenants whose latency is to be protected, and until when."""
+        self._heavy: dict[bytes, float] = {}
+        self._debts: dict[bytes, tuple[float, float]] = {}  # what the allowance has not paid yet, and as of when
+        self._used: dict[bytes, float] = {}  # since the last sweep
+        self._swept_at = 0.0
+
+    def excess(self, account: bytes, now: float) -> float:
+        """Returns by how much an account is beyond its burst; if negative, what it has left."""
+        debt, at = self._debts.get(account, (0.0, now))
+        return max(0.0, debt - (now - at) * self.allowance) - BURST
+
+    def charge(self, account: bytes, price: float, now: float) -> None:
+        """Adds to a debt. That is bounded, so that a tenant is prompt again soon after its burst."""
+        self._debts[account] = BURST + min(BURST, self.excess(account, now) + price), now
+
+    def take(self, tenant: bytes, price: float, now: float) -> bool:
+        """Charges a tenant for live work. Returns whether that is within its allowance."""
+        within = self.excess(tenant, now) + price <= 0
+        self.charge(tenant, price, now)
+        self._used[tenant] = self._used.get(tenant, 0.0) + price
+        self.saw(tenant, within, now)
+        return within
+
+    def saw(self, tenant: bytes, little: bool, now: float) -> None:
+        """Notes that a tenant has live work here."""
+        if not little:
+            self._heavy[tenant] = now + HEAVY_SECONDS
+            self.quiet.pop(tenant, None)
+        elif self._heavy.get(tenant, 0.0) <= now:
+            self.quiet[tenant] = now + QUIET_SECONDS
+
+    def sweep(self, now: float) -> None:
+        """Forgets what has passed, if that is due."""
+        seconds = now - self._swept_at
+        if seconds < SWEEP_SECONDS:
+            return
+        used = sorted(self._used.values())
+        usual = used[(len(used) - 1) // 2] / seconds if used else ALLOWANCE_MAX
+        self.allowance_min = min(ALLOWANCE_MAX, max(ALLOWANCE_MIN, USUAL_TIMES * usual))
+        self._swept_at, self._used = now, {}
+        self._debts = {account: debt for account, debt in self._debts.items() if self.excess(account, now) > -BURST}
+        self._heavy = {tenant: until for tenant, until in self._heavy.items() if until > now}
+        self.quiet = {tenant: until for tenant, until in self.quiet.items() if until > now}

@@ -1,0 +1,70 @@
+"""Sets how much elastic work a process takes while it has quiet tenants. Work is in seconds, by `prices`.
+
+A process that is too busy lowers the rate to its floor, then the allowance, and only then makes its rounds longer. With time to spare it
+goes back in reverse order. The window follows the rate, so it holds the same time's worth of work on a slow machine as on a fast one.
+"""
+from __future__ import annotations
+
+from typing import Final
+
+from spillway.broker.core.admission import accounts
+
+STEP_SECONDS: Final = 0.1
+HIGH, LOW = 0.75, 0.65  # of the time, in which an event loop runs or waits for a core
+GAIN: Final = 0.3  # weight of a step in the moving averages
+RATE_MIN = 0.05  # of work in a second
+RATE_START = 0.15  # beyond twice of what is in use, so that a burst does not begin at full speed
+FLOOR_PART: Final = 0.25  # of prompt work, so a fifth of all
+SLICE_SECONDS = 0.08  # of the rate enter together, to share entries
+SLICE_MIN, SLICE_MAX = 0.015, 0.06
+SLICE_ALONE = 0.25
+WINDOW_SLICES = 2
+REST_SHORT, REST_LONG = 0.02, 0.12  # between rounds
+
+
+class Controller:
+    """Works for one process."""
+
+    def __init__(self, accounts_: accounts.Accounts) -> None:
+        self.rate = RATE_START
+        self.rest_max = REST_SHORT
+        self.load = 0.0
+        self.prompt = 0.0  # work in a second, as is the next
+        self.elastic = 0.0
+        self._accounts = accounts_
+
+    @property
+    def slice(self) -> float:
+        """How much elastic work enters together."""
+        return min(SLICE_MAX, max(SLICE_MIN, self.rate * SLICE_SECONDS)) if self._accounts.quiet else SLICE_ALONE
+
+    @property
+    def window(self) -> float:
+        """How much may have entered that is not stored yet. It holds without quiet tenants, too, because one may come."""
+        return WINDOW_SLICES * self.slice
+
+    def step(self, seconds: float, load: float, dispatcher_load: float, prompt: float, elastic: float) -> None:
+        """Adapts to the loads of the last `seconds`, and to the work that has entered in them."""
+        gain, shares = min(1.0, GAIN * seconds / STEP_SECONDS), self._accounts
+        self.load += gain * (load - self.load)
+        self.prompt += gain * (prompt / seconds - self.prompt)
+        self.elastic += gain * (elastic / seconds - self.elastic)
+        if not shares.quiet:
+            self.rate, self.rest_max, shares.allowance = RATE_START, REST_SHORT, accounts.ALLOWANCE_MAX
+            return
+
+        floor, worst = max(RATE_MIN, FLOOR_PART * self.prompt), max(self.load, dispatcher_load)
+        mostly_prompt = self.prompt > 2 * self.elastic
+        if worst > HIGH:
+            self.rate = 0.85 * min(self.rate, self.elastic)
+            if self.rate <= floor:
+                shares.allowance *= 0.8
+                if shares.allowance <= shares.allowance_min and mostly_prompt:
+                    self.rest_max = min(REST_LONG, 1.25 * self.rest_max)
+        if self.rest_max > REST_SHORT and (worst < LOW or not mostly_prompt):
+            self.rest_max = max(REST_SHORT, self.rest_max * 0.9 ** (seconds / STEP_SECONDS))
+        elif worst < LOW:
+            shares.allowance += accounts.ALLOWANCE_MIN * seconds
+            self.rate *= 1.1
+        self.rate = max(floor, min(self.rate, 2 * self.elastic + RATE_START))
+        shares.allowance = max(shares.allowance_min, min(shares.allowance, accounts.ALLOWANCE_MAX))

@@ -1,0 +1,78 @@
+"""Orders the elastic work that waits: a line for each account, and weighted fair queueing between them."""
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from heapq import heappop, heappush
+from typing import Final
+
+CALL_MAX: Final = 0.15  # the slices of a call up to this price follow each other, so that under overload few are stored in part
+
+
+class Waiter:
+    """One slice of work."""
+
+    __slots__ = ("account", "enter", "left", "price", "weight")
+
+    def __init__(self, account: bytes, price: float, left: float, weight: float, enter: Callable[[], None]) -> None:
+        self.account = account
+        self.price = price
+        self.left = left  # the price of this and all later slices of its call
+        self.weight = weight
+        self.enter = enter
+
+
+class Lines:
+    """The work that would end first if all accounts were served at once goes next. So a small call passes large ones."""
+
+    def __init__(self) -> None:
+        self.waiting: dict[bytes, deque[Waiter]] = {}  # a line is in the heap once, and stays until its turn even if all have left it
+        self._heap: list[tuple[float, int, bytes]] = []
+        self._served: dict[bytes, float] = {}  # up to which virtual time
+        self._virtual = 0.0
+        self._order = 0
+
+    def add(self, waiter: Waiter, first: bool = False) -> None:
+        """Puts work at the end of its account's line, or `first`."""
+        line = self.waiting.get(waiter.account)
+        if line is None:
+            self.waiting[waiter.account] = deque([waiter])
+            if not first:
+                self._served[waiter.account] = max(self._virtual, self._served.get(waiter.account, 0.0))
+            self._queue(waiter)
+        elif first:
+            line.appendleft(waiter)
+        else:
+            line.append(waiter)
+
+    def _queue(self, head: Waiter) -> None:
+        self._order += 1
+        start = self._served.setdefault(head.account, self._virtual)
+        heappush(self._heap, (start + min(head.left, CALL_MAX) / head.weight, self._order, head.account))
+
+    def remove(self, waiter: Waiter) -> None:
+        """Takes work out that was given up."""
+        self.waiting[waiter.account].remove(waiter)
+
+    def pop(self) -> Waiter | None:
+        """Removes and returns the work that goes next."""
+        while self._heap:
+            account = heappop(self._heap)[2]
+            line = self.waiting.pop(account)
+            if not line:
+                continue
+            waiter = line.popleft()
+            self._served[account] += waiter.price / waiter.weight
+            self._virtual += waiter.price / (waiter.weight + len(self.waiting))
+            if line:
+                self.waiting[account] = line
+                self._queue(line[0])
+            return waiter
+        return None
+
+    def sweep(self) -> None:
+        """Forgets the accounts that have left, and are not ahead of those that wait."""
+        if not self.waiting:
+            self._served.clear()
+        elif len(self._served) > 2 * len(self.waiting):
+            self._served = {account: at for account, at in self._served.items() if at > self._virtual or account in self.waiting}

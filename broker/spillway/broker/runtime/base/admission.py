@@ -1,0 +1,200 @@
+"""Lets work into a process. This is the only place where work waits for CPU time.
+
+Work is prompt if it is in the live lane and its account is within the allowance; it never waits. All other work is elastic. It waits
+where it enters, accounts in turn, and goes in slices under one rate and one window. The rate holds only while there are quiet tenants.
+`core.admission` has the arithmetic; all prices are seconds of work.
+"""
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from math import inf
+
+from spillway.broker.core.admission.accounts import ALLOWANCE_MAX, Accounts
+from spillway.broker.core.admission.controller import REST_LONG, STEP_SECONDS, Controller
+from spillway.broker.core.admission.lease_funds import LeaseFunds
+from spillway.broker.core.admission.lines import Lines, Waiter
+from spillway.cluster.clock import Clock
+
+# The accounts of jobs. No tenant has such a name.
+BACKLOGS, SCANS, ERASURES, NOTICES, EXPIRY, CHECKS, HISTORY = (
+    b"\0" + name for name in (b"backlogs", b"scans", b"erasures", b"notices", b"expiry", b"checks", b"history"))
+BACKLOGS_WEIGHT = 4.0  # they stand for many tenants
+CHORE_PART = 0.02  # of the time
+STUCK_SECONDS = 1.0  # then a slice leaves the window: a shard without a leader must not stop the work of the others
+HEARD_SECONDS = 0.5  # for which a dispatcher's load counts
+IDLE_WORK = 0.02  # in a second
+
+
+class Admission:
+    """Works for one process."""
+
+    def __init__(self, clock: Clock, on: bool = True) -> None:
+        self.accounts = Accounts()
+        self.controller = Controller(self.accounts)
+        self.funds = LeaseFunds()
+        self.funded: Callable[[], None] = lambda: None
+        """Is called when elastic leases can go on."""
+        self.prompt = self.elastic = self.waited = 0.0  # seconds so far
+        self.refused = 0  # calls so far
+        self.busy = 0.0
+        """The part of the last step in which the event loop ran, or waited for a core."""
+        self._on = on
+        self._clock = clock
+        self._lines = Lines()
+        self._entered: dict[Waiter, float] = {}  # what takes up the window, and since when
+        self._in_window = 0.0
+        self._paid_at = 0.0  # when the rate will have paid for what has entered
+        self._timer: asyncio.TimerHandle | None = None
+        self._dispatcher = (0.0, -inf)  # the highest load lately, and when it was heard
+        self._step = (clock.monotonic(), clock.busy(), 0.0, 0.0)
+        self._leased = 0.0  # work in a second
+
+    @property
+    def limited(self) -> bool:
+        """Whether the rate holds."""
+        return self._on and bool(self.accounts.quiet)
+
+    @property
+    def slice(self) -> float:
+        """How much elastic work should enter together."""
+        return self.controller.slice if self._on else inf
+
+    @property
+    def rest_max(self) -> float:
+        """The longest rest between rounds."""
+        return self.controller.rest_max if self.limited else REST_LONG
+
+    @property
+    def idle(self) -> bool:
+        """Whether next to no messages come or go."""
+        return self.controller.prompt + self.controller.elastic + self._leased < IDLE_WORK
+
+    def waiting(self, account: bytes) -> int:
+        """Returns how many slices of an account wait."""
+        return len(self._lines.waiting.get(account, ()))
+
+    # Records
+
+    def is_prompt(self, tenant: bytes, price: float) -> bool:
+        """Charges a tenant for live work, and returns whether that goes in at once."""
+        if self._on and (not self.accounts.take(tenant, price, self._clock.monotonic()) or self.waiting(tenant)):
+            return False
+        self.prompt += price
+        return True
+
+    async def enter(self, account: bytes, price: float, left: float = 0.0, weight: float = 1.0, begun: bool = False) -> Waiter:
+        """Waits until a slice may enter. Give the result to `leave` once it is stored. `left` is the price of what remains of its call,
+        and `begun` says that an earlier slice has entered."""
+        turn = asyncio.Event()
+        waiter, since = Waiter(account, price, max(price, left), weight, turn.set), self._clock.monotonic()
+        self._lines.add(waiter, begun)
+        self._serve()
+        try:
+            await turn.wait()
+        except asyncio.CancelledError:
+            if turn.is_set():
+                self.leave(waiter, price)
+            else:
+                self._lines.remove(waiter)
+            raise
+        finally:
+            self.waited += self._clock.monotonic() - since
+        return waiter
+
+    def leave(self, waiter: Waiter, unused: float = 0.0) -> None:
+        """Frees a slice's part of the window. `unused` is the price of what it did not cause after all."""
+        self._free(waiter)
+        self._paid_at -= unused / self.controller.rate
+        self._serve()
+
+    def _free(self, waiter: Waiter) -> None:
+        if self._entered.pop(waiter, None) is not None:
+            self._in_window = self._in_window - waiter.price if self._entered else 0.0
+
+    def _serve(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        now = self.look()
+        while self._lines.waiting:
+            wait = self._paid_at - now if self.limited else 0.0
+            if self._on and self._in_window >= self.controller.window:
+                wait = STEP_SECONDS
+            if wait > 0.001:  # timers are not finer
+                self._timer = asyncio.get_running_loop().call_later(min(wait, STEP_SECONDS), self._serve)
+                return
+            if (waiter := self._lines.pop()) is not None:
+                self._paid_at = max(self._paid_at, now - STEP_SECONDS / 2) + waiter.price / self.controller.rate if self.limited else now
+                self.elastic += waiter.price
+                self._in_window += waiter.price
+                self._entered[waiter] = now
+                waiter.enter()
+
+    # Leases and jobs
+
+    def fund_leases(self) -> None:
+        """Asks for a slice for elastic leases, as some wait."""
+        def enter() -> None:
+            self._free(waiter)
+            self.funds.balance += waiter.price
+            self.funded()
+
+        if not self.waiting(BACKLOGS):
+            price = self.controller.slice
+            self._lines.add(waiter := Waiter(BACKLOGS, price, price, BACKLOGS_WEIGHT, enter))
+            self._serve()
+
+    def charge(self, account: bytes, price: float) -> None:
+        """Charges a job for work that it has done."""
+        self.accounts.charge(account, price, self._clock.monotonic())
+
+    def is_over(self, account: bytes) -> bool:
+        """Returns whether a job has to wait for its `turn`."""
+        now = self.look()
+        return self.limited and self.accounts.excess(account, now) > 0
+
+    async def turn(self, account: bytes, price: float = 0.0) -> None:
+        """Returns when a job may take its next step, and charges it that step's price. Beyond the allowance, that takes a slice."""
+        while self.is_over(account):
+            self.leave(slice_ := await self.enter(account, self.controller.slice / 2))
+            self.charge(account, -slice_.price)
+        self.charge(account, price)
+
+    def rest_after(self, seconds: float) -> float:
+        """Returns how long a chore rests after it has worked. Chores begin again when they end, so they would fill any rate."""
+        return seconds / CHORE_PART - seconds
+
+    # The controller
+
+    def heard(self, load: float) -> None:
+        """Notes how busy a dispatcher is. It saturates before the nodes do if it has a core of its own."""
+        now = self._clock.monotonic()
+        if load >= self._dispatcher[0] or now - self._dispatcher[1] > STEP_SECONDS:
+            self._dispatcher = load, now
+
+    def look(self) -> float:
+        """Lets the controller take a step if one is due. Returns the time."""
+        now = self._clock.monotonic()
+        then, busy, prompt, elastic = self._step
+        if (seconds := now - then) >= STEP_SECONDS:
+            self._step = now, self._clock.busy(), self.prompt, self.elastic
+            self.busy = (self._step[1] - busy) / seconds
+            self._note_leases(seconds, now)
+            self.accounts.sweep(now)
+            self._lines.sweep()
+            self.controller.step(seconds, self.busy, self._dispatcher[0] if now - self._dispatcher[1] < HEARD_SECONDS else 0.0,
+                                 self.prompt - prompt, self.elastic - elastic)
+            for waiter in [one for one, since in self._entered.items() if now - since > STUCK_SECONDS]:
+                self._free(waiter)
+        if self.funds.limited != self.limited:
+            self.funds.limited, self.funds.balance = self.limited, 0.0
+        return now
+
+    def _note_leases(self, seconds: float, now: float) -> None:
+        """Quiet tenants may enter elsewhere, and show here only by their leases."""
+        live, self.funds.live = self.funds.live, {}
+        self.funds.fade(seconds)
+        self._leased = sum(live.values()) / seconds
+        for tenant, price in live.items():
+            self.accounts.saw(tenant, price <= ALLOWANCE_MAX * STEP_SECONDS, now)

@@ -1,0 +1,129 @@
+"""Prices the records of a request for all that they will cause, and finds those that are elastic; see `runtime.base.admission`."""
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from spillway.broker.core.access import PRODUCE, Grants
+from spillway.broker.core.admission import prices
+from spillway.broker.core.policy import tenant_policy
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.peers.subscription_cache import Reading, SubscriptionCache
+from spillway.broker.services.traffic.fast_parse import Plain
+from spillway.broker.services.traffic.rules import Rules
+from spillway.contract.limits import NAME_BYTES_MAX
+from spillway.peer.v1.queue_view_pb2 import ProduceRecordView
+from spillway.v1.queue_service_pb2 import LANE_BULK
+
+SAMPLE: Final = 16  # records that stand for a plain request
+READ_SECONDS: Final = 0.25  # for subscriptions; records without them are refused later, and cause nothing
+REFUSED: Final = b"\0refused"  # the account of records that the caller may not send, or it could use up another tenant's allowance
+
+
+class Part:
+    """The records of a request that have one account and lane."""
+
+    def __init__(self, account: bytes, weight: float) -> None:
+        self.account = account
+        self.weight = weight
+        self.positions: list[int] = []
+        self.price = 0.0
+
+
+class Bill:
+    """Works for one request. If it is not `ready`, await `read` first."""
+
+    def __init__(self, views: Sequence[ProduceRecordView], grants: Grants | None, context: Context, rules: Rules,
+                 cache: SubscriptionCache) -> None:
+        self.prices = [0.0] * len(views)
+        self._context = context
+        self._rules = rules
+        self._sizes: list[int] = []
+        self._groups: dict[tuple[str, str, bool], list[int]] = {}  # by destination, tenant, and whether they are in the bulk lane
+        for i, view in enumerate(views):
+            self._sizes.append(len(view.message))
+            self._groups.setdefault((view.destination, view.tenant, view.lane == LANE_BULK), []).append(i)
+        self._allowed = {(destination, tenant): self._subjects(destination, tenant) for destination, tenant, _ in self._groups
+                         if len(tenant) <= NAME_BYTES_MAX and (grants is None or grants.allows(PRODUCE, destination, tenant))}
+        subjects = {subject for some in self._allowed.values() for subject in some}
+        self._reading: Reading | None = cache.read(subjects) if subjects else None
+
+    def _subjects(self, destination: str, tenant: str) -> list[bytes]:
+        fanout = self._rules.of(destination).fanout
+        return [] if fanout is None else [f"{source}\0{tenant}".encode() for source in fanout.subscribed_sources]
+
+    @property
+    def ready(self) -> bool:
+        """Whether it is known how many copies each record makes."""
+        return self._reading is None or not self._reading.missing
+
+    async def read(self) -> None:
+        """Waits for the tenants' subscriptions."""
+        if self._reading is not None:
+            await self._reading.wait(READ_SECONDS)
+
+    def charge(self) -> list[Part]:
+        """Charges the tenants, and returns the parts that have to wait."""
+        parts: dict[tuple[bytes, bool], Part] = {}
+        for (destination, tenant, bulk), positions in self._groups.items():
+            subjects = self._allowed.get((destination, tenant))
+            account = REFUSED if subjects is None else tenant.encode()
+            copies = 0 if subjects is None else self._copies(destination, subjects)
+            part = parts.get((account, bulk))
+            if part is None:
+                part = parts[account, bulk] = Part(account, _weight(self._context, destination, tenant))
+            part.positions += positions
+            for i in positions:
+                price = self.prices[i] = prices.of_records(1, self._sizes[i], copies)
+                part.price += price
+        admission = self._context.admission
+        return [part for (account, bulk), part in parts.items() if bulk or not admission.is_prompt(account, part.price)]
+
+    def _copies(self, destination: str, subjects: list[bytes]) -> int:
+        fanout = self._rules.of(destination).fanout
+        if fanout is None:
+            return int(self._rules.is_http(destination))
+        copies = fanout.copies_for_all
+        for subject in subjects:
+            if self._reading is not None and (settings := self._reading.settings(subject)) is not None:
+                copies += len(settings.subscriptions)
+        return copies
+
+
+def charge_plain(records: Plain, size: int, context: Context, rules: Rules) -> Part | None:
+    """Charges the tenants of a plain request, by a sample. Returns its elastic work under the account that has most of it, if any."""
+    count = len(records.names)
+    sample = range(0, count, (count // SAMPLE) | 1)  # an odd step, as tenants often alternate
+    subjects: dict[tuple[bytes, bool], int] = {}
+    for i in sample:
+        key = records.names[i].rpartition(b"\0")[0], i in records.bulk
+        subjects[key] = subjects.get(key, 0) + 1
+
+    heaviest: Part | None = None
+    total = 0.0
+    for (subject, bulk), times in subjects.items():
+        destination, _, tenant = subject.partition(b"\0")
+        price = prices.of_records(count, size, int(rules.is_http(destination.decode()))) * times / len(sample)
+        if bulk or not context.admission.is_prompt(tenant, price):
+            total += price
+            if heaviest is None or price > heaviest.price:
+                heaviest = Part(tenant, _weight(context, destination.decode(), tenant.decode()))
+                heaviest.price = price
+    if heaviest is not None:
+        heaviest.price = total
+    return heaviest
+
+
+def slice_end(costs: list[float], start: int, most: float) -> int:
+    """Returns where a slice of at most that price ends. It has at least one record, and leaves no small rest."""
+    total = 0.0
+    for end in range(start, len(costs)):
+        total += costs[end]
+        if total > most and end > start:
+            return end if sum(costs[end:]) > most / 4 else len(costs)
+    return len(costs)
+
+
+def _weight(context: Context, destination: str, tenant: str) -> float:
+    own = tenant_policy(context.policy(destination.encode()), tenant)
+    return 1.0 if own is None else own.weight
