@@ -39,9 +39,13 @@ def render_floors(results: dict[str, Any]) -> str:
     found = results["floors"]
     costs = [(f"{one['checkout']}, {one['nodes']} node(s): {what}", *(round(one[load][name]) for name in _PROGRAMS[:3]))
              for one in found["cpu_us"] for load, what in _COSTS.items()]
+    prices = [(f"{one['nodes']} node(s): {_COSTS[one['load']]}",
+               *(f"{one['priced_us'][name]:,.0f} ({one['priced_us'][name] / one['measured_us'][name] - 1:+.0%})" for name in _PROGRAMS[:3]))
+              for one in found["prices"]]
     return "\n".join([f"floors  Beside {found['release']}", pairs_table(found["release"], "today", found["rows"]), "",
                       pairs_table("full speed", "importer", found["importers"]), "",
-                      table(("CPU time in us", *_PROGRAMS[:3]), costs), *found["interpreted"]])
+                      table(("CPU time in us", *_PROGRAMS[:3]), costs), "",
+                      table(("priced in the simulation, us (off by)", *_PROGRAMS[:3]), prices), *found["interpreted"]])
 
 
 def _latency(quiet: dict[str, Any]) -> str:

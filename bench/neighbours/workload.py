@@ -1,6 +1,9 @@
 """Starts a fresh cluster for each run, so that no backlog or learned rate carries over."""
 from __future__ import annotations
 
+import json
+import subprocess
+import sys
 import tempfile
 import time
 from collections import defaultdict
@@ -63,7 +66,7 @@ def neighbours(directory: Path, _quick: bool, rows: Sequence[str], plan: Plan, s
 def floors(directory: Path, _quick: bool, plan: Plan, say: Callable[[str], None]) -> dict[str, Any]:
     """Measures the release and this checkout in turns. A floor that is missed is in `errors`."""
     sides = (named(plan.checkout or RELEASE, say), TODAY)
-    rows, importers, costs, errors, interpreted = [], [], [], [], _interpreted(sides, say)
+    rows, importers, costs, prices, errors, interpreted = [], [], [], [], [], _interpreted(sides, say)
     for nodes in plan.nodes:
         runs: dict[Checkout, list[Any]] = {side: [] for side in sides}
         full_speed = 0.0  # of the release's first run, so that all runs have the same quarter
@@ -80,8 +83,16 @@ def floors(directory: Path, _quick: bool, plan: Plan, say: Callable[[str], None]
         importers.append({"title": f"{nodes} node(s), today's importer",
                           **compare(IMPORTER, [({"rate": run["full_speed"]}, {"rate": run["importer"]}) for run in runs[TODAY]])})
         costs += [{"checkout": side.name, "nodes": nodes, **medians(runs[side])["cpu_us"]} for side in sides]
+        prices += _prices(nodes, costs[-1])
     errors += [f"{one['title']}: {one['what']} has the ratio {one['ratio']}" for one in rows + importers if one["met"] is False]
-    return {"release": sides[0].name, "rows": rows, "importers": importers, "cpu_us": costs, "interpreted": interpreted, "errors": errors}
+    return {"release": sides[0].name, "rows": rows, "importers": importers, "cpu_us": costs, "prices": prices,
+            "interpreted": interpreted, "errors": errors}
+
+
+def _prices(nodes: int, measured: dict[str, Any]) -> list[dict[str, Any]]:
+    """Returns the priced simulation's CPU time for a copy beside the measured one."""
+    priced = json.loads(subprocess.check_output([sys.executable, "-m", "tests.simulation.priced.costs", str(nodes)], cwd=TODAY.root))
+    return [{"nodes": nodes, "load": load, "priced_us": programs, "measured_us": measured[load]} for load, programs in priced.items()]
 
 
 def _run(directory: Path, nodes: int, checkout: Checkout, role: str, **options: Any) -> dict[str, Any]:

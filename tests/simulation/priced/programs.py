@@ -146,7 +146,7 @@ class Archiving(Program):
         async with self.client() as client:
             archiver = Archiver(client, destination, self, every=1.0, name="archiver")
             archiver._copy_erasures = asyncio.Event().wait  # there is no store to copy them to
-            await archiver.run()
+            await self.task(archiver.run())  # it waits while it ends, which `dispose` allows only a task
 
     async def claim(self, destination: str) -> None:
         """See Archive."""
