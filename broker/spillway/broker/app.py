@@ -144,7 +144,8 @@ class App:
         self.telemetry: Telemetry | None = None
         if config.metrics_listen or config.otlp_endpoint:
             self.telemetry = Telemetry(node.context, Collector(node.context, node.meta, self.host, node.shards, node.scheduler, node.gates,
-                                                               node.members, node.leaders, node.load, node.disk), node.members, node.links)
+                                                               node.members, node.leaders, node.load, node.disk, node.linger),
+                                       node.members, node.links)
 
         node.members.connect, node.members.suggest = self.transport.set_peers, self.transport.suggest
         node.members.on_removal = self._removed

@@ -87,7 +87,7 @@ def explain_of(node: Node, peer: bool = False) -> Explain:
     """Returns the part that explains why messages do not move."""
     leader, shards = _leaders(node, peer)
     progress = Progress(node.shards, node.scheduler, node.gates, node.context.now_ms)
-    causes = Causes(node.meta, node.shards, node.scheduler, node.gates, progress, node.context.config.shards)
+    causes = Causes(node.meta, node.shards, node.scheduler, node.gates, progress, node.context.config.shards, node.context.admission)
     return Explain(leader, shards, causes, progress, node.members, node.status, node.context.now_ms)
 
 

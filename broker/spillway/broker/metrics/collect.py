@@ -18,6 +18,7 @@ from spillway.broker.metrics.backlog_scan import Walk
 from spillway.broker.metrics.fairness import Fairness
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.disk import Disk
+from spillway.broker.runtime.base.linger import Linger
 from spillway.broker.runtime.base.load import Load
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.peers.leaders import Leaders
@@ -55,7 +56,7 @@ class Collector:
     """Measures one node. Its constructor switches counting on, so make it before the node leads anything."""
 
     def __init__(self, context: Context, meta: MetaRuntime, host: RaftHost, shards: Shards, scheduler: Scheduler, gates: Gates,
-                 members: Members, leaders: Leaders, load: Load, disk: Disk) -> None:
+                 members: Members, leaders: Leaders, load: Load, disk: Disk, linger: Linger) -> None:
         self._context = context
         self._meta = meta
         self._host = host
@@ -66,6 +67,7 @@ class Collector:
         self._leaders = leaders
         self._load = load
         self._disk = disk
+        self._linger = linger
         self.meters = context.instruments.meters = Meters()
         self.walk = Walk(context, shards)
         self.fairness = Fairness(scheduler, context.now_ms)
@@ -118,6 +120,7 @@ class Collector:
 
         await self._destinations(tell)
         self._raft(tell)
+        self._admission(tell)
         self._process(tell)
         return [self._of_process(metric, found) for metric, found in samples.items()]
 
@@ -274,6 +277,21 @@ class Collector:
             tell(r.PEER_MESSAGES, sent.messages, kind)
             tell(r.PEER_BYTES, sent.bytes, kind)
         tell(r.FEATURE_LEVEL, self._meta.directory.level)
+
+    def _admission(self, tell: Callable[..., None]) -> None:
+        admission = self._context.admission
+        admission.look()  # an idle process takes no steps, and would show its last busy moment
+        self._linger.adapt()
+        tell(r.ADMISSION_LOAD, admission.controller.load)
+        tell(r.ADMISSION_LIMITED, int(admission.limited))
+        tell(r.ADMISSION_RATE, admission.controller.rate)
+        tell(r.ADMISSION_WINDOW, admission.controller.window)
+        tell(r.ADMISSION_ALLOWANCE, admission.accounts.allowance)
+        tell(r.ADMISSION_WORK, admission.prompt, "prompt")
+        tell(r.ADMISSION_WORK, admission.elastic, "elastic")
+        tell(r.ADMISSION_WAITED, admission.waited)
+        tell(r.ADMISSION_REFUSED, admission.refused)
+        tell(r.ROUND_REST, self._linger.rest)
 
     def _process(self, tell: Callable[..., None]) -> None:
         meters, config = self.meters, self._context.config

@@ -103,6 +103,18 @@ PEER_MESSAGES = _counter("spillway_peer_sent_messages_total", "{message}",
 PEER_BYTES = _counter("spillway_peer_sent_bytes_total", "By", "Bytes sent to peers.", "kind")
 FEATURE_LEVEL = _gauge("spillway_feature_level", "1", "The cluster's feature level.")
 
+# Admission. Work is estimated CPU time.
+
+ADMISSION_LOAD = _gauge("spillway_admission_load", "1", "Fraction of the time in which the event loop runs or waits for a core.")
+ADMISSION_LIMITED = _gauge("spillway_admission_limited", "1", "1 while the rate applies, because there are quiet tenants.")
+ADMISSION_RATE = _gauge("spillway_admission_rate", "1", "Seconds of elastic work admitted per second, while limited.")
+ADMISSION_WINDOW = _gauge("spillway_admission_window_seconds", "s", "Elastic work that may be admitted but not yet stored.")
+ADMISSION_ALLOWANCE = _gauge("spillway_admission_allowance", "1", "Seconds of work per second up to which a tenant does not wait.")
+ADMISSION_WORK = _counter("spillway_admission_work_seconds_total", "s", "Estimated CPU time of admitted work: prompt or elastic.", "class")
+ADMISSION_WAITED = _counter("spillway_admission_waited_seconds_total", "s", "Time that calls and jobs have waited for admission.")
+ADMISSION_REFUSED = _counter("spillway_admission_refused_total", "{call}", "Send calls refused in whole or in part, once per tenant.")
+ROUND_REST = _gauge("spillway_round_rest_seconds", "s", "Rest between the rounds in which copies and dispatchers' leases are proposed.")
+
 # The process
 
 INFO = _gauge("spillway_node_info", "1", "Always 1.", "node", "cluster", "version")

@@ -27,7 +27,7 @@ class Metered(World):
     def __init__(self, path: Path, **settings: Any) -> None:
         super().__init__(path, **settings)
         self.collector = Collector(self.node.context, self.node.meta, self.host, self.node.shards, self.node.scheduler,  # type: ignore[arg-type]
-                                   self.node.gates, self.node.members, self.node.leaders, self.node.load, self.node.disk)
+                                   self.node.gates, self.node.members, self.node.leaders, self.node.load, self.node.disk, self.node.linger)
         self.host.lead()
 
     async def scrape(self) -> Samples:
@@ -272,3 +272,15 @@ async def test_nothing_is_counted_where_nobody_asks(tmp_path: Path) -> None:
     assert world.node.context.instruments.meters is None and world.node.context.instruments.tracing is None
     await world.node.links.close()
     world.store.close()
+
+
+async def test_admission_shows_work_by_class_and_whether_it_limits(world: Metered) -> None:
+    """Elastic work alone is not limited. It is once a quiet tenant has come."""
+    admission = world.node.context.admission
+    admission.leave(await admission.enter(b"importer", 0.25))
+    alone = await world.scrape()
+    assert admission.is_prompt(b"quiet", 0.001)
+    beside = await world.scrape()
+    assert (alone["spillway_admission_limited",], beside["spillway_admission_limited",]) == (0, 1)
+    assert [beside["spillway_admission_work_seconds_total", kind] for kind in ("prompt", "elastic")] == [0.001, 0.25]
+    assert beside["spillway_admission_window_seconds",] == admission.controller.window != alone["spillway_admission_window_seconds",]

@@ -2,7 +2,7 @@
 
 No counter knows that, so it takes a look at every queue of a destination. But new messages are younger than all that are there: once found,
 the oldest message stays the oldest until it is gone, and only then the search is repeated. With many queues the search runs in pages
-while a caller waits for it, and else in glances.
+while a caller waits for it, and else as a chore.
 """
 from __future__ import annotations
 

@@ -161,6 +161,8 @@ class Explain:
             own.last_failure.CopyFrom(failure_proto(failure))
         if tenant is None:
             own.queues_stuck = sum(r.stuck.count(subject) for r in leading)
+        elif (entry := self._causes.at_entry(tenant)) is not None:
+            own.problems.add(what=entry.why, remedy=entry.remedy)
         return own
 
 
@@ -201,6 +203,7 @@ def merged(request: pb.ExplainRequest, parts: list[pb.ExplainResponse], now: int
     else:
         total.ClearField("drain_time")
     for part in parts:
+        total.problems.extend([problem for problem in part.problems if problem not in total.problems])
         if later(part.last_failure, total.last_failure):
             total.last_failure.CopyFrom(part.last_failure)
     if total.why:  # a node of an older version gives the whole sentence only

@@ -20,6 +20,7 @@ from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.scheduler.index import Waiting
 from spillway.broker.core.scheduler.limits import slots
 from spillway.broker.core.tenant_settings import UNSET
+from spillway.broker.runtime.base.admission import Admission
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.replica.gates import Closed, Gates, Keeper
 from spillway.broker.runtime.replica.shard import ShardRuntime
@@ -49,13 +50,15 @@ class Cause(NamedTuple):
 class Causes:
     """Finds the causes that one node knows of."""
 
-    def __init__(self, meta: MetaRuntime, shards: Shards, scheduler: Scheduler, gates: Gates, progress: Progress, shard_count: int) -> None:
+    def __init__(self, meta: MetaRuntime, shards: Shards, scheduler: Scheduler, gates: Gates, progress: Progress, shard_count: int,
+                 admission: Admission) -> None:
         self._meta = meta
         self._shards = shards
         self._scheduler = scheduler
         self._gates = gates
         self._progress = progress
         self._shard_count = shard_count
+        self._admission = admission
 
     def closed_gate(self, subject: bytes) -> Cause | None:
         """Returns the pause or parking that stops a destination or a tenant, or None."""
@@ -144,9 +147,18 @@ class Causes:
             return cause
         if (failure := self._progress.failing(subject)) is not None:
             return self._of_failure(pb.STALL_CAUSE_NO_CREDIT if waiting.credit <= 0 else pb.STALL_CAUSE_BACKOFF, subject, failure)
+        if self._scheduler.is_paced(subject):
+            return Cause(pb.STALL_CAUSE_NONE, "its backlog is paced, so that live messages do not wait behind it")
         if waiting.credit <= 0:
             return self._no_credit(name, waiting)
         return Cause(pb.STALL_CAUSE_NONE, "it is moving" if self._progress.moving(subject) and not head_failed else "it waits for its turn")
+
+    def at_entry(self, tenant: str) -> Cause | None:
+        """Returns why new messages of a tenant wait in this process before they are stored, or None."""
+        if not self._admission.waiting(tenant.encode()):
+            return None
+        return Cause(pb.STALL_CAUSE_NONE, "new messages of the tenant wait for admission, as they exceed its allowance or are bulk",
+                     "let its senders wait, and retry what is refused")
 
     def _http(self, name: bytes) -> HttpTarget | None:
         known = self._meta.get(name.decode())

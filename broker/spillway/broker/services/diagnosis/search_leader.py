@@ -1,4 +1,4 @@
-"""Does one leader's part of SearchMessages: sweeps its shards, and describes what any leader has found. All of it is done in glances."""
+"""Does one leader's part of SearchMessages: sweeps its shards, and describes what any leader has found. It works in short turns."""
 from __future__ import annotations
 
 from collections.abc import Generator
@@ -25,7 +25,7 @@ from spillway.v1.history_pb2 import Attempt
 from spillway.v1.message_pb2 import Message
 
 PAYLOAD_BYTES = 512 << 10  # a page that has this much gets no further copy, which may have 2 MiB
-USEFUL_GLANCES = 3  # for each one that a page takes to prepare; else a busy process would do little else
+USEFUL_TURNS = 3  # for each one that a page takes to prepare; else a busy process would do little else
 
 
 def destinations_of(directory: Directory, name: str, grants: Grants | None) -> list[str]:
@@ -55,11 +55,11 @@ class Part:
         """Raises Unavailable if this process does not lead one of the shards."""
         now, spare_time, order = self._context.clock.monotonic, self._context.searches, self._order
         until = now() + order.seconds
-        owed = 0  # glances that the page has yet to get, however long it waits for them
+        owed = 0  # turns that the page has yet to get, however long it waits for them
         with closing(self._describe() if order.progress is None else self._sweep(order.progress)) as steps:
             while True:
                 async with spare_time.page(order.patient):
-                    owed += -1 if self._begun else USEFUL_GLANCES
+                    owed += -1 if self._begun else USEFUL_TURNS
                     if spare_time.begin(steps):
                         return
                     self._late = owed <= 0 and now() >= until

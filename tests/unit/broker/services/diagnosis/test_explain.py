@@ -1,6 +1,7 @@
 """Tests that what is said of a tenant is true of that tenant: forecasts, throttling, delays, stuck queues, and full slots."""
 from __future__ import annotations
 
+import asyncio
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -9,6 +10,7 @@ from spillway.broker.core.diagnosis import last_deliveries
 from spillway.broker.core.diagnosis.incidents import Kind, Notice
 from spillway.broker.core.diagnosis.last_deliveries import GENERATION_MS, Deliveries
 from spillway.broker.runtime.jobs.notices import event
+from spillway.broker.services.diagnosis.explain import merged
 from spillway.cli.commands.check.health import Bounds, Level, judge
 from spillway.client import DestinationReport, FailureKind
 from spillway.client.admin.convert import explanation_from_pb, stats_from_pb
@@ -215,3 +217,33 @@ async def test_check_mentions_full_slots_and_warns_if_they_last(leader):
     for seconds, level in ((5, Level.OK), (61, Level.WARNING)):
         [found] = judge(cluster, reports, bounds, datetime.fromtimestamp(leader.now / 1000, UTC) + timedelta(seconds=seconds), backlogs)
         assert found.level is level and 'concurrency_max = "auto"' in found.what
+
+
+# Admission
+
+
+async def test_a_backlog_without_funds_is_said_to_be_paced(leader, monkeypatch):
+    await leader.put("d", b"x", tenant="importer")
+    leader.now += 60_000
+    admission = leader.node.context.admission
+    monkeypatch.setattr(admission, "fund_leases", lambda: None)
+    admission.is_prompt(b"quiet", 0.0)
+    admission.look()
+    admission.funds.balance = -1.0
+    leader.consumer(10)
+    leader.host.turn()
+    assert ["is paced" in (await explain(leader, tenant)).why for tenant in (None, "importer", "quiet")] == [True, True, False]
+
+
+async def test_a_tenant_that_waits_for_admission_is_told_once_whichever_node_it_waits_at(leader):
+    admission = leader.node.context.admission
+    first = await admission.enter(b"importer", admission.controller.window)
+    second = asyncio.ensure_future(admission.enter(b"importer", 0.01))
+    await asyncio.sleep(0)
+    waits = await explain(leader, "importer")
+    total = merged(pb.ExplainRequest(destination="d", tenant="importer"), [pb.ExplainResponse(messages=5), waits, waits], 0)
+    assert sum("wait for admission" in problem.what for problem in total.problems) == 1
+    assert "admission" not in str(await explain(leader, "quiet"))
+    admission.leave(first)
+    admission.leave(await second)
+    assert "admission" not in str(await explain(leader, "importer"))

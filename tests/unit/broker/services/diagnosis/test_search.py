@@ -86,7 +86,7 @@ def hurry(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     ticks = count()
     monkeypatch.setattr(search_module, "SWEEP_SECONDS", 0.0)
     monkeypatch.setattr(search_module, "DESCRIBE_SECONDS", 0.0)
-    monkeypatch.setattr(search_leader, "USEFUL_GLANCES", 1)
+    monkeypatch.setattr(search_leader, "USEFUL_TURNS", 1)
     monkeypatch.setattr(world.node.context.searches, "begin", lambda steps: all(next(ticks) % 2 for _ in steps))
 
 
