@@ -8,12 +8,25 @@ from spillway.broker.core.features import LEVEL_MAX
 from spillway.v1.admin_service_pb2 import CreateDestinationRequest
 
 from tests.unit.broker.node_world import World
+from tests.unit.broker.virtual_time import VirtualTime
 
 
 @pytest.fixture
-async def leader(tmp_path):
+async def time(monkeypatch):
+    """Provides virtual time."""
+    return VirtualTime(monkeypatch)
+
+
+@pytest.fixture
+def admits():
+    """Says whether `leader` has admission. Tests that let time pass override it."""
+    return False
+
+
+@pytest.fixture
+async def leader(tmp_path, admits):
     """Provides a node that leads everything at the newest feature level, and follows the settings of tenants. "d" has a URL."""
-    made = World(tmp_path)
+    made = World(tmp_path, admits)
     made.node.meta.directory.level = LEVEL_MAX
     made.host.lead()
     await made.admin("CreateDestination", CreateDestinationRequest(destination={"name": "d", "http": {"url": "https://all.example/"}}))

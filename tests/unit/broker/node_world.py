@@ -153,8 +153,9 @@ class Context:
 class World:
     """Holds a node, its service and its host. `now` is the time in ms, and `turn` runs the node's turns."""
 
-    def __init__(self, path: Path, **settings: Any) -> None:
-        config = NodeConfig(data_dir=str(path), shards=2, replicas=1, **settings)
+    def __init__(self, path: Path, admission: bool = False, **settings: Any) -> None:
+        """With `admission`, elastic work waits until the test lets time pass."""
+        config = NodeConfig(data_dir=str(path), shards=2, replicas=1, admission=admission, **settings)
         self.store = StateStore(path / "state")
         self.host = Host()
         self.now = 1_000_000_000_000
@@ -202,6 +203,11 @@ class World:
             data = record if isinstance(record, bytes) else record.SerializeToString()
             request += b"\x12" + varint(len(data)) + data
         call = self.service._intake.ingest(1, request)
+        if not isinstance(call, Call):  # the bulk lane, which has nothing to wait for here
+            try:
+                call.send(None)
+            except StopIteration as ended:
+                call = ended.value
         assert isinstance(call, Call)
         return call
 

@@ -6,9 +6,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from spillway.broker.core.admission.accounts import ALLOWANCE_MAX, BURST
+from spillway.broker.core.admission.controller import RATE_START
 from spillway.broker.core.directory import Target
+from spillway.broker.runtime.base.admission import CHORE_PART, IDLE_WORK, Admission
 from spillway.broker.runtime.base.calls import Call, RecordBatch
-from spillway.broker.runtime.base.spare_time import AT_ONCE_SECONDS, BURST_SECONDS, SpareTime
+from spillway.broker.runtime.base.spare_time import AT_ONCE_SECONDS, SpareTime
 from spillway.broker.runtime.peers import reroute
 from spillway.broker.services.traffic.fanout import FILTERS_MICROSECONDS_MAX, Fanout
 from spillway.broker.serving import intake_of
@@ -18,6 +21,7 @@ from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import ProduceRecord, ProduceRequest
 
 from tests.unit.broker.node_world import World
+from tests.unit.broker.virtual_time import VirtualTime
 
 
 class Clock:
@@ -37,10 +41,10 @@ class Clock:
         done.append(name)
 
 
-async def test_what_takes_long_lets_others_go_first() -> None:
+async def test_what_takes_long_lets_others_go_first(time: VirtualTime) -> None:
     """Expensive work lets others go first. Cheap work is done at once, whatever waits."""
     clock, done = Clock(), list[str]()
-    spare = SpareTime(clock)
+    spare = SpareTime(clock, Admission(time))
     work = clock.work(50, done, "large")
     assert not spare.begin(work)
     large = asyncio.create_task(spare.finish(work))
@@ -51,48 +55,53 @@ async def test_what_takes_long_lets_others_go_first() -> None:
 
 
 class Loop(Clock):
-    """An event loop in which traffic takes a part of every pause."""
+    """Has scans whose pages take AT_ONCE_SECONDS each."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, traffic: float) -> None:
-        self.now, self.busy, self.traffic = 1.0, traffic, traffic
-        self.spare = SpareTime(self, lambda: self.busy)
-        monkeypatch.setattr(asyncio, "sleep", self.sleep)
+    def __init__(self, time: VirtualTime) -> None:
+        super().__init__()
+        self.time, self.admission = time, Admission(time)
+        self.spare = SpareTime(self, self.admission)
 
-    async def sleep(self, seconds: float) -> None:
-        self.now += seconds
-        self.busy += self.traffic * seconds
-
-    async def share(self, seconds: float, patient: bool = False, glance: bool = True) -> float:
-        """Scans for some seconds of work. Returns which part of the time that was."""
-        begun = self.now
+    async def scan(self, seconds: float, patient: bool = False) -> None:
         for _ in range(round(seconds / AT_ONCE_SECONDS)):
-            async with self.spare.glance(patient) if glance else self.spare.page():
+            async with self.spare.page(patient):
                 self.now += AT_ONCE_SECONDS
-                self.busy += AT_ONCE_SECONDS
-        return seconds / (self.now - begun)
+
+    async def traffic(self) -> None:
+        self.time.load = 1.0
+        while True:
+            for tenant in range(50):
+                self.admission.is_prompt(b"%d" % tenant, IDLE_WORK / 100)
+            self.admission.look()
+            await asyncio.sleep(0.1)
 
 
-@pytest.mark.parametrize("patient", [False, True])
-@pytest.mark.parametrize(("traffic", "share"), [(0.0, 1 / 2), (0.1, 1 / 2), (0.4, 1 / 20), (0.7, 1 / 30), (1.0, 1 / 50)])
-async def test_glances_yield_to_traffic(monkeypatch: pytest.MonkeyPatch, traffic: float, share: float, patient: bool) -> None:
-    loop = Loop(monkeypatch, traffic)
-    assert await loop.share(1.0, patient) == pytest.approx(share, rel=0.1)
-    assert await loop.share(1.0, glance=False) == pytest.approx(1 / 3, rel=0.1)
-    loop.traffic = 0.0
-    assert await loop.share(1.0, patient) == pytest.approx(1 / 2, rel=0.1)
+@pytest.mark.parametrize(("patient", "share"), [(False, ALLOWANCE_MAX + RATE_START), (True, CHORE_PART)])
+async def test_scans_wait_only_beside_traffic(time: VirtualTime, patient: bool, share: float) -> None:
+    loop = Loop(time)
+    await loop.scan(1.0, patient)
+    traffic = asyncio.create_task(loop.traffic())
+    await time.run(2)
+    loop.now, scan = 0.0, asyncio.create_task(loop.scan(100, patient))
+    await time.run(5)
+    assert 0.05 < loop.now <= 5 * share + BURST
+    scan.cancel()
+    traffic.cancel()
 
 
-async def test_a_short_scan_is_quick_in_a_busy_process_even_beside_a_long_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    loop = Loop(monkeypatch, 1.0)
-    await loop.share(1.0, patient=True)
-    assert await loop.share(0.8 * BURST_SECONDS) > 0.45
-    assert await loop.share(0.8 * BURST_SECONDS) < 0.1
+async def test_a_short_scan_is_quick_in_a_busy_process_even_beside_a_long_one(time: VirtualTime) -> None:
+    loop = Loop(time)
+    others = [asyncio.create_task(loop.traffic()), asyncio.create_task(loop.scan(100, patient=True))]
+    await time.run(5)
+    await time.finish(loop.scan(0.01), 0.5)
+    for task in others:
+        task.cancel()
 
 
 async def test_filters_hold_up_no_other_producer(tmp_path: Path) -> None:
     """A request that needs expensive filters is stored after requests that come meanwhile. Its filters give the same result."""
     world = World(tmp_path)
-    world.service._intake._spare_time = SpareTime(clock := Clock())
+    world.node.context.searches._clock = clock = Clock()
     world.know("d", "a", "b")
     world.route("route", Target("a", "headers.kind == 'a'"), Target("b", "headers.kind != 'a'"))
     world.host.lead()
@@ -142,7 +151,7 @@ async def test_filters_behind_another_route_hold_up_nobody(tmp_path: Path) -> No
         clock.now += AT_ONCE_SECONDS
         return clock.now
 
-    world.service._intake._spare_time = SpareTime(slow)
+    world.node.context.searches._clock = slow
     world.know("a", "b")
     world.route("inner", Target("a", "headers.kind == 'a'"), Target("b"))
     world.route("middle", Target("inner"))

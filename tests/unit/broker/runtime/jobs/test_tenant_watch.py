@@ -107,9 +107,8 @@ class Scene:
 
 
 @pytest.fixture
-async def scene(leader: World, monkeypatch: pytest.MonkeyPatch) -> Scene:
+async def scene(leader: World) -> Scene:
     """Provides a scene in which nothing waits for real time."""
-    monkeypatch.setattr(tenant_watch, "REST_SECONDS", 0)
     return Scene(leader)
 
 

@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 from google.protobuf.duration_pb2 import Duration
+from spillway.broker.core.admission.accounts import QUIET_SECONDS, SWEEP_SECONDS
 from spillway.broker.core.features import PRODUCERS
 from spillway.broker.core.policy import Limit, Policy
 from spillway.broker.runtime.base.calls import Call
-from spillway.broker.runtime.leasing.pacing import LONG_TURN, SHORT_MS, TURN_BYTES, Pacing
+from spillway.broker.runtime.leasing.pacing import LONG_TURN, TURN_BYTES, Pacing
 from spillway.broker.services.auth.origins import Origins
 from spillway.broker.services.rpc.principal import current
 from spillway.contract.hashing import queue_key, shard_of
@@ -151,18 +152,20 @@ async def test_no_shard_is_passed_over_again_and_again(world: World) -> None:
     third, pacing = world.node.add_replica(3, ["n1"]), Pacing()
     served = []
     for _ in range(4):
-        pacing.stage([first, second], world.now, True)
+        pacing.stage([first, second], True)
         served += [shard.number for shard in (first, second) if shard.staged]
-        pacing.stage([third], world.now, True)
+        pacing.stage([third], True)
     assert served == [1, 2, 1, 2]
 
 
 async def test_a_light_stream_does_not_wait_for_a_flood(world: World) -> None:
     """Its message is stored in the next turn, whichever shard has the large piece. Turns are short until it has been silent for a while."""
     flood(world)
+    world.node.context.admission._on = True  # the flood has entered, as if at another node
     for _ in range(4):
         call = world.ingest(record(b"quiet"))
         assert TURN_BYTES // 2 < sum(stored_in_a_turn(world)) < TURN_BYTES + 100
         assert call.done.done()
-    world.now += SHORT_MS
+    world.now += int(1000 * (QUIET_SECONDS + SWEEP_SECONDS))
+    world.node.context.admission.look()
     assert sum(stored_in_a_turn(world)) > 2 * TURN_BYTES

@@ -37,7 +37,6 @@ async def compiled(monkeypatch):
         return done
 
     monkeypatch.setattr(loop, "run_in_executor", run)
-    monkeypatch.setattr(mapping_checks, "PAUSES", 0)
     return seen
 
 
@@ -145,9 +144,9 @@ async def test_the_same_mapping_is_compiled_once(leader, compiled):
     assert len(compiled) == 1
 
 
-async def test_a_caller_that_leaves_frees_no_thread(monkeypatch):
+async def test_a_caller_that_leaves_frees_no_thread(leader, monkeypatch):
     """The next check begins only when the abandoned one is done."""
-    loop, checks, running = asyncio.get_running_loop(), mapping_checks.MappingChecks(), asyncio.Queue()
+    loop, checks, running = asyncio.get_running_loop(), leader.node.mapping_checks, asyncio.Queue()
 
     def run(*_):
         running.put_nowait(done := loop.create_future())

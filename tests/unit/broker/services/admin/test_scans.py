@@ -1,11 +1,11 @@
-"""Tests that scans of a backlog read it in small pages, and pause between them."""
+"""Tests that scans of a backlog read it in small pages, and are charged for them."""
 from __future__ import annotations
 
 import asyncio
 
 import pytest
 from spillway.broker.core.access import READ, Grants, Scope
-from spillway.broker.runtime.base.spare_time import AT_ONCE_SECONDS, GLANCE_PAUSES, PAUSES, SCAN_PAGE
+from spillway.broker.runtime.base.spare_time import AT_ONCE_SECONDS, SCAN_PAGE
 from spillway.broker.services.admin import destinations
 from spillway.broker.services.rpc.principal import Principal, enter
 from spillway.v1 import admin_service_pb2 as pb
@@ -19,16 +19,18 @@ class Work:
     """Counts the rows that a node reads between its pauses. Only reading moves its clock."""
 
     def __init__(self, world, monkeypatch):
-        self.rows, self.paused, self.stretches = 0, 0.0, [0]
+        self.rows, self.charged, self.stretches = 0, 0.0, [0]
         real_sleep = asyncio.sleep
 
-        async def sleep(seconds):
-            if seconds:
-                self.paused += seconds
-                self.stretches.append(0)
+        async def sleep(_):
+            self.stretches.append(0)
             await real_sleep(0)
 
+        def charge(_, price):
+            self.charged += price
+
         monkeypatch.setattr(asyncio, "sleep", sleep)
+        monkeypatch.setattr(world.node.context.admission, "charge", charge)
         monkeypatch.setattr(world.node.context.searches, "_clock", lambda: self.rows * ROW_SECONDS)
         for shard in world.node.shards.values():
             for name in ("queue_names", "dead_letters"):
@@ -42,9 +44,9 @@ class Work:
             return found
         return counted
 
-    def check(self, rows, pauses=PAUSES):
+    def check(self, rows):
         assert self.rows >= rows and max(self.stretches) <= 2 * SCAN_PAGE
-        assert self.paused >= pauses * (self.rows - 2 * SCAN_PAGE) * ROW_SECONDS
+        assert self.charged >= (self.rows - 2 * SCAN_PAGE) * ROW_SECONDS
 
 
 @pytest.fixture
@@ -64,7 +66,7 @@ async def backlog(leader):
 async def test_scans_of_queues_pause(backlog, monkeypatch, method, asked):
     work = Work(backlog, monkeypatch)
     await backlog.admin(method, asked)
-    work.check(QUEUES, GLANCE_PAUSES if method == "GetDestinationStats" else PAUSES)
+    work.check(QUEUES)
 
 
 async def test_scans_at_the_same_time_share_their_time(backlog, monkeypatch):

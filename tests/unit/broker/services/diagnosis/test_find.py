@@ -13,7 +13,6 @@ from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core.access import ADMIN, Grants, Scope
 from spillway.broker.core.directory import Target
 from spillway.broker.core.policy import Policy, Retention
-from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.services.diagnosis import find as find_module
 from spillway.broker.services.diagnosis import found as found_module
 from spillway.broker.services.rpc.principal import Principal, enter
@@ -247,7 +246,7 @@ async def test_others_go_on_during_a_search(world: World) -> None:
     for i in range(20):
         await world.put("d", b"x", key=f"k{i}")
     clock = count()
-    world.node.spare_time = SpareTime(lambda: next(clock) / 2000)  # two steps, and it is time to pause
+    world.node.context.searches._clock = lambda: next(clock) / 2000  # two steps, and it is time to pause
     search = asyncio.ensure_future(admin_service(world.node).FindMessage(receipt(1 << 20 | 99), Context()))
     for _ in range(3):
         await asyncio.sleep(0)

@@ -1,0 +1,111 @@
+"""Elastic leases wait for funds, and reserves count the slots that a dispatcher has to spare."""
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+from spillway.broker.core.admission import prices
+from spillway.broker.core.gates import HALF_OPEN
+from spillway.broker.core.scheduler import Consumer, Scheduler
+from spillway.contract.hashing import BULK
+
+TURN_MS = 50
+
+
+class Node:
+    """Grants all that the scheduler allows in each turn. Every queue is ready again in the next one."""
+
+    def __init__(self, *queues):
+        self.scheduler, self.consumer, self.now = Scheduler(), Consumer("c"), 0
+        self.scheduler.subscribe(self.consumer, ["*"])
+        self.scheduler.credit(self.consumer, 1 << 20, 1 << 40)
+        for queue in queues:
+            self.scheduler.add(queue)
+        self.run(1)
+
+    def run(self, seconds, funds=None):
+        """Returns the leases of each tenant in the last second. `funds` come in each second; None: there is no limit."""
+        scheduler, got, end = self.scheduler, Counter(), self.now + 1000 * seconds
+        scheduler.funds.limited, scheduler.funds.balance = funds is not None, 0.0
+        while self.now < end:
+            scheduler.funds.balance += (funds or 0.0) * TURN_MS / 1000
+            scheduler.wake_due(self.now)
+            out = []
+            while (pick := scheduler.pick(self.consumer.subscription, self.now)) is not None:
+                scheduler.charge(pick, 1, 0, self.now)
+                out.append(pick)
+            self.now += TURN_MS
+            for pick in out:
+                got[pick.tenant.name[:4].decode()] += self.now > end - 1000
+                scheduler.settled(pick, self.now, None)
+                scheduler.add(pick.queue)
+        return got
+
+
+LIVE = [b"d\0live\0%d" % key for key in range(5)]
+IMPORT = [b"d\0bulk\0%d" % key + BULK for key in range(50)]
+
+
+def test_an_import_gets_what_live_work_leaves_of_the_funds():
+    node = Node(*LIVE, *IMPORT)
+    assert node.run(2) == {"live": 100, "bulk": 1000}
+    assert node.run(5, 120 * prices.MESSAGE) == {"live": 100, "bulk": pytest.approx(20, abs=2)}
+    assert node.scheduler.lacks_funds() and node.scheduler.is_paced(b"d\0bulk") and not node.scheduler.is_paced(b"d\0live")
+    assert node.run(2) == {"live": 100, "bulk": 1000}
+
+
+def test_live_work_needs_no_funds():
+    assert +Node(*LIVE, *IMPORT).run(2, 0.0) == {"live": 100}
+
+
+def test_probes_yield_too():
+    node = Node(*LIVE, *(b"d\0dead%d\0k" % tenant for tenant in range(50)))
+    for tenant in range(50):
+        node.scheduler.set_gate(b"d\0dead%d" % tenant, HALF_OPEN)
+    assert node.run(5, 120 * prices.MESSAGE + 20 * prices.FAILURE) == {"live": 100, "dead": pytest.approx(20, abs=2)}
+
+
+def test_a_live_event_does_not_wait_with_the_import_of_its_tenant():
+    node = Node(*LIVE, *IMPORT)
+    node.run(5, 0.0)
+    node.scheduler.add(b"d\0bulk\0new")
+    picks = iter(lambda: node.scheduler.pick(node.consumer.subscription, node.now), None)
+    assert b"d\0bulk\0new" in [pick.queue for pick in picks]
+
+
+class Dispatcher:
+    """Asks for leases of "d", where a light tenant has had quick deliveries for a while."""
+
+    def __init__(self):
+        self.scheduler, self.consumer, self.now = Scheduler(), Consumer("c"), 0
+        self.scheduler.listeners = lambda name: 1
+        for _ in range(200):
+            self.scheduler.add(b"d\0light\0k")
+            pick, = self.ask(1, 100)
+            self.now += 20
+            self.scheduler.settled(pick, self.now, None)
+        for key in range(200):
+            self.scheduler.add(b"d\0batch\0%d" % key)
+
+    def ask(self, leases, spare):
+        self.scheduler.wake_due(self.now)
+        assert self.scheduler.ask(self.consumer, b"d", leases, spare)
+        picks = []
+        while (pick := self.scheduler.pick(self.consumer.subscription, self.now)) is not None:
+            self.scheduler.charge(pick, 1, 0, self.now)
+            picks.append(pick)
+        return picks
+
+
+def test_a_batch_is_not_held_back_beside_free_slots():
+    assert len(Dispatcher().ask(64, spare=200)) == 64
+    assert len(Dispatcher().ask(64, spare=0)) < 64
+
+
+def test_a_tenant_that_hangs_does_not_get_the_last_slots():
+    dispatcher = Dispatcher()
+    assert len(dispatcher.ask(64, spare=64)) == 64
+    dispatcher.now += 2000
+    assert len(dispatcher.ask(63, spare=1)) < 63
+    dispatcher.scheduler.add(b"d\0light\0k")
+    assert [pick.queue for pick in dispatcher.ask(0, spare=1)] == [b"d\0light\0k"]
