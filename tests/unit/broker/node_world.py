@@ -145,6 +145,10 @@ class Context:
         """Returns the caller's metadata."""
         return ()
 
+    def peer(self) -> str:
+        """Returns the caller's address."""
+        return "ipv4:127.0.0.1:1"
+
     async def abort(self, code: Any, details: str = "", trailing_metadata: Any = ()) -> None:
         """Ends the call."""
         raise Refused(code, details)

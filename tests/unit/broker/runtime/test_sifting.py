@@ -6,6 +6,7 @@ from spillway.v1.admin_service_pb2 import ExplainRequest
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_THROTTLED, ProduceRecord
 
 from tests.unit.broker.node_world import World, payloads
+from tests.unit.broker.virtual_time import VirtualTime
 
 OWN = {"url": "https://own.example/"}
 WANTED = 'key != "drop"'
@@ -47,22 +48,26 @@ async def test_a_filter_works_while_its_tenant_is_stopped(leader: World, stop: s
     assert sorted(payloads(await leader.drain(consumer))) == [b"first", b"second"]
 
 
-async def test_a_large_backlog_goes_at_a_bounded_rate_and_holds_up_nobody(leader: World) -> None:
+async def test_a_large_backlog_goes_at_a_bounded_rate_and_holds_up_nobody(leader: World, time: VirtualTime) -> None:
     """It needs no consumer. Another tenant's message is leased at once, and a third one's filter has its turn."""
     await leader.change(http={"url_per_tenant": True})
     await leader.set_tenant("other", http=OWN)
     await leader.set_tenant("third", filter="false")
     for first in (0, 1000):
         leader.ingest(*(ProduceRecord(destination="d", tenant="t", key=str(first + i)) for i in range(1000)))
-    await pass_time(leader, 2)
+    time.world = leader
+    await time.run(10)
+    admission = leader.node.context.admission
+    admission._on = True
+    admission.is_prompt(b"other", 0.0)
     await leader.set_tenant(filter="false")
-    await pass_time(leader, 1)
+    await time.run(0.2)
     await leader.put("d", b"x", tenant="third")
     await leader.put("d", b"other", tenant="other")
-    assert payloads(await leader.drain(leader.consumer(1))) == [b"other"]
-    await pass_time(leader, 1)
+    assert payloads(await time.finish(leader.drain(leader.consumer(1)), 0.05)) == [b"other"]
+    await time.run(0.2)
     assert "no messages" in (await leader.admin("Explain", ExplainRequest(destination="d", tenant="third"))).sentence
     assert 0 < leader.totals("d").messages < 2000
     leader.node.scheduler.sweep(leader.now)
-    await pass_time(leader, 20)
+    await time.run(8)
     assert leader.totals("d").messages == 0

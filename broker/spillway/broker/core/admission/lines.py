@@ -27,7 +27,8 @@ class Lines:
 
     def __init__(self) -> None:
         self.waiting: dict[bytes, deque[Waiter]] = {}  # a line is in the heap once, and stays until its turn even if all have left it
-        self._heap: list[tuple[float, int, bytes]] = []
+        self._heap: list[tuple[float, int, bytes, float]] = []
+        self._weights = 0.0  # of the lines in the heap
         self._served: dict[bytes, float] = {}  # up to which virtual time
         self._virtual = 0.0
         self._order = 0
@@ -48,7 +49,8 @@ class Lines:
     def _queue(self, head: Waiter) -> None:
         self._order += 1
         start = self._served.setdefault(head.account, self._virtual)
-        heappush(self._heap, (start + min(head.left, CALL_MAX) / head.weight, self._order, head.account))
+        heappush(self._heap, (start + min(head.left, CALL_MAX) / head.weight, self._order, head.account, head.weight))
+        self._weights += head.weight
 
     def remove(self, waiter: Waiter) -> None:
         """Takes work out that was given up."""
@@ -57,13 +59,14 @@ class Lines:
     def pop(self) -> Waiter | None:
         """Removes and returns the work that goes next."""
         while self._heap:
-            account = heappop(self._heap)[2]
+            _, _, account, weight = heappop(self._heap)
+            self._weights = self._weights - weight if self._heap else 0.0
             line = self.waiting.pop(account)
             if not line:
                 continue
             waiter = line.popleft()
             self._served[account] += waiter.price / waiter.weight
-            self._virtual += waiter.price / (waiter.weight + len(self.waiting))
+            self._virtual += waiter.price / (waiter.weight + self._weights)
             if line:
                 self.waiting[account] = line
                 self._queue(line[0])

@@ -16,6 +16,7 @@ from spillway.broker.core.admission.lease_funds import LeaseFunds
 from spillway.broker.core.admission.lines import Lines, Waiter
 from spillway.cluster.clock import Clock
 
+IMPORTS = b"\0imports"  # after a tenant: the account of its bulk lane, replays and redrives, behind which its live work must not wait
 # The accounts of jobs. No tenant has such a name.
 BACKLOGS, SCANS, ERASURES, NOTICES, EXPIRY, CHECKS, HISTORY = (
     b"\0" + name for name in (b"backlogs", b"scans", b"erasures", b"notices", b"expiry", b"checks", b"history"))

@@ -7,6 +7,7 @@ from typing import Final
 from spillway.broker.core.access import PRODUCE, Grants
 from spillway.broker.core.admission import prices
 from spillway.broker.core.policy import tenant_policy
+from spillway.broker.runtime.base.admission import IMPORTS
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.peers.subscription_cache import Reading, SubscriptionCache
 from spillway.broker.services.traffic.fast_parse import Plain
@@ -44,7 +45,8 @@ class Bill:
             self._sizes.append(len(view.message))
             self._groups.setdefault((view.destination, view.tenant, view.lane == LANE_BULK), []).append(i)
         self._allowed = {(destination, tenant): self._subjects(destination, tenant) for destination, tenant, _ in self._groups
-                         if len(tenant) <= NAME_BYTES_MAX and (grants is None or grants.allows(PRODUCE, destination, tenant))}
+                         if len(tenant) <= NAME_BYTES_MAX and "\0" not in tenant
+                         and (grants is None or grants.allows(PRODUCE, destination, tenant))}
         subjects = {subject for some in self._allowed.values() for subject in some}
         self._reading: Reading | None = cache.read(subjects) if subjects else None
 
@@ -71,7 +73,7 @@ class Bill:
             copies = 0 if subjects is None else self._copies(destination, subjects)
             part = parts.get((account, bulk))
             if part is None:
-                part = parts[account, bulk] = Part(account, _weight(self._context, destination, tenant))
+                part = parts[account, bulk] = Part(account + IMPORTS if bulk else account, _weight(self._context, destination, tenant))
             part.positions += positions
             for i in positions:
                 price = self.prices[i] = prices.of_records(1, self._sizes[i], copies)
@@ -107,7 +109,7 @@ def charge_plain(records: Plain, size: int, context: Context, rules: Rules) -> P
         if bulk or not context.admission.is_prompt(tenant, price):
             total += price
             if heaviest is None or price > heaviest.price:
-                heaviest = Part(tenant, _weight(context, destination.decode(), tenant.decode()))
+                heaviest = Part(tenant + IMPORTS if bulk else tenant, _weight(context, destination.decode(), tenant.decode()))
                 heaviest.price = price
     if heaviest is not None:
         heaviest.price = total

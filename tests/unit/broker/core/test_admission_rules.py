@@ -1,0 +1,118 @@
+"""Tests the accounts, the controller and the lines of admission."""
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+from spillway.broker.core.admission.accounts import ALLOWANCE_MAX, ALLOWANCE_MIN, BURST, HEAVY_SECONDS, QUIET_SECONDS, Accounts
+from spillway.broker.core.admission.controller import FLOOR_PART, RATE_MIN, RATE_START, REST_LONG, REST_SHORT, STEP_SECONDS, Controller
+from spillway.broker.core.admission.lines import CALL_MAX, Lines, Waiter
+
+
+@pytest.mark.parametrize(("times", "within"), [(0.9, True), (1.5, False)])
+def test_a_tenant_is_quiet_within_the_allowance(times, within):
+    accounts = Accounts()
+    taken = [accounts.take(b"t", times * ALLOWANCE_MAX / 100, i / 100) for i in range(1000)]
+    assert taken[0] and all(taken) == taken[-1] == (b"t" in accounts.quiet) == within
+
+
+def test_a_burst_costs_only_its_tenant_and_not_for_long():
+    accounts = Accounts()
+    assert not accounts.take(b"t", 1000 * BURST, 0.0) and not accounts.take(b"t", BURST / 10, 0.0)
+    assert accounts.take(b"other", BURST / 2, 0.0) and list(accounts.quiet) == [b"other"]
+    assert accounts.take(b"t", BURST / 2, HEAVY_SECONDS + 2 * BURST / ALLOWANCE_MAX) and b"t" in accounts.quiet
+
+
+def test_tenants_that_have_left_take_no_memory():
+    accounts = Accounts()
+    for i in range(100):
+        accounts.take(b"%d" % i, i * BURST / 50, 0.0)
+    accounts.sweep(10 * QUIET_SECONDS)
+    assert not any(value for value in vars(accounts).values() if isinstance(value, dict))
+
+
+class Process:
+    """Has a quiet tenant, and more elastic work than it may take."""
+
+    def __init__(self, prompt):
+        self.prompt, self.accounts = prompt, Accounts()
+        self.accounts.saw(b"quiet", True, 0.0)
+        self.accounts.allowance_min = ALLOWANCE_MIN
+        self.controller = Controller(self.accounts)
+        self.run(30, 0.0)
+
+    def state(self):
+        return {"rate": self.controller.rate, "allowance": self.accounts.allowance, "rest": self.controller.rest_max}
+
+    def run(self, steps, load, dispatcher=0.0):
+        """Returns what has changed, in the order in which it began to."""
+        before, changed = self.state(), {}
+        for _ in range(steps):
+            self.controller.step(STEP_SECONDS, load, dispatcher, self.prompt * STEP_SECONDS, self.controller.rate * STEP_SECONDS)
+            changed |= {name: None for name, value in self.state().items() if value != pytest.approx(before[name])}
+        return list(changed)
+
+
+@pytest.mark.parametrize("loads", [(1.0, 0.0), (0.0, 1.0)])
+def test_a_busy_process_gives_up_the_rate_then_the_allowance_then_short_rounds(loads):
+    process = Process(prompt=0.8)
+    assert process.run(300, *loads) == ["rate", "allowance", "rest"]
+    assert process.state() == pytest.approx({"rate": max(RATE_MIN, 0.8 * FLOOR_PART), "allowance": ALLOWANCE_MIN, "rest": REST_LONG})
+    assert process.run(300, 0.0)[0] == "rest"
+    assert process.controller.rate > RATE_START and (process.accounts.allowance, process.controller.rest_max) == (ALLOWANCE_MAX, REST_SHORT)
+
+
+def test_elastic_work_neither_starves_nor_lengthens_rounds():
+    process = Process(prompt=0.001)
+    assert "rest" not in process.run(300, 1.0) and process.controller.rate >= RATE_MIN
+
+
+def add(lines, account, count, price=0.01, weight=1.0):
+    waiters = [Waiter(account, price, price, weight, lambda: None) for _ in range(count)]
+    for waiter in waiters:
+        lines.add(waiter)
+    return waiters
+
+
+def served(lines, count):
+    parts = Counter()
+    for _ in range(count):
+        waiter = lines.pop()
+        parts[waiter.account] += waiter.price
+    return parts
+
+
+@pytest.mark.parametrize(("price", "weight"), [(0.01, 1.0), (0.04, 1.0), (0.01, 3.0)])
+def test_parts_follow_weights_and_not_the_number_or_size_of_slices(price, weight):
+    lines = Lines()
+    add(lines, b"a", 2000, price, weight)
+    add(lines, b"b", 400)
+    parts = served(lines, 400)
+    assert parts[b"a"] / parts[b"b"] == pytest.approx(weight, rel=0.05)
+
+
+@pytest.mark.parametrize("weights", [[1.0], [1.0] * 3, [4.0, 4.0], [0.25, 0.25], [4.0, 1.0]])
+def test_a_latecomer_is_neither_owed_anything_nor_behind(weights):
+    lines = Lines()
+    for i, weight in enumerate(weights):
+        add(lines, b"%d" % i, 2000, weight=weight)
+    served(lines, 1500)
+    add(lines, b"late", 200)
+    assert served(lines, 200)[b"late"] == pytest.approx(2 / (1 + sum(weights)), rel=0.15)
+
+
+def test_a_small_call_passes_large_ones():
+    lines = Lines()
+    for i in range(20):
+        add(lines, b"%d" % i, 5, CALL_MAX)
+    served(lines, 3)
+    assert add(lines, b"small", 1, CALL_MAX / 100) == [lines.pop()]
+
+
+def test_a_line_keeps_its_order_but_a_call_that_has_begun_goes_first():
+    lines = Lines()
+    first, given_up, last = add(lines, b"a", 3)
+    lines.remove(given_up)
+    lines.remove(*add(lines, b"gone", 1))
+    lines.add(begun := Waiter(b"a", 0.01, 0.01, 1.0, lambda: None), first=True)
+    assert list(iter(lines.pop, None)) == [begun, first, last] and not lines.waiting

@@ -1,0 +1,78 @@
+"""Tests how elastic work waits for the rate and the window."""
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from spillway.broker.core.admission.accounts import BURST
+from spillway.broker.core.admission.controller import RATE_MIN, RATE_START, STEP_SECONDS
+from spillway.broker.runtime.base.admission import SCANS, STUCK_SECONDS, Admission
+
+
+@pytest.fixture
+def admission(time):
+    return Admission(time)
+
+
+def fill(admission, account=b"t"):
+    """Asks for the whole window."""
+    return asyncio.create_task(admission.enter(account, admission.controller.window))
+
+
+async def test_the_window_holds_without_quiet_tenants(time, admission):
+    first, second = fill(admission), fill(admission)
+    await time.run(STUCK_SECONDS / 2)
+    assert not admission.limited and not second.done()
+    admission.leave(first.result())
+    await time.finish(second, 0)
+
+
+async def test_prompt_work_needs_no_room_in_the_window(admission):
+    await fill(admission)
+    assert admission.is_prompt(b"quiet", BURST / 10)
+
+
+@pytest.mark.parametrize("at_its_turn", [False, True])
+async def test_work_that_is_given_up_takes_no_room(time, admission, at_its_turn):
+    first, given_up, last = fill(admission), fill(admission), fill(admission)
+    await time.run(0)
+    given_up.cancel()
+    if not at_its_turn:
+        await time.run(0)
+    admission.leave(first.result())
+    await time.finish(last, 0)
+    assert given_up.cancelled() and not admission.waiting(b"t")
+
+
+async def test_a_slice_that_is_stuck_leaves_the_window_once(time, admission):
+    stuck = await fill(admission)
+    await time.finish(fill(admission, b"other"), STUCK_SECONDS + 3 * STEP_SECONDS)
+    admission.leave(stuck)
+    third = fill(admission)
+    await time.run(STUCK_SECONDS / 2)
+    assert third.cancel()
+
+
+@pytest.mark.parametrize(("load", "least", "most"), [(1.0, 0.8 * RATE_MIN, RATE_START), (0.0, 1.5 * RATE_START, 1000)])
+async def test_beside_a_quiet_tenant_the_rate_follows_the_load(time, admission, load, least, most):
+    async def flood():
+        while admission.elastic < 100:
+            admission.leave(await admission.enter(b"t", admission.slice))
+
+    time.load = load
+    admission.is_prompt(b"quiet", 0.0)
+    flooding = asyncio.create_task(flood())
+    await time.run(4)
+    flooding.cancel()
+    assert least < admission.elastic / 4 < most
+
+
+async def test_nothing_waits_if_admission_is_off(time):
+    admission = Admission(time, on=False)
+    admission.funds.spend(b"quiet", 0.0)
+    await time.run(2 * STEP_SECONDS)
+    for _ in range(5):
+        assert admission.is_prompt(b"t", 100.0)
+        await time.finish(admission.enter(b"t", 100.0), 0)
+        await time.finish(admission.turn(SCANS, 100.0), 0)
+        assert admission.funds.take(100.0)

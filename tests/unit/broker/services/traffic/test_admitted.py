@@ -1,0 +1,185 @@
+"""Tests on one node how Send calls, Produce requests and the leases of backlogs go through admission."""
+from __future__ import annotations
+
+import asyncio
+from math import ceil
+
+import pytest
+from spillway.broker.core.access import PRODUCE, Grants, Scope
+from spillway.broker.core.admission import accounts, controller, prices
+from spillway.broker.runtime.base.admission import BACKLOGS
+from spillway.broker.runtime.leasing.granting import BACKLOG_MS
+from spillway.broker.services.rpc.principal import Principal, enter
+from spillway.broker.services.traffic import paced_send
+from spillway.broker.services.traffic.produce import call_of
+from spillway.broker.services.traffic.send import Sent
+from spillway.broker.serving import simple_service
+from spillway.contract.ids import unique_id
+from spillway.v1 import message_pb2 as codes
+from spillway.v1.queue_service_pb2 import LANE_BULK, ProduceRequest
+from spillway.v1.simple_service_pb2 import SendRequest, SendResponse
+
+from tests.unit.broker.node_world import Context
+from tests.unit.broker.services.traffic.test_choosing import hub, subscribe  # noqa: F401
+
+PRICE = prices.of_records(1, 5, 1)
+SLICE, RATE = 10, 50  # records, and records a second
+
+
+@pytest.fixture
+def admits(monkeypatch):
+    """Makes slices small, and the rate low and constant."""
+    monkeypatch.setattr(accounts, "BURST", SLICE * PRICE)
+    monkeypatch.setattr(accounts, "QUIET_SECONDS", 1000.0)
+    monkeypatch.setattr(controller, "RATE_START", RATE * PRICE)
+    monkeypatch.setattr(controller.Controller, "slice", SLICE * PRICE)
+    monkeypatch.setattr(controller.Controller, "step", lambda *_: None)
+    return True
+
+
+@pytest.fixture(autouse=True)
+def admission(leader, time):
+    """Provides that of the node, which has a quiet tenant."""
+    time.world = leader
+    leader.node.context.admission.is_prompt(b"quiet", 0.0)
+    return leader.node.context.admission
+
+
+@pytest.fixture
+async def send(leader):
+    """Begins Send calls."""
+    service = simple_service(leader.node, leader.service)
+
+    async def call(some, caller=None, **fields):
+        if caller is not None:
+            enter(caller)
+        request = Sent.parse(SendRequest(records=some, list_errors=True, **fields).SerializeToString())
+        return SendResponse.FromString(await service.Send(request, Context()))
+
+    return lambda *arguments, **fields: asyncio.create_task(call(*arguments, **fields))
+
+
+def records(count, tenant="t", keys=1, **fields):
+    return [{"destination": "d", "tenant": tenant, "key": str(i % keys), "message": {"payload": b"%d" % i}, **fields} for i in range(count)]
+
+
+def stored(response):
+    return [i for i, receipt in enumerate(response.receipts) if receipt.sequence]
+
+
+@pytest.mark.parametrize(("tenant", "lane"), [("quiet", 0), ("quiet", LANE_BULK), ("t", LANE_BULK)])
+async def test_a_prompt_record_passes_an_import(send, time, tenant, lane):
+    imports = [send(records(RATE // 2, lane=lane)) for _ in range(4)]
+    await time.run(0.3)
+    assert stored(await time.finish(send(records(1, tenant)), 0.05)) == [0]
+    assert not imports[-1].done()
+    assert not any(one.errors for one in await time.finish(asyncio.gather(*imports)))
+
+
+async def test_queues_keep_their_order_across_slices(leader, send, time):
+    call = send(records(RATE, keys=7))
+    await time.run(0.3)
+    assert 0 < leader.totals("d").messages < RATE
+    response = await time.finish(call)
+    assert len(stored(response)) == leader.totals("d").messages == RATE
+    for key in range(7):
+        sequences = [one.sequence for one in response.receipts[key::7]]
+        assert sequences == sorted(set(sequences))
+
+
+async def test_a_later_slice_does_not_overtake_a_refused_record(leader, send, time):
+    leader.node.disk.full = True
+    call = send(records(3 * SLICE) + records(1, key="other") * 3 * SLICE)
+    await time.run(SLICE / RATE / 4)
+    leader.node.disk.full = False
+    response = await time.finish(call)
+    assert stored(response) in (list(range(3 * SLICE)), list(range(3 * SLICE, 6 * SLICE)))
+    assert len(response.errors) == leader.totals("d").messages == 3 * SLICE
+    assert {error.code for error in response.errors} == {codes.ERROR_CODE_RESOURCE_EXHAUSTED}
+
+
+async def test_what_cannot_enter_is_refused_before_callers_give_up(leader, admission, send, time):
+    responses = await time.finish(asyncio.gather(*(send(records(12 * RATE)) for _ in range(3))), 9.9)
+    for response in responses:
+        assert stored(response) + [error.index for error in response.errors] == list(range(12 * RATE))
+        assert {error.code for error in response.errors} == {codes.ERROR_CODE_RESOURCE_EXHAUSTED}
+    assert 0 < leader.totals("d").messages == sum(len(stored(one)) for one in responses) and not admission.waiting(b"t")
+
+
+@pytest.mark.parametrize(("bound", "tenant"), [("ACCOUNT_BYTES_MAX", "t"), ("BYTES_MAX", "another")])
+async def test_only_so_many_bytes_wait(send, time, monkeypatch, bound, tenant):
+    message = {"payload": bytes(ceil(paced_send.SMALL_BYTES / RATE))}
+    monkeypatch.setattr(paced_send, bound, 1.5 * paced_send.SMALL_BYTES)
+    first = send(records(RATE, message=message))
+    refused = await time.finish(send(records(RATE, tenant, message=message)), 0.05)
+    assert [error.code for error in refused.errors] == [codes.ERROR_CODE_RESOURCE_EXHAUSTED] * RATE
+    assert not (await time.finish(send(records(1, "small", lane=LANE_BULK)))).errors
+    assert first.cancel()
+    await time.run(0.05)
+    assert not (await time.finish(send(records(RATE, tenant, message=message)))).errors
+
+
+async def test_prompt_only_hands_back_what_would_wait(leader, send, time):
+    response = await time.finish(send(records(1, "a") + records(RATE) + records(1, "b"), prompt_only=True), 0.05)
+    assert stored(response) == [0, RATE + 1] and response.deferred == list(range(1, RATE + 1)) and not response.errors
+    await time.run(1)
+    assert leader.totals("d").messages == 2
+
+
+@pytest.mark.usefixtures("hub")
+async def test_a_record_is_priced_by_its_tenants_subscriptions(leader, send, time):
+    await subscribe(leader, {name: {} for name in "abc"})
+    some = records(SLICE // 2, destination="s") + records(SLICE // 2, "without", destination="s")
+    assert (await time.finish(send(some, prompt_only=True))).deferred == list(range(SLICE // 2))
+
+
+async def test_a_forbidden_record_is_not_charged_to_the_tenant_that_it_names(admission, send, time):
+    call = send(records(RATE, "quiet"), Principal("t", Grants([Scope(PRODUCE, "d", "t")])))
+    await time.run(0.01)
+    assert b"quiet" in admission.accounts.quiet and admission.is_prompt(b"quiet", PRICE)
+    assert [error.code for error in (await time.finish(call)).errors] == [codes.ERROR_CODE_PERMISSION_DENIED] * RATE
+
+
+async def test_an_invalid_tenant_does_not_wait_in_the_line_of_a_job(admission, send, time):
+    call = send(records(RATE, BACKLOGS.decode()))
+    await time.run(0.05)
+    assert not admission.waiting(BACKLOGS)
+    assert len((await time.finish(call)).errors) == RATE
+
+
+async def produce(world, some):
+    request = ProduceRequest(producer_id=unique_id(), records=[{**one, "producer_sequence": i + 1} for i, one in enumerate(some)])
+    call = await call_of(world.service._intake.ingest(1, request.SerializeToString()))
+    await call.done
+    return call
+
+
+async def test_a_sliced_request_has_the_results_and_indexes_of_a_whole_one(leader, time):
+    some = records(5 * SLICE)
+    some[1]["dedup_id"] = some[23]["dedup_id"] = "x"
+    some[35]["ttl"] = {"seconds": -1}
+    task = asyncio.create_task(produce(leader, some))
+    await time.run(0.05)
+    assert 0 < leader.totals("d").messages <= 2 * SLICE
+    call = await time.finish(task)
+    assert call.duplicates == [23] and call.results.pop(23) == call.results[1]
+    assert call.results[:34] == sorted(set(call.results) - {0}) and leader.totals("d").messages == 34
+    first, *later = sorted(call.errors)
+    assert first[:3] == (35, codes.ERROR_CODE_INVALID_ARGUMENT, "records[35].ttl")
+    assert [error[:2] for error in later] == [(i, codes.ERROR_CODE_OUT_OF_SEQUENCE) for i in range(36, 5 * SLICE)]
+    assert leader.node.load.ingress_bytes == 0
+
+
+async def test_a_backlog_is_leased_at_the_rate_and_a_new_message_at_once(leader, admission, send, time, monkeypatch):
+    count = round(1.5 * RATE * PRICE / prices.MESSAGE)
+    with monkeypatch.context() as unlimited:
+        unlimited.setattr(admission, "_on", False)
+        await time.finish(asyncio.gather(*(send(records(count // 4, tenant, keys=count)) for tenant in "abcd")))
+    leader.now += 10 * BACKLOG_MS
+    consumer = leader.consumer(2 * count)
+    await time.run(0.3)
+    assert 0 < consumer.held < count / 2
+    await time.finish(send(records(1, "quiet")), 0.05)
+    assert "quiet" in {run.tenant for run in await time.finish(leader.take(consumer), 0.05)}
+    await time.run(4, lambda: consumer.held == leader.totals("d").messages)
+    assert consumer.held == leader.totals("d").messages

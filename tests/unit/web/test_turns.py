@@ -1,0 +1,89 @@
+"""Tests that a small request waits neither for another tenant's turn at a node nor for many large bodies."""
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+from spillway.v1.queue_service_pb2 import LANE_BULK
+from spillway.v1.simple_service_pb2 import SendRequest, SendResponse
+from spillway.web.api import coalescing
+from spillway.web.errors import Refusal
+from spillway.web.guards.parse_time import LARGE_BYTES, ParseTime
+
+
+class Node:
+    """Stands for `Nodes` and `Leaders`. The tenant "heavy" waits for `turn`. A key is its record's sequence, and 0 is refused."""
+
+    def __init__(self):
+        self.node, self.calls = SimpleNamespace(doubted=False), []
+        self.turn = asyncio.get_running_loop().create_future()
+        self.joining = coalescing.Joining(self, self)
+
+    def node_for(self, queues, token):
+        return None
+
+    def succeeded(self, token):
+        pass
+
+    async def call(self, method, data, token, at):
+        request, response = SendRequest.FromString(data), SendResponse()
+        self.calls.append([int(one.key) for one in request.records])
+        for i, record in enumerate(request.records):
+            receipt = response.receipts.add()
+            if record.tenant == "heavy" and request.prompt_only:
+                response.deferred.append(i)
+                continue
+            if record.tenant == "heavy":
+                await self.turn
+            receipt.sequence = int(record.key)
+            if not receipt.sequence:
+                response.errors.add(index=i, field=f"records[{i}].key")
+        return response.SerializeToString()
+
+    def send(self, tenant, *keys, **fields):
+        return self.joining.send(SendRequest(records=[{"tenant": tenant, "key": str(key), **fields} for key in keys]), "token")
+
+
+async def test_deferred_requests_go_again_in_order_and_hold_up_nobody():
+    node = Node()
+    first, quiet, second = node.send("heavy", 1, 2), node.send("quiet", 3), node.send("heavy", 4, 0)
+    assert [one.sequence for one in (await quiet).receipts] == [3] and not first.done()
+    node.turn.set_result(None)
+    assert [[one.sequence for one in (await result).receipts] for result in (first, second)] == [[1, 2], [4, 0]]
+    assert [(one.index, one.field) for one in second.result().errors] == [(1, "records[1].key")]
+    assert node.calls == [[1, 2, 3, 4, 0], [1, 2, 4, 0]]
+
+
+async def test_a_deferred_request_holds_its_memory_until_it_ends(monkeypatch):
+    node, freed = Node(), []
+    monkeypatch.setattr(node.joining._shares, "give_back", lambda customer, size: freed.append(customer[1]))
+    heavy = node.send("heavy", 1)
+    await node.send("quiet", 2)
+    assert freed == ["quiet"]
+    node.turn.set_exception(Refusal("UNAVAILABLE", "gone"))
+    with pytest.raises(Refusal):
+        await heavy
+    assert freed == ["quiet", "heavy"]
+
+
+@pytest.mark.parametrize(("count", "lane"), [(1, LANE_BULK), (coalescing.JOINED_RECORDS_MAX + 1, 0)])
+async def test_an_import_has_a_call_of_its_own(count, lane):
+    node = Node()
+    await asyncio.gather(node.send("a", *[1] * count, lane=lane), node.send("a", 2), node.send("b", 3))
+    assert node.calls == [[1] * count, [2, 3]]
+
+
+async def test_a_small_body_passes_between_large_ones():
+    parse_time, parsed = ParseTime(), []
+
+    async def parse(name, size):
+        await parse_time.turn(size)
+        parsed.append(name)
+
+    large = [asyncio.create_task(parse(i, LARGE_BYTES + 1)) for i in range(5)]
+    await large[0]
+    await parse("small", LARGE_BYTES)
+    large[1].cancel()
+    await asyncio.wait(large)
+    assert parsed == [0, "small", 2, 3, 4]
