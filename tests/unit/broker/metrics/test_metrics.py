@@ -40,9 +40,9 @@ class Metered(World):
 
 
 @pytest.fixture
-async def world(tmp_path: Path) -> AsyncIterator[Metered]:
+async def world(tmp_path: Path, admits: bool) -> AsyncIterator[Metered]:
     """Provides a node that leads everything."""
-    made = Metered(tmp_path)
+    made = Metered(tmp_path, admission=admits)
     made.know("d", "e")
     yield made
     for runtime in made.node.shards.values():
@@ -274,6 +274,7 @@ async def test_nothing_is_counted_where_nobody_asks(tmp_path: Path) -> None:
     world.store.close()
 
 
+@pytest.mark.parametrize("admits", [True])
 async def test_admission_shows_work_by_class_and_whether_it_limits(world: Metered) -> None:
     """Elastic work alone is not limited. It is once a quiet tenant has come."""
     admission = world.node.context.admission

@@ -222,6 +222,7 @@ async def test_check_mentions_full_slots_and_warns_if_they_last(leader):
 # Admission
 
 
+@pytest.mark.parametrize("admits", [True])
 async def test_a_backlog_without_funds_is_said_to_be_paced(leader, monkeypatch):
     await leader.put("d", b"x", tenant="importer")
     leader.now += 60_000
@@ -235,6 +236,7 @@ async def test_a_backlog_without_funds_is_said_to_be_paced(leader, monkeypatch):
     assert ["is paced" in (await explain(leader, tenant)).why for tenant in (None, "importer", "quiet")] == [True, True, False]
 
 
+@pytest.mark.parametrize("admits", [True])
 async def test_a_tenant_that_waits_for_admission_is_told_once_whichever_node_it_waits_at(leader):
     admission = leader.node.context.admission
     first = await admission.enter(b"importer", admission.controller.window)
