@@ -584,7 +584,10 @@ func (*LeaseRequest_Demand) isLeaseRequest_Request() {}
 type Demand struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 4096 destinations.
-	Destinations  []*DestinationDemand `protobuf:"bytes,1,rep,name=destinations,proto3" json:"destinations,omitempty"`
+	Destinations []*DestinationDemand `protobuf:"bytes,1,rep,name=destinations,proto3" json:"destinations,omitempty"`
+	// How much of its CPU time the consumer has used lately, 0 to 100. Nodes slow down imports and
+	// backlogs while it is high and quiet tenants would wait. Since 0.6.0.
+	LoadPercent   uint32 `protobuf:"varint,2,opt,name=load_percent,json=loadPercent,proto3" json:"load_percent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -626,6 +629,13 @@ func (x *Demand) GetDestinations() []*DestinationDemand {
 	return nil
 }
 
+func (x *Demand) GetLoadPercent() uint32 {
+	if x != nil {
+		return x.LoadPercent
+	}
+	return 0
+}
+
 // Says how many leases of one destination are asked for, or were not granted.
 type DestinationDemand struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -637,7 +647,10 @@ type DestinationDemand struct {
 	// As in Subscribe, for this destination from now on.
 	RunMessagesMax uint32 `protobuf:"varint,3,opt,name=run_messages_max,json=runMessagesMax,proto3" json:"run_messages_max,omitempty"`
 	// If set, each of `leases` stands for a bundle from now on. Since 0.4.0.
-	Bundle        *BundleDemand `protobuf:"bytes,4,opt,name=bundle,proto3" json:"bundle,omitempty"`
+	Bundle *BundleDemand `protobuf:"bytes,4,opt,name=bundle,proto3" json:"bundle,omitempty"`
+	// How many further leases the consumer could work on, beyond those that it has and has asked for.
+	// They count towards the reserve that is kept for quiet tenants. Since 0.6.0.
+	Spare         uint32 `protobuf:"varint,5,opt,name=spare,proto3" json:"spare,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -698,6 +711,13 @@ func (x *DestinationDemand) GetBundle() *BundleDemand {
 		return x.Bundle
 	}
 	return nil
+}
+
+func (x *DestinationDemand) GetSpare() uint32 {
+	if x != nil {
+		return x.Spare
+	}
+	return 0
 }
 
 // Asks for bundles: leases of many queues of one tenant, which arrive together and count as one
@@ -1779,14 +1799,16 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\tsubscribe\x18\x01 \x01(\v2\x16.spillway.v1.SubscribeH\x00R\tsubscribe\x12-\n" +
 	"\x06credit\x18\x02 \x01(\v2\x13.spillway.v1.CreditH\x00R\x06credit\x12-\n" +
 	"\x06demand\x18\x03 \x01(\v2\x13.spillway.v1.DemandH\x00R\x06demandB\t\n" +
-	"\arequest\"L\n" +
+	"\arequest\"o\n" +
 	"\x06Demand\x12B\n" +
-	"\fdestinations\x18\x01 \x03(\v2\x1e.spillway.v1.DestinationDemandR\fdestinations\"\xaa\x01\n" +
+	"\fdestinations\x18\x01 \x03(\v2\x1e.spillway.v1.DestinationDemandR\fdestinations\x12!\n" +
+	"\fload_percent\x18\x02 \x01(\rR\vloadPercent\"\xc0\x01\n" +
 	"\x11DestinationDemand\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
 	"\x06leases\x18\x02 \x01(\x05R\x06leases\x12(\n" +
 	"\x10run_messages_max\x18\x03 \x01(\rR\x0erunMessagesMax\x121\n" +
-	"\x06bundle\x18\x04 \x01(\v2\x19.spillway.v1.BundleDemandR\x06bundle\"\x97\x01\n" +
+	"\x06bundle\x18\x04 \x01(\v2\x19.spillway.v1.BundleDemandR\x06bundle\x12\x14\n" +
+	"\x05spare\x18\x05 \x01(\rR\x05spare\"\x97\x01\n" +
 	"\fBundleDemand\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\rR\bmessages\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\rR\x05bytes\x12\x17\n" +

@@ -30,7 +30,10 @@ type SendRequest struct {
 	Records []*ProduceRecord `protobuf:"bytes,1,rep,name=records,proto3" json:"records,omitempty"`
 	// Lists refused records in the response. Otherwise the call fails with one of their errors.
 	// Either way, the other records are stored.
-	ListErrors    bool `protobuf:"varint,2,opt,name=list_errors,json=listErrors,proto3" json:"list_errors,omitempty"`
+	ListErrors bool `protobuf:"varint,2,opt,name=list_errors,json=listErrors,proto3" json:"list_errors,omitempty"`
+	// Stores only the records that need not wait for their tenant's turn, and lists the others in
+	// `deferred`. For callers that join the records of many tenants. Since 0.6.0.
+	PromptOnly    bool `protobuf:"varint,3,opt,name=prompt_only,json=promptOnly,proto3" json:"prompt_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -79,13 +82,22 @@ func (x *SendRequest) GetListErrors() bool {
 	return false
 }
 
+func (x *SendRequest) GetPromptOnly() bool {
+	if x != nil {
+		return x.PromptOnly
+	}
+	return false
+}
+
 // Response of Send.
 type SendResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One for each record, in order; empty for a refused one.
 	Receipts []*Receipt `protobuf:"bytes,1,rep,name=receipts,proto3" json:"receipts,omitempty"`
 	// With `list_errors`: the refused records.
-	Errors        []*ItemError `protobuf:"bytes,2,rep,name=errors,proto3" json:"errors,omitempty"`
+	Errors []*ItemError `protobuf:"bytes,2,rep,name=errors,proto3" json:"errors,omitempty"`
+	// With `prompt_only`: the indexes of the records that were not stored. Send them again without it.
+	Deferred      []uint32 `protobuf:"varint,3,rep,packed,name=deferred,proto3" json:"deferred,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -130,6 +142,13 @@ func (x *SendResponse) GetReceipts() []*Receipt {
 func (x *SendResponse) GetErrors() []*ItemError {
 	if x != nil {
 		return x.Errors
+	}
+	return nil
+}
+
+func (x *SendResponse) GetDeferred() []uint32 {
+	if x != nil {
+		return x.Deferred
 	}
 	return nil
 }
@@ -734,14 +753,17 @@ var File_spillway_v1_simple_service_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_simple_service_proto_rawDesc = "" +
 	"\n" +
-	" spillway/v1/simple_service.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19spillway/v1/message.proto\x1a\x1fspillway/v1/queue_service.proto\"d\n" +
+	" spillway/v1/simple_service.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19spillway/v1/message.proto\x1a\x1fspillway/v1/queue_service.proto\"\x85\x01\n" +
 	"\vSendRequest\x124\n" +
 	"\arecords\x18\x01 \x03(\v2\x1a.spillway.v1.ProduceRecordR\arecords\x12\x1f\n" +
 	"\vlist_errors\x18\x02 \x01(\bR\n" +
-	"listErrors\"p\n" +
+	"listErrors\x12\x1f\n" +
+	"\vprompt_only\x18\x03 \x01(\bR\n" +
+	"promptOnly\"\x8c\x01\n" +
 	"\fSendResponse\x120\n" +
 	"\breceipts\x18\x01 \x03(\v2\x14.spillway.v1.ReceiptR\breceipts\x12.\n" +
-	"\x06errors\x18\x02 \x03(\v2\x16.spillway.v1.ItemErrorR\x06errors\"Y\n" +
+	"\x06errors\x18\x02 \x03(\v2\x16.spillway.v1.ItemErrorR\x06errors\x12\x1a\n" +
+	"\bdeferred\x18\x03 \x03(\rR\bdeferred\"Y\n" +
 	"\aReceipt\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x06R\bsequence\x12\x1c\n" +
