@@ -27,7 +27,7 @@ class Replica(World):
 
     def __init__(self, path: Path, name: str, cluster: Cluster) -> None:
         peers = [f"{n}=p{n}:1/{n}:1" for n in cluster.names] if len(cluster.names) > 1 else []
-        config = NodeConfig(node_id=name, data_dir=str(path), shards=SHARD, replicas=3, peers=peers)
+        config = NodeConfig(node_id=name, data_dir=str(path), shards=SHARD, replicas=3, peers=peers, admission=False)
         self.store = StateStore(path / "state")
         self.disk = SimDisk()
         self.journals = JournalStore(self.disk, config.cluster, name)
