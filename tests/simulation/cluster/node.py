@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
 from spillway.broker.config import NodeConfig
+from spillway.broker.core.admission import accounts, controller
 from spillway.broker.core.features import LEVEL_MIN, PROCESSES
 from spillway.broker.core.shard import counts, erasure_changes
 from spillway.broker.core.shard import queues as queues_module
@@ -584,6 +585,10 @@ def underneath(world: World) -> Iterator[None]:
         if options.searches:  # so that a few messages split and join blocks
             stack.enter_context(patch.multiple(id_index, BLOCK_IDS=3, FEW_ROWS=2))
             stack.enter_context(patch.multiple(id_indexes, LOOK_SECONDS=0.2, TIDY_SECONDS=1.0))
+        if price := options.scarce:
+            stack.enter_context(patch.multiple(accounts, BURST=price, ALLOWANCE_MAX=10 * price, ALLOWANCE_MIN=price))
+            stack.enter_context(patch.multiple(controller, SLICE_MIN=price, SLICE_MAX=price, SLICE_ALONE=2 * price, RATE_MIN=100 * price,
+                                               RATE_START=200 * price))
         if not options.shared_names:  # so many faults can make a name look shared, and its leases would then last beyond the run
             stack.enter_context(patch.object(workers, "CLASHES_MIN", 1 << 30))
         stack.enter_context(patch.object(host_module, "INLINE_SYNC_BYTES", 0))

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from google.protobuf.duration_pb2 import Duration
+from spillway.broker.core.admission import prices
 from spillway.broker.core.features import PROCESSES
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.shard.kept import REPLAYED
@@ -155,6 +156,16 @@ class Options:
     trials: bool = False
     """Whether an operator sends test events."""
 
+    scarce: float = 0.0
+    """If not 0, the price of a slice and a tenant's burst, so small that a few records wait and are sliced."""
+
+    def with_scarcity(self, seed: int) -> Options:
+        """Makes requests wait for admission in a third of the seeds from 100 on."""
+        rnd = random.Random(f"with scarcity {seed}")
+        if seed < 100 or rnd.random() < 2 / 3:
+            return self
+        return replace(self, scarce=prices.of_records(rnd.choice((1, 2, 5)), 1000, 0), simple=self.simple or rnd.random() < 1 / 3)
+
     def with_trials(self, seed: int) -> Options:
         """Adds test events in a quarter of the seeds from 100 on. Worlds that change their members stay at too low a feature level."""
         return replace(self, trials=seed >= 100 and not self.changes and random.Random(f"with trials {seed}").random() < 1 / 4)
@@ -255,7 +266,7 @@ class World:
         self.rnd = random.Random(seed)
         self.options = options or (
             Options.draw(self.rnd).with_members(seed).with_applications(seed).with_ids(seed).with_processes(seed).with_tenants(seed).with_busy(seed)
-            .with_subscriptions(seed).with_searches(seed))
+            .with_subscriptions(seed).with_searches(seed).with_scarcity(seed))
         if options is None and self.MEDDLES:
             self.options = self.options.with_erasures(seed).with_trials(seed)
         if nodes:
