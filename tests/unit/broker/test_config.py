@@ -28,8 +28,8 @@ OTHER = {
     "allow_insecure": "true", "connection_streams_max": "1", "connection_messages_per_second": "1", "connection_bytes_in_flight_max": "1",
     "metrics_listen": "127.0.0.1:9464", "metrics_auth": "tokens",
     "otlp_endpoint": "http://127.0.0.1:4318", "trace_sample_ratio": "0.5", "log_format": "json",
-    "probe_listen": "127.0.0.1:7999", "processes": "2"}
-LISTS, SWITCHES = ("peers", "join"), ("auto_create", "allow_insecure")
+    "probe_listen": "127.0.0.1:7999", "processes": "2", "admission": "false"}
+LISTS, SWITCHES = ("peers", "join"), ("auto_create", "allow_insecure", "admission")
 TEXTS = [name for name, value in msgspec.to_builtins(NodeConfig()).items() if isinstance(value, str)]
 VALUES = {name: text if name in TEXTS else text.split(",") if name in LISTS else text == "true" if name in SWITCHES
           else float(text) if "." in text else int(text)
@@ -205,7 +205,7 @@ def test_a_switch_is_true_or_false(text: str) -> None:
 
 
 @pytest.mark.parametrize(("line", "says"), [
-    ("shard = 4", "unknown setting 'shard'; valid names: admin_token_file, advertise, allow_insecure,"),
+    ("shard = 4", "unknown setting 'shard'; valid names: admin_token_file, admission, advertise,"),
     ("[node]\nshards = 4", "unknown setting 'node'"),
     ("shards = '4x'", "shards is '4x'"), ("shards = true", "shards is True"), ("node_id = 4", "node_id is 4"),
     ("peers = [1]", "peers is [1]")])

@@ -43,7 +43,7 @@ def test_every_request_is_read_as_protobuf_writes_it(style):
     wanted = full(SendRequest.DESCRIPTOR)
     wanted.records.add(destination="d", message={})
     got = records.of_json(json_format.MessageToJson(wanted, **style).encode(), {})
-    wanted.records[0].producer_sequence = 0
+    wanted.records[0].producer_sequence, wanted.prompt_only = 0, False
     assert got == wanted
 
 

@@ -62,6 +62,8 @@ class JsonRequest(msgspec.Struct, forbid_unknown_fields=True):
     records: Annotated[list[JsonRecord], msgspec.Meta(min_length=1, max_length=RECORDS_PER_REQUEST_MAX)]
     list_errors: bool | None = None
     listErrors: bool | None = None
+    prompt_only: bool | None = None  # ignored: no request over HTTP is handed back
+    promptOnly: bool | None = None
 
 
 _REQUEST = msgspec.json.Decoder(JsonRequest)

@@ -11,6 +11,7 @@ import asyncio
 from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.scheduler import Pick, Scheduler
+from spillway.broker.core.scheduler.demands import LEASE_BYTES
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.lease_buffers import LeaseStreams, is_over, stream_of
 from spillway.broker.runtime.base.linger import Linger
@@ -177,7 +178,7 @@ class Granting:
         if queue is None:
             return False
         if not queue.front:
-            shard.state.ensure(queue, 1)
+            shard.state.ensure(queue, 1, LEASE_BYTES)
         bundle = pick.consumer.bundle
         return now - due_ms(queue) > BACKLOG_MS + (0 if bundle is None else bundle.wait_ms)
 
