@@ -266,7 +266,7 @@ def _share(made: Node) -> Callable[[bytes], Awaitable[object]]:
         await node.reports.divide_limits()
         (await node.reports.report()).SerializeToString()
         for name in (b"l", b"d", b"u"):
-            node.budgets.refusal(node.context.policy(name), name, name + b"\0t", 10)
+            node.budgets.refusal(node.context.policy(name), name, name + b"\0t", 10, 0, node.context.now_ms(), [])
         await world.admin("ListGates", pb.ListGatesRequest(destination="d"))
         await world.admin("Explain", pb.ExplainRequest(destination="l", tenant="t"))
         for subject in list(node.gates._heard_ms):

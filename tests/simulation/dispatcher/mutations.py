@@ -124,7 +124,7 @@ def _fixed_window() -> Iterator[None]:
 
 def _a_ninth() -> Any:
     """The rule for the last slots holds for all of them."""
-    return patch.object(slots, "room", lambda held, free, total: held * FREE_EACH <= free)
+    return patch.object(slots, "room", lambda held, free, total: int(held * FREE_EACH <= free))
 
 
 def _no_waiting() -> Any:
