@@ -40,11 +40,15 @@ class Accounts:
         within = self.excess(tenant, now) + price <= 0
         self.charge(tenant, price, now)
         self._used[tenant] = self._used.get(tenant, 0.0) + price
-        self.saw(tenant, within, now)
+        self._saw(tenant, within, now)
         return within
 
-    def saw(self, tenant: bytes, little: bool, now: float) -> None:
-        """Notes that a tenant has live work here."""
+    def leased(self, tenant: bytes, price: float, now: float) -> None:
+        """Notes a tenant's live leases. They are paid for, but a quiet tenant that enters elsewhere shows here only by them."""
+        self.charge(account := tenant + b"\0", 2 * price, now)  # with the half that storing them cost
+        self._saw(tenant, self.excess(account, now) <= 0, now)
+
+    def _saw(self, tenant: bytes, little: bool, now: float) -> None:
         if not little:
             self._heavy[tenant] = now + HEAVY_SECONDS
             self.quiet.pop(tenant, None)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import Final
 
-CALL_MAX: Final = 0.15  # the slices of a call up to this price follow each other, so that under overload few are stored in part
+CALL_MAX: Final = 0.1  # the slices of a call up to this price follow each other, so that under overload few are stored in part
 
 
 class Waiter:

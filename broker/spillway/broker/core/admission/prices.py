@@ -8,7 +8,7 @@ MESSAGE: Final = 15e-6  # to store one, or to hand it to a consumer among others
 REQUEST: Final = 120e-6  # the same for a message that has a lease and an HTTP request of its own
 BYTE: Final = 6e-9
 FAILURE: Final = 1e-3  # a lease that will probably fail, with its gate, its timer and its attempt
-ENTRY: Final = 2e-3  # of a job, in a shard's log
+ENTRY: Final = 1e-3  # of a job, in a shard's log
 
 
 def of_leases(messages: int, size: int, singly: bool) -> float:

@@ -10,21 +10,27 @@ import asyncio
 from collections.abc import Callable
 from math import inf
 
-from spillway.broker.core.admission.accounts import ALLOWANCE_MAX, Accounts
+from spillway.broker.core.admission.accounts import Accounts
 from spillway.broker.core.admission.controller import REST_LONG, STEP_SECONDS, Controller
 from spillway.broker.core.admission.lease_funds import LeaseFunds
 from spillway.broker.core.admission.lines import Lines, Waiter
 from spillway.cluster.clock import Clock
+from spillway.contract.hashing import BULK
 
 IMPORTS = b"\0imports"  # after a tenant: the account of its bulk lane, replays and redrives, behind which its live work must not wait
 # The accounts of jobs. No tenant has such a name.
 BACKLOGS, SCANS, ERASURES, NOTICES, EXPIRY, CHECKS, HISTORY = (
     b"\0" + name for name in (b"backlogs", b"scans", b"erasures", b"notices", b"expiry", b"checks", b"history"))
-BACKLOGS_WEIGHT = 4.0  # they stand for many tenants
+JOB_WEIGHT = 8.0  # they stand for many tenants
 CHORE_PART = 0.02  # of the time
 STUCK_SECONDS = 1.0  # then a slice leaves the window: a shard without a leader must not stop the work of the others
 HEARD_SECONDS = 0.5  # for which a dispatcher's load counts
 IDLE_WORK = 0.02  # in a second
+
+
+def line_of(tenant: bytes, bulk: bool) -> bytes:
+    """Returns where a tenant's work waits. Its imports have a line of their own, so that they do not hold up its live events."""
+    return tenant + BULK if bulk else tenant
 
 
 class Admission:
@@ -143,7 +149,7 @@ class Admission:
 
         if not self.waiting(BACKLOGS):
             price = self.controller.slice
-            self._lines.add(waiter := Waiter(BACKLOGS, price, price, BACKLOGS_WEIGHT, enter))
+            self._lines.add(waiter := Waiter(BACKLOGS, price, price, JOB_WEIGHT, enter))
             self._serve()
 
     def charge(self, account: bytes, price: float) -> None:
@@ -158,7 +164,8 @@ class Admission:
     async def turn(self, account: bytes, price: float = 0.0) -> None:
         """Returns when a job may take its next step, and charges it that step's price. Beyond the allowance, that takes a slice."""
         while self.is_over(account):
-            self.leave(slice_ := await self.enter(account, self.controller.slice / 2))
+            weight = JOB_WEIGHT if account.startswith(b"\0") else 1.0
+            self.leave(slice_ := await self.enter(account, self.controller.slice / 2, weight=weight))
             self.charge(account, -slice_.price)
         self.charge(account, price)
 
@@ -193,9 +200,8 @@ class Admission:
         return now
 
     def _note_leases(self, seconds: float, now: float) -> None:
-        """Quiet tenants may enter elsewhere, and show here only by their leases."""
         live, self.funds.live = self.funds.live, {}
         self.funds.fade(seconds)
         self._leased = sum(live.values()) / seconds
         for tenant, price in live.items():
-            self.accounts.saw(tenant, price <= ALLOWANCE_MAX * STEP_SECONDS, now)
+            self.accounts.leased(tenant, price, now)
