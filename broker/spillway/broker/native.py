@@ -5,7 +5,7 @@ from spillway.contract.native import Library
 
 _PACKAGES = {
     "broker.core": "gates producers queue rows subjects",
-    "broker.core.admission": "lease_funds prices",
+    "broker.core.admission": "lease_funds",
     "broker.core.diagnosis": "history last_deliveries",
     "broker.core.scheduler": "demands flows index limits names scheduler",
     "broker.core.shard": "chores copiers dedup effects intake leases queues shard usage",

@@ -107,7 +107,7 @@ class Node:
         self.shards = shards = Shards(host.wake, context.now_ms())
         self.timers = shards.timers
         self.gates = gates = Gates(context, scheduler, self.timers, shards, lambda: meta.directory.holds,
-                                   lambda: len(members.processes) == 1, news, shards.take_turn)
+                                   lambda: len(members.processes) == 1, news, self._demanded)
         self.leaders = leaders = Leaders(members, host, shards, meta)
         self.links = links = Links(members, lambda process: host.in_touch(node_of(process)), leaders.of,
                                    lambda: meta.feature(features.PARCELS), tls)

@@ -80,7 +80,10 @@ class SendRequestView(_message.Message):
 
     RECORDS_FIELD_NUMBER: _builtins.int
     LIST_ERRORS_FIELD_NUMBER: _builtins.int
+    PROMPT_ONLY_FIELD_NUMBER: _builtins.int
     list_errors: _builtins.bool
+    """As in spillway.v1."""
+    prompt_only: _builtins.bool
     """As in spillway.v1."""
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProduceRecordView]:
@@ -91,10 +94,11 @@ class SendRequestView(_message.Message):
         *,
         records: _abc.Iterable[Global___ProduceRecordView] | None = ...,
         list_errors: _builtins.bool = ...,
+        prompt_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["list_errors", b"list_errors", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["list_errors", b"list_errors", "prompt_only", b"prompt_only", "records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,6 +10,7 @@ USUAL_TIMES: Final = 4  # a tenant that uses less than this many times the media
 HEAVY_SECONDS: Final = 2.0  # after a tenant exceeded the allowance, it does not count as quiet
 QUIET_SECONDS: Final = 10.0  # for which a quiet tenant is expected back
 SWEEP_SECONDS: Final = 2.0
+LEASES: Final = b"\0leases"  # after a tenant: where its leases are counted
 
 
 class Accounts:
@@ -45,13 +46,14 @@ class Accounts:
 
     def leased(self, tenant: bytes, price: float, now: float) -> None:
         """Notes a tenant's live leases. They are paid for, but a quiet tenant that enters elsewhere shows here only by them."""
-        self.charge(account := tenant + b"\0", 2 * price, now)  # with the half that storing them cost
-        self._saw(tenant, self.excess(account, now) <= 0, now)
+        self.charge(account := tenant + LEASES, 2 * price, now)  # with the half that storing them cost
+        self._saw(account, self.excess(account, now) <= 0 and self._heavy.get(tenant, 0.0) <= now, now)
 
     def _saw(self, tenant: bytes, little: bool, now: float) -> None:
         if not little:
             self._heavy[tenant] = now + HEAVY_SECONDS
             self.quiet.pop(tenant, None)
+            self.quiet.pop(tenant + LEASES, None)
         elif self._heavy.get(tenant, 0.0) <= now:
             self.quiet[tenant] = now + QUIET_SECONDS
 

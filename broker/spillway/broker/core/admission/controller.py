@@ -12,7 +12,7 @@ from spillway.broker.core.admission import accounts
 STEP_SECONDS: Final = 0.1
 HIGH, LOW = 0.75, 0.65  # of the time, in which an event loop runs or waits for a core
 GAIN: Final = 0.3  # weight of a step in the moving averages
-RATE_MIN = 0.05  # of work in a second
+RATE_MIN = 0.03  # of work in a second
 RATE_START = 0.15  # beyond twice of what is in use, so that a burst does not begin at full speed
 FLOOR_PART: Final = 0.25  # of prompt work, so a fifth of all
 SLICE_SECONDS = 0.08  # of the rate enter together, to share entries

@@ -86,7 +86,7 @@ class Tenant(FlowAccount):
         self.failing_until = 0  # not 0: it is one of the failing tenants, until a success after this ms
         self.probes = 0  # how many it has sent
         self.ticket = 0.0  # what was paid for its next lease, which is elastic
-        self.price = prices.REQUEST  # of its last lease
+        self.price = prices.MESSAGE  # of its last lease
         self.settings: TenantSettings = UNSET
         self.sheds = False  # the policy has disabled it, and drops its messages
         self.choosy = False  # it sheds, or has a filter
@@ -118,6 +118,10 @@ class Tenant(FlowAccount):
     def sifts(self) -> bool:
         """Returns whether it can get no lease now, but may have messages to drop; see `unsifted`."""
         return self.choosy and (self.waits_until == FOR_EVER or self.gate != OPEN or self.destination.gate != OPEN)
+
+    def next_price(self) -> float:
+        """Returns what its next lease will probably cost."""
+        return self.price + (prices.FAILURE if self.gate != OPEN or self.failures >= FAILURE else 0.0)
 
     def is_elastic(self) -> bool:
         """Returns whether its next lease is elastic work, however young its message is."""

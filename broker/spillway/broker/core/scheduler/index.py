@@ -356,8 +356,8 @@ class Index:
         return any(tenant.destination.name == subject for tenant in self._yielding)
 
     def _pay(self, tenant: Tenant) -> bool:
-        if not tenant.ticket and self.funds.take(tenant.price):
-            tenant.ticket = tenant.price
+        if not tenant.ticket and self.funds.take(price := tenant.next_price()):
+            tenant.ticket = price
         return tenant.ticket > 0
 
     def next_wake_ms(self) -> int | None:

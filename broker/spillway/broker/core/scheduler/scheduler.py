@@ -331,11 +331,9 @@ class Scheduler(Demands):
             destination.bucket.take(messages)
         if tenant.bucket is not None:
             tenant.bucket.take(messages)
-        tenant.price = prices.of_leases(messages, size, subscription.on_demand and consumer.bundle is None)
-        if pick.probe or tenant.failures >= FAILING:
-            tenant.price += prices.FAILURE
+        tenant.price = prices.of_leases(messages, size)
         if tenant.ticket:
-            self.funds.balance += tenant.ticket - tenant.price
+            self.funds.balance += tenant.ticket - tenant.next_price()
             tenant.ticket = 0.0
         elif not subscription.internal:
             self.funds.spend(tenant.name, tenant.price)

@@ -15,7 +15,6 @@ from spillway.broker.core.admission.controller import REST_LONG, STEP_SECONDS, C
 from spillway.broker.core.admission.lease_funds import LeaseFunds
 from spillway.broker.core.admission.lines import Lines, Waiter
 from spillway.cluster.clock import Clock
-from spillway.contract.hashing import BULK
 
 IMPORTS = b"\0imports"  # after a tenant: the account of its bulk lane, replays and redrives, behind which its live work must not wait
 # The accounts of jobs. No tenant has such a name.
@@ -26,11 +25,6 @@ CHORE_PART = 0.02  # of the time
 STUCK_SECONDS = 1.0  # then a slice leaves the window: a shard without a leader must not stop the work of the others
 HEARD_SECONDS = 0.5  # for which a dispatcher's load counts
 IDLE_WORK = 0.02  # in a second
-
-
-def line_of(tenant: bytes, bulk: bool) -> bytes:
-    """Returns where a tenant's work waits. Its imports have a line of their own, so that they do not hold up its live events."""
-    return tenant + BULK if bulk else tenant
 
 
 class Admission:

@@ -112,7 +112,7 @@ class Upkeep:
             shard = self._overdue.popleft()
             if shard.leading and (found := shard.leases.expire_due(now, left)):
                 self._context.wake(shard.number)
-                self._context.admission.charge(EXPIRY, found * prices.MESSAGE)
+                self._context.admission.charge(EXPIRY, found * prices.RECORD)
                 left -= found
                 if not left:
                     self._overdue.append(shard)

@@ -171,12 +171,15 @@ class Granting:
         return shard
 
     def _is_backlog(self, pick: Pick, now: int) -> bool:
+        """Returns whether a picked queue has failed or waited for long. What its message paid when it entered is then used up."""
         shard = self._shards.leading(shard_of(pick.queue, self._shard_count))
         if shard is None:
             return False
         queue = shard.state.queues.get(pick.queue) if pick.queue in shard.arrivals else shard.state.open(pick.queue)
         if queue is None:
             return False
+        if queue.attempts:
+            return True
         if not queue.front:
             shard.state.ensure(queue, 1, LEASE_BYTES)
         bundle = pick.consumer.bundle

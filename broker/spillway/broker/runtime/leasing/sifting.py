@@ -36,7 +36,7 @@ class Sifting:
             tenant, name = unsifted.pop()
             if not tenant.sifts() or self._stays(tenant, name, now):
                 self._scheduler.add_sifted(tenant, name)
-            funds.balance -= (runs.work - before) * prices.REQUEST
+            funds.balance -= (runs.work - before) * prices.MESSAGE
 
     def _stays(self, tenant: Tenant, name: bytes, now: int) -> bool:
         """Returns whether a queue waits for a lease. If not, it is empty, or comes back to the scheduler by itself."""

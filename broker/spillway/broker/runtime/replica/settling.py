@@ -55,7 +55,7 @@ class Settling:
         """Forgets what waits."""
         self._settles: list[Settle] = []
         self._asked: list[Asked] = []
-        self.urgent = False  # a settlement cannot wait for a round: it closes an open gate, or its lease is not on demand
+        self.urgent = False  # a settlement cannot wait for a round: it keeps queues from a lease, or its lease is not on demand
 
     def __bool__(self) -> bool:
         return bool(self._settles)
@@ -123,7 +123,7 @@ class Settling:
         if not self.urgent:
             self.urgent = pick is None or not pick.subscription.on_demand or (
                 outcome != e.ACK and OUTCOMES[outcome].closes is not None and pick.tenant.destination.gate == OPEN
-                and (outcome == e.DOWN or pick.tenant.gate == OPEN))
+                and (outcome == e.DOWN or (pick.tenant.gate == OPEN and bool(pick.tenant.ready))))
         call.waiting += 1
         self._settles.append(Settle(token, position, sequence, outcome, argument, reason))
         self._asked.append((call, index))

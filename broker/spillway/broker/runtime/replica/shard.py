@@ -193,10 +193,8 @@ class ShardRuntime:
     def enqueue(self, stream: int, batch: RecordBatch) -> None:
         """Takes messages of a producer's stream."""
         self.inbox.add(stream, batch)
-        if batch.promised is None and batch.names:
-            scheduler = self._shared.scheduler
-            singly = batch.copies is not None or batch.names[0].partition(b"\0")[0] in scheduler.demands
-            scheduler.funds.balance += prices.of_leases(len(batch.names), batch.size, singly)
+        if batch.promised is None:
+            self._shared.scheduler.funds.balance += prices.of_leases(len(batch.names), batch.size)
         if batch.copies is not None:
             self._linger.operations += len(batch.names)
         elif batch.promised is None or len(batch.promised) < len(batch.names):

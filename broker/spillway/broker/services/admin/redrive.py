@@ -9,7 +9,7 @@ from spillway.broker.core.admission import prices
 from spillway.broker.core.rows import DeadRow
 from spillway.broker.core.subjects import tenant_subject_of
 from spillway.broker.errors import TooMuch
-from spillway.broker.runtime.base.admission import IMPORTS, line_of
+from spillway.broker.runtime.base.admission import IMPORTS
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.limits.budgets import Budgets
 from spillway.broker.runtime.replica.shard import ShardRuntime
@@ -105,8 +105,8 @@ class Redrive:
         self._full_since = None
         self._due = max(self._due, self._time() - SLICE_SECONDS) + len(letters) / self._rate
         admission = self._context.admission
-        price = prices.of_leases(len(letters), sum(letter.size for letter in letters), True)  # their leases pay as a backlog
-        admission.leave(await admission.enter(line_of(letters[0].queue.split(b"\0")[1], bulk=True) + IMPORTS, price))
+        price = prices.of_leases(len(letters), sum(letter.size for letter in letters))  # their leases pay as a backlog
+        admission.leave(await admission.enter(letters[0].queue.split(b"\0")[1] + IMPORTS, price))
         results = [runtime.chores.redrive(letter.key, letter.size) for letter in letters]
         self._context.wake(runtime.number)
         for letter, done in zip(letters, await asyncio.gather(*results), strict=True):

@@ -16,7 +16,7 @@ from spillway.broker.core.rows import DEAD, KEPT, KeptRow, numbered_key, sequenc
 from spillway.broker.core.shard.kept import REPLAYED
 from spillway.broker.core.subjects import tenant_subject_of
 from spillway.broker.errors import RequestError, TooMuch, Unavailable
-from spillway.broker.runtime.base.admission import IMPORTS, line_of
+from spillway.broker.runtime.base.admission import IMPORTS
 from spillway.broker.runtime.base.calls import Call, RecordBatch
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.disk import Disk
@@ -188,7 +188,7 @@ class Replay:
 
         if batch.names:
             await wait_for_messages(len(batch.names))
-            admission, line = self._context.admission, line_of(batch.names[0].split(b"\0")[1], bulk=True)
+            admission = self._context.admission
             entered = await admission.enter(batch.names[0].split(b"\0")[1] + IMPORTS, prices.of_records(len(batch.names), batch.size, 1))
             try:
                 await self._store(number, batch)

@@ -20,7 +20,7 @@ from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.scheduler.index import Waiting
 from spillway.broker.core.scheduler.limits import slots
 from spillway.broker.core.tenant_settings import UNSET
-from spillway.broker.runtime.base.admission import Admission
+from spillway.broker.runtime.base.admission import IMPORTS, Admission
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.replica.gates import Closed, Gates, Keeper
 from spillway.broker.runtime.replica.shard import ShardRuntime
@@ -155,7 +155,7 @@ class Causes:
 
     def at_entry(self, tenant: str) -> Cause | None:
         """Returns why new messages of a tenant wait in this process before they are stored, or None."""
-        if not self._admission.waiting(tenant.encode()):
+        if not self._admission.waiting(tenant.encode()) and not self._admission.waiting(tenant.encode() + IMPORTS):
             return None
         return Cause(pb.STALL_CAUSE_NONE, "new messages of the tenant wait for admission, as they exceed its allowance or are bulk",
                      "let its senders wait, and retry what is refused")

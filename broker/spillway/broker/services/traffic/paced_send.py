@@ -69,7 +69,7 @@ class PacedSending:
             try:
                 await self._sending.store(sent, some, grants, outcome)
                 # Duplicates make no copies. So the retry of a call that was stored in part gets further.
-                unused = sum([max(0.0, costs[i] - 2 * prices.REQUEST) for i in some if i in outcome.duplicates])
+                unused = sum([max(0.0, costs[i] - 2 * prices.MESSAGE) for i in some if i in outcome.duplicates])
             finally:
                 admission.leave(entered, unused)
             start, repeated = end, 2 if outcome.duplicates.issuperset(some) else 1

@@ -171,7 +171,7 @@ async def test_a_sliced_request_has_the_results_and_indexes_of_a_whole_one(leade
 
 
 async def test_a_backlog_is_leased_at_the_rate_and_a_new_message_at_once(leader, admission, send, time, monkeypatch):
-    count = round(1.5 * RATE * PRICE / prices.MESSAGE)
+    count = round(1.5 * RATE * PRICE / (prices.RECORD / 2))
     with monkeypatch.context() as unlimited:
         unlimited.setattr(admission, "_on", False)
         await time.finish(asyncio.gather(*(send(records(count // 4, tenant, keys=count)) for tenant in "abcd")))
