@@ -20,6 +20,7 @@ from bench.roles.plain_job import AFTER_SECONDS, NEIGHBOURS_SHARE, TOOLS, Job, S
 
 LEAD_IN_SECONDS = 1.5
 GRACE_SECONDS = 2.0  # after the counted time, under the same load, for the copies that were due in it
+FORGOTTEN_SECONDS = 3.0  # with the lead-in, until nodes no longer expect the other customers back
 SET_UP_SECONDS_MAX = 180.0
 BACKLOG_PER_SECOND = 4_000  # of counted time, on one node; half of it on several
 
@@ -60,6 +61,7 @@ async def at_each_load(counters: Counters, addresses: list[str], web_port: int, 
         full = used["neighbours"] / used["seconds"]
         await job.run([job.paced(job.neighbours, NEIGHBOURS_SHARE * (full_speed or full))], LEAD_IN_SECONDS, seconds, AFTER_SECONDS)
         quarter, account = summary(job.waits()), job.account()
+        await asyncio.sleep(FORGOTTEN_SECONDS)
         flood = await _measure(scene, {"flood": Flood(scene)}, 0.0, seconds)  # last, as it may leave a backlog
 
     return {"full_speed": full, "importer": flood["done"]["flood"]["per_second"], "light": light["quiet"], "quarter": quarter, **account,

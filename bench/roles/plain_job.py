@@ -99,7 +99,8 @@ class Job:
         self._batch, self._ledger, self._tools, self._company, self._tasks = shape.batch, ledger, tools, company, tasks
         self._going, self._counted = False, (0.0, 0.0)
         self.pids = pids | {"load": os.getpid()}
-        self.neighbours: list[Server] = [(ledger.add(number), 0) for number in range(shape.tenants)]
+        # A customer that began its positions again would repeat message ids, and those events would be dropped as duplicates.
+        self.neighbours: list[Server] = [(ledger.customers.get(number) or ledger.add(number), 0) for number in range(shape.tenants)]
         self.hot: list[Server] = list(zip(repeat(ledger.add(shape.tenants, HOT)), range(shape.tenants)))
 
     def flat_out(self, servers: Sequence[Server]) -> list[Load]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from itertools import chain, islice
 from typing import Any, NamedTuple
 
 from spillway.contract.hashing import queue_key
@@ -49,7 +50,7 @@ _Key = tuple[_Kind, str, object]  # with the token, and what all requests of the
 class _Request(NamedTuple):
     data: bytes
     items: int
-    queues: list[bytes]  # of its first records
+    records: Sequence[ProduceRecord]
     customer: Customer
     result: asyncio.Future[Result]
 
@@ -87,8 +88,7 @@ class Joining:
         """Settlements have a name that no tenant has, so that sends do not use up their share."""
         customer = key[1], records[0].tenant if records else "\0"
         self._shares.take(customer, len(data), len(data))
-        queues = [queue_key(one.destination, one.tenant, one.key) for one in records[:SAMPLE]]
-        request = _Request(data, items, queues, customer, asyncio.get_running_loop().create_future())
+        request = _Request(data, items, records, customer, asyncio.get_running_loop().create_future())
         self._join(key, request)
         return request.result
 
@@ -108,7 +108,8 @@ class Joining:
         if self._filling.get(key) is call:
             del self._filling[key]
         kind, token, shared = key
-        leader = self._leaders.node_for([queue for one in call.requests[:SAMPLE] for queue in one.queues][:SAMPLE], token)
+        sample = islice(chain.from_iterable(one.records for one in call.requests), SAMPLE)
+        leader = self._leaders.node_for((queue_key(one.destination, one.tenant, one.key) for one in sample), token)
         node = leader or self._nodes.node
         mixed = shared is None and len({one.customer for one in call.requests}) > 1
         held = call.requests

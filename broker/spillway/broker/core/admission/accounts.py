@@ -5,11 +5,13 @@ from typing import Final
 
 ALLOWANCE_MAX = 0.1  # of work in a second: 400 copies
 ALLOWANCE_MIN = 0.01
+JOB_ALLOWANCE = 0.03
+JOB: Final = b"\0job "  # begins the account of a kind of job; no tenant has such a name
 BURST = 0.06  # of work at once
 USUAL_TIMES: Final = 4  # a tenant that uses less than this many times the median is not what makes a process busy
 HEAVY_SECONDS: Final = 2.0  # after a tenant exceeded the allowance, it does not count as quiet
-QUIET_SECONDS: Final = 10.0  # for which a quiet tenant is expected back
-SWEEP_SECONDS: Final = 2.0
+QUIET_SECONDS: Final = 3.0  # for which a quiet tenant is expected back
+SWEEP_SECONDS: Final = 1.0
 LEASES: Final = b"\0leases"  # after a tenant: where its leases are counted
 
 
@@ -30,7 +32,7 @@ class Accounts:
     def excess(self, account: bytes, now: float) -> float:
         """Returns by how much an account is beyond its burst; if negative, what it has left."""
         debt, at = self._debts.get(account, (0.0, now))
-        return max(0.0, debt - (now - at) * self.allowance) - BURST
+        return max(0.0, debt - (now - at) * (JOB_ALLOWANCE if account.startswith(JOB) else self.allowance)) - BURST
 
     def charge(self, account: bytes, price: float, now: float) -> None:
         """Adds to a debt. That is bounded, so that a tenant is prompt again soon after its burst."""

@@ -2,9 +2,12 @@
 
 A process that is too busy lowers the rate to its floor, then the allowance, and only then makes its rounds longer. With time to spare it
 goes back in reverse order. The window follows the rate, so it holds the same time's worth of work on a slow machine as on a fast one.
+
+An event loop that waits for its disk or its peers does not look busy. So late commits lower the rate, too.
 """
 from __future__ import annotations
 
+from math import inf
 from typing import Final
 
 from spillway.broker.core.admission import accounts
@@ -19,6 +22,9 @@ SLICE_SECONDS = 0.08  # of the rate enter together, to share entries
 SLICE_MIN, SLICE_MAX = 0.015, 0.06
 SLICE_ALONE = 0.25
 WINDOW_SLICES = 2
+LATE_SECONDS, LATE_TIMES = 0.05, 3  # a commit is late if it takes that much longer than this many times the quickest
+QUICKEST_DRIFT: Final = 1.001  # at each step, so that a slower disk is learned in minutes
+WARY_SECONDS = 3.0  # after a late commit, the rate rises slowly
 REST_SHORT, REST_LONG = 0.02, 0.12  # between rounds
 
 
@@ -32,6 +38,8 @@ class Controller:
         self.prompt = 0.0  # work in a second, as is the next
         self.elastic = 0.0
         self._accounts = accounts_
+        self._quickest, self._slowest = inf, 0.0  # of commits: lately, and in this step
+        self._wary = 0.0  # seconds that are left
 
     @property
     def slice(self) -> float:
@@ -43,14 +51,24 @@ class Controller:
         """How much may have entered that is not stored yet. It holds without quiet tenants, too, because one may come."""
         return WINDOW_SLICES * self.slice
 
+    def committed(self, seconds: float) -> None:
+        """Notes how long an entry took."""
+        if seconds < self._quickest:
+            self._quickest = seconds
+        if seconds > self._slowest:
+            self._slowest = seconds
+
     def step(self, seconds: float, load: float, dispatcher_load: float, prompt: float, elastic: float) -> None:
         """Adapts to the loads of the last `seconds`, and to the work that has entered in them."""
         gain, shares = min(1.0, GAIN * seconds / STEP_SECONDS), self._accounts
         self.load += gain * (load - self.load)
         self.prompt += gain * (prompt / seconds - self.prompt)
         self.elastic += gain * (elastic / seconds - self.elastic)
+        late = self._slowest > LATE_SECONDS + LATE_TIMES * self._quickest
+        self._quickest, self._slowest = self._quickest * QUICKEST_DRIFT, 0.0
+        self._wary = WARY_SECONDS if late else self._wary - seconds
         if not shares.quiet:
-            self.rate, self.rest_max, shares.allowance = RATE_START, REST_SHORT, accounts.ALLOWANCE_MAX
+            self.rate, self.rest_max, shares.allowance = RATE_MIN if self._wary > 0 else RATE_START, REST_SHORT, accounts.ALLOWANCE_MAX
             return
 
         floor, worst = max(RATE_MIN, FLOOR_PART * self.prompt), max(self.load, dispatcher_load)
@@ -65,6 +83,8 @@ class Controller:
             self.rest_max = max(REST_SHORT, self.rest_max * 0.9 ** (seconds / STEP_SECONDS))
         elif worst < LOW:
             shares.allowance += accounts.ALLOWANCE_MIN * seconds
-            self.rate *= 1.1
+            self.rate *= 1.02 if self._wary > 0 else 1.1
+        if late:
+            self.rate *= 0.7
         self.rate = max(floor, min(self.rate, 2 * self.elastic + RATE_START))
         shares.allowance = max(shares.allowance_min, min(shares.allowance, accounts.ALLOWANCE_MAX))

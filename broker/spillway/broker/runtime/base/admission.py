@@ -10,17 +10,16 @@ import asyncio
 from collections.abc import Callable
 from math import inf
 
-from spillway.broker.core.admission.accounts import Accounts
+from spillway.broker.core.admission.accounts import JOB, Accounts
 from spillway.broker.core.admission.controller import REST_LONG, STEP_SECONDS, Controller
 from spillway.broker.core.admission.lease_funds import LeaseFunds
 from spillway.broker.core.admission.lines import Lines, Waiter
 from spillway.cluster.clock import Clock
 
 IMPORTS = b"\0imports"  # after a tenant: the account of its bulk lane, replays and redrives, behind which its live work must not wait
-# The accounts of jobs. No tenant has such a name.
 BACKLOGS, SCANS, ERASURES, NOTICES, EXPIRY, CHECKS, HISTORY = (
-    b"\0" + name for name in (b"backlogs", b"scans", b"erasures", b"notices", b"expiry", b"checks", b"history"))
-JOB_WEIGHT = 8.0  # they stand for many tenants
+    JOB + name for name in (b"backlogs", b"scans", b"erasures", b"notices", b"expiry", b"checks", b"history"))
+JOB_WEIGHT = 8.0  # each stands for many tenants
 CHORE_PART = 0.02  # of the time
 STUCK_SECONDS = 1.0  # then a slice leaves the window: a shard without a leader must not stop the work of the others
 HEARD_SECONDS = 0.5  # for which a dispatcher's load counts
@@ -158,7 +157,7 @@ class Admission:
     async def turn(self, account: bytes, price: float = 0.0) -> None:
         """Returns when a job may take its next step, and charges it that step's price. Beyond the allowance, that takes a slice."""
         while self.is_over(account):
-            weight = JOB_WEIGHT if account.startswith(b"\0") else 1.0
+            weight = JOB_WEIGHT if account.startswith(JOB) else 1.0
             self.leave(slice_ := await self.enter(account, self.controller.slice / 2, weight=weight))
             self.charge(account, -slice_.price)
         self.charge(account, price)

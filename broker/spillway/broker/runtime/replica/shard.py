@@ -71,6 +71,8 @@ ENOUGH_BYTES: Final = 128 << 10  # of messages are worth an entry, so they do no
 EXPIRES_PER_ENTRY_MAX = 4096
 UNSAVED_BYTES_MAX = 512 << 10  # a checkpoint is due: keeps memory bounded and one checkpoint a few milliseconds
 UNSAVED_QUEUES_MAX = 1024
+LARGE_BYTES: Final = 768 << 10
+LARGE_TIMES: Final = 5
 LOG_BYTES_MAX = 3 << 20  # log applied since the last checkpoint; bounds the replay at start
 NEVER: Final = float("-inf")
 SAMPLES = 7  # of what was acknowledged, five seconds apart
@@ -130,6 +132,7 @@ class ShardRuntime:
         self.applied_term = rows.applied_term
         self.state.erasures.changes.begin((self.state.now_ms, self.applied))
         self.log_bytes = 0  # applied since the last checkpoint
+        self._has_large = False  # whether one of those entries was larger than a turn makes of small messages
         self.leading = False
         self.term = 0
         self._led_term = 0  # the last one in which this process led; only it has proposed entries of that term
@@ -330,14 +333,16 @@ class ShardRuntime:
         self.applied = index
         self.applied_term = term
         self.log_bytes += len(command)
+        self._has_large |= len(command) > LARGE_BYTES
         if self.leading and term == self.term and self._in_flight:
             self._apply_own(index, self._in_flight.popleft())
         elif term == self._led_term:  # it was in flight when the leadership ended
             self.state.apply(index, decode_entry(command), self._counted())
         else:
             self.state.apply(index, decode_entry(command))
-        if (self.state.unsaved_bytes > UNSAVED_BYTES_MAX or self.log_bytes > LOG_BYTES_MAX
-                or self.state.unsaved > UNSAVED_QUEUES_MAX):
+        # A few large messages are mostly delivered in a moment, and then need not be written a second time.
+        unsaved_max = UNSAVED_BYTES_MAX * (LARGE_TIMES if self._has_large else 1)
+        if self.state.unsaved_bytes > unsaved_max or self.log_bytes > LOG_BYTES_MAX or self.state.unsaved > UNSAVED_QUEUES_MAX:
             self._shared.checkpoints.add(self)
 
     def _counted(self) -> Effects:
@@ -355,8 +360,9 @@ class ShardRuntime:
         if isinstance(made, HeadsEntry) and made.notes is not None:
             self.side_rows.applied(made.notes)
         meters, tracing = self._instruments.meters, self._instruments.tracing
+        self._context.admission.controller.committed(took := self._context.clock.monotonic() - self._proposed_at)
         if meters is not None:
-            meters.commits.add(int((self._context.clock.monotonic() - self._proposed_at) * 1e6))
+            meters.commits.add(int(took * 1e6))
 
         self._answer_producers(effects, batches)
         self._answer_settlers(effects, proposed.settlers)
@@ -701,7 +707,7 @@ class ShardRuntime:
         except StorageFailed as error:
             self._context.fatal(error)
             raise
-        self.log_bytes = 0
+        self.log_bytes, self._has_large = 0, False
 
     def sample(self, now: int) -> None:
         """Remembers how many messages were acknowledged so far, for `acked_per_second`."""
