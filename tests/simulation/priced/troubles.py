@@ -214,8 +214,9 @@ class Erasures(Trouble):
 
     async def _erase(self, tenant: str) -> None:
         for first in itertools.count(0, self.AT_A_TIME):
-            if await self._call(self.admin.erase_users(tenant, [f"u{first + n}" for n in range(self.AT_A_TIME)])):
-                self._erased += self.AT_A_TIME
+            # This is no single call: the client files the erasures, and then asks until they are done.
+            await self.admin.erase_users(tenant, [f"u{first + n}" for n in range(self.AT_A_TIME)])
+            self._erased += self.AT_A_TIME
 
     def done(self) -> int:
         """See Trouble."""

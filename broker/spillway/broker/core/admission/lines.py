@@ -1,4 +1,4 @@
-"""Orders the elastic work that waits: a line for each account, and weighted fair queueing between them."""
+"""Orders the elastic work that waits: a line for each account, and fair queueing between them (WF2Q: Bennett and Zhang, 1996)."""
 from __future__ import annotations
 
 from collections import deque
@@ -23,12 +23,14 @@ class Waiter:
 
 
 class Lines:
-    """The work that would end first if all accounts were served at once goes next. So a small call passes large ones."""
+    """Of the work that would have begun if all accounts were served at once, that goes next which would end first. So a small call passes
+    large ones, and an account with many small slices does not."""
 
     def __init__(self) -> None:
-        self.waiting: dict[bytes, deque[Waiter]] = {}  # a line is in the heap once, and stays until its turn even if all have left it
+        self.waiting: dict[bytes, deque[Waiter]] = {}  # a line is in a heap once, and stays until its turn even if all have left it
         self._heap: list[tuple[float, int, bytes, float]] = []
-        self._weights = 0.0  # of the lines in the heap
+        self._early: list[tuple[float, tuple[float, int, bytes, float]]] = []  # by when they may enter that heap
+        self._weights = 0.0  # of the lines in both
         self._served: dict[bytes, float] = {}  # up to which virtual time
         self._virtual = 0.0
         self._order = 0
@@ -40,16 +42,17 @@ class Lines:
             self.waiting[waiter.account] = deque([waiter])
             if not first:
                 self._served[waiter.account] = max(self._virtual, self._served.get(waiter.account, 0.0))
-            self._queue(waiter)
+            self._queue(waiter, first)
         elif first:
             line.appendleft(waiter)
         else:
             line.append(waiter)
 
-    def _queue(self, head: Waiter) -> None:
+    def _queue(self, head: Waiter, begun: bool = False) -> None:
         self._order += 1
         start = self._served.setdefault(head.account, self._virtual)
-        heappush(self._heap, (start + min(head.left, CALL_MAX) / head.weight, self._order, head.account, head.weight))
+        place = start + min(head.left, CALL_MAX) / head.weight, self._order, head.account, head.weight
+        heappush(self._early, (start - begun * CALL_MAX / head.weight, place))
         self._weights += head.weight
 
     def remove(self, waiter: Waiter) -> None:
@@ -58,9 +61,13 @@ class Lines:
 
     def pop(self) -> Waiter | None:
         """Removes and returns the work that goes next."""
-        while self._heap:
+        while self.waiting:
+            if not self._heap:
+                self._virtual = max(self._virtual, self._early[0][0])
+            while self._early and self._early[0][0] <= self._virtual:
+                heappush(self._heap, heappop(self._early)[1])
             _, _, account, weight = heappop(self._heap)
-            self._weights = self._weights - weight if self._heap else 0.0
+            self._weights = self._weights - weight if len(self.waiting) > 1 else 0.0
             line = self.waiting.pop(account)
             if not line:
                 continue
