@@ -43,15 +43,16 @@ class Accounts:
         within = self.excess(tenant, now) + price <= 0
         self.charge(tenant, price, now)
         self._used[tenant] = self._used.get(tenant, 0.0) + price
-        self._saw(tenant, within, now)
+        self.saw(tenant, within, now)
         return within
 
     def leased(self, tenant: bytes, price: float, now: float) -> None:
         """Notes a tenant's live leases. They are paid for, but a quiet tenant that enters elsewhere shows here only by them."""
         self.charge(account := tenant + LEASES, 2 * price, now)  # with the half that storing them cost
-        self._saw(account, self.excess(account, now) <= 0 and self._heavy.get(tenant, 0.0) <= now, now)
+        self.saw(account, self.excess(account, now) <= 0 and self._heavy.get(tenant, 0.0) <= now, now)
 
-    def _saw(self, tenant: bytes, little: bool, now: float) -> None:
+    def saw(self, tenant: bytes, little: bool, now: float) -> None:
+        """Notes whether a tenant with live work here is a quiet one."""
         if not little:
             self._heavy[tenant] = now + HEAVY_SECONDS
             self.quiet.pop(tenant, None)

@@ -7,11 +7,11 @@ where it enters, accounts in turn, and goes in slices under one rate and one win
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from math import inf
 
 from spillway.broker.core.admission.accounts import JOB, Accounts
-from spillway.broker.core.admission.controller import REST_LONG, STEP_SECONDS, Controller
+from spillway.broker.core.admission.controller import REST_LONG, SLICE_ALONE, STEP_SECONDS, WINDOW_SLICES, Controller
 from spillway.broker.core.admission.lease_funds import LeaseFunds
 from spillway.broker.core.admission.lines import Lines, Waiter
 from spillway.cluster.clock import Clock
@@ -23,6 +23,7 @@ JOB_WEIGHT = 8.0  # each stands for many tenants
 CHORE_PART = 0.02  # of the time
 STUCK_SECONDS = 1.0  # then a slice leaves the window: a shard without a leader must not stop the work of the others
 HEARD_SECONDS = 0.5  # for which a dispatcher's load counts
+AHEAD_SECONDS = 0.02  # of the rate, so that late timers waste none of it
 IDLE_WORK = 0.02  # in a second
 
 
@@ -44,7 +45,8 @@ class Admission:
         self._lines = Lines()
         self._entered: dict[Waiter, float] = {}  # what takes up the window, and since when
         self._in_window = 0.0
-        self._paid_at = 0.0  # when the rate will have paid for what has entered
+        self._debt = self._paid = 0.0  # what has entered and the rate has yet to pay for; what it has paid so far
+        self._paid_at = clock.monotonic()
         self._timer: asyncio.TimerHandle | None = None
         self._dispatcher = (0.0, -inf)  # the highest load lately, and when it was heard
         self._step = (clock.monotonic(), clock.busy(), 0.0, 0.0)
@@ -83,6 +85,15 @@ class Admission:
         self.prompt += price
         return True
 
+    def is_burst(self, tenants: Iterable[bytes], price: float) -> bool:
+        """Returns whether a request of several tenants is elastic as a whole, because it is larger than any window."""
+        if not self._on or price <= WINDOW_SLICES * SLICE_ALONE:
+            return False
+        now = self._clock.monotonic()
+        for tenant in tenants:
+            self.accounts.saw(tenant, False, now)
+        return True
+
     async def enter(self, account: bytes, price: float, left: float = 0.0, weight: float = 1.0, begun: bool = False) -> Waiter:
         """Waits until a slice may enter. Give the result to `leave` once it is stored. `left` is the price of what remains of its call,
         and `begun` says that an earlier slice has entered."""
@@ -105,7 +116,7 @@ class Admission:
     def leave(self, waiter: Waiter, unused: float = 0.0) -> None:
         """Frees a slice's part of the window. `unused` is the price of what it did not cause after all."""
         self._free(waiter)
-        self._paid_at -= unused / self.controller.rate
+        self._debt = max(0.0, self._debt - unused)
         self._serve()
 
     def _free(self, waiter: Waiter) -> None:
@@ -118,14 +129,14 @@ class Admission:
             self._timer = None
         now = self.look()
         while self._lines.waiting:
-            wait = self._paid_at - now if self.limited else 0.0
+            wait = (self._debt / self.controller.rate - AHEAD_SECONDS) if self.limited else 0.0
             if self._on and self._in_window >= self.controller.window:
                 wait = STEP_SECONDS
             if wait > 0.001:  # timers are not finer
                 self._timer = asyncio.get_running_loop().call_later(min(wait, STEP_SECONDS), self._serve)
                 return
             if (waiter := self._lines.pop()) is not None:
-                self._paid_at = max(self._paid_at, now - STEP_SECONDS / 2) + waiter.price / self.controller.rate if self.limited else now
+                self._debt += waiter.price
                 self.elastic += waiter.price
                 self._in_window += waiter.price
                 self._entered[waiter] = now
@@ -177,15 +188,21 @@ class Admission:
     def look(self) -> float:
         """Lets the controller take a step if one is due. Returns the time."""
         now = self._clock.monotonic()
+        if self._debt:
+            paid = min(self._debt, (now - self._paid_at) * self.controller.rate) if self.limited else self._debt
+            self._debt -= paid
+            self._paid += paid
+        self._paid_at = now
+
         then, busy, prompt, elastic = self._step
         if (seconds := now - then) >= STEP_SECONDS:
-            self._step = now, self._clock.busy(), self.prompt, self.elastic
+            self._step = now, self._clock.busy(), self.prompt, self._paid
             self.busy = (self._step[1] - busy) / seconds
             self._note_leases(seconds, now)
             self.accounts.sweep(now)
             self._lines.sweep()
             self.controller.step(seconds, self.busy, self._dispatcher[0] if now - self._dispatcher[1] < HEARD_SECONDS else 0.0,
-                                 self.prompt - prompt, self.elastic - elastic)
+                                 self.prompt - prompt, self._paid - elastic)
             for waiter in [one for one, since in self._entered.items() if now - since > STUCK_SECONDS]:
                 self._free(waiter)
         if self.funds.limited != self.limited:

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from spillway.broker.core.access import PRODUCE, Grants
-from spillway.broker.core.admission import prices
+from spillway.broker.core.admission import accounts, prices
 from spillway.broker.core.policy import tenant_policy
 from spillway.broker.runtime.base.admission import IMPORTS
 from spillway.broker.runtime.base.context import Context
@@ -18,6 +18,7 @@ from spillway.v1.queue_service_pb2 import LANE_BULK
 
 SAMPLE: Final = 16  # records that stand for a plain request
 READ_SECONDS: Final = 0.25  # for subscriptions; records without them are refused later, and cause nothing
+BURSTS: Final = b"\0bursts"  # the account of large requests in which no tenant has much
 REFUSED: Final = b"\0refused"  # the account of records that the caller may not send, or it could use up another tenant's allowance
 
 
@@ -64,8 +65,8 @@ class Bill:
         if self._reading is not None:
             await self._reading.wait(READ_SECONDS)
 
-    def charge(self) -> list[Part]:
-        """Charges the tenants, and returns the parts that have to wait."""
+    def charge(self, joined: bool = False) -> list[Part]:
+        """Charges the tenants, and returns the parts that have to wait. `joined`: the records come from many senders."""
         parts: dict[tuple[bytes, bool], Part] = {}
         for (destination, tenant, bulk), positions in self._groups.items():
             subjects = self._allowed.get((destination, tenant))
@@ -79,6 +80,13 @@ class Bill:
                 price = self.prices[i] = prices.of_records(1, self._sizes[i], copies)
                 part.price += price
         admission = self._context.admission
+        # Otherwise a burst could pass as prompt work by spreading over tenants.
+        small = [key for key, part in parts.items() if not joined and not key[1] and part.price <= accounts.BURST]
+        if len(small) > 1 and admission.is_burst([key[0] for key in small], sum([parts[key].price for key in small])):
+            burst = parts[BURSTS, True] = Part(BURSTS, 1.0)
+            for key in small:
+                burst.positions += parts[key].positions
+                burst.price += parts.pop(key).price
         return [part for (account, bulk), part in parts.items() if bulk or not admission.is_prompt(account, part.price)]
 
     def _copies(self, destination: str, subjects: list[bytes]) -> int:

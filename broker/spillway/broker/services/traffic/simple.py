@@ -75,7 +75,7 @@ class SimpleService:
         bill = self._bill(request.views, grants := restricted(PRODUCE))
         if not bill.ready:
             await bill.read()
-        elastic = bill.charge()
+        elastic = bill.charge(request.prompt_only)
         deferred = sorted([i for part in elastic for i in part.positions]) if request.prompt_only else []
 
         if (quota := current_quota()) is not None:

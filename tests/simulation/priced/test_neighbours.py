@@ -1,0 +1,52 @@
+"""The neighbour's rule holds where work takes time, and the checker notices when a part of admission is broken."""
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+from spillway.broker.core.admission import prices
+from spillway.broker.runtime.base.admission import Admission
+from spillway.broker.runtime.leasing import granting
+from spillway.dispatcher.engine.slots import Slots
+
+from tests.simulation.priced.measuring import Setting, measure
+from tests.simulation.priced.rows import ROWS, alone, row
+
+ONE, THREE = Setting(nodes=1), Setting(nodes=3)
+OF_RECORDS = prices.of_records
+MUTANTS = {  # each with the row that shows it
+    "all live work is prompt": ("floods", THREE, patch.object(Admission, "is_prompt", lambda *_: True)),
+    "there is no rate": ("importers", THREE, patch.object(Admission, "limited", False)),
+    "copies cost nothing": ("fanout", ONE, patch.object(prices, "of_records", lambda records, size, copies: OF_RECORDS(records, size, 0))),
+    "a backlog is live work": ("archiver", THREE._replace(seconds=4.0), patch.object(granting, "BACKLOG_MS", 1 << 40)),
+}
+
+
+def test_a_flood_does_not_delay_quiet_customers():
+    found = row("flood", ONE)
+    assert not found.missed, str(found)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ROWS)
+def test_the_rule_holds_on_three_nodes_that_share_two_cores(name):
+    found = row(name, THREE)
+    assert not found.missed, str(found)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_broken_rule_is_noticed(name):
+    trouble, setting, mutant = MUTANTS[name]
+    alone(setting)
+    with mutant:
+        found = row(trouble, setting)
+    assert "p99" in found.missed, str(found)
+
+
+@pytest.mark.slow
+def test_batches_wait_beside_free_slots_unless_demands_name_them():
+    told = measure(ONE, [], rate=10, batch=20).quiet
+    with patch.object(Slots, "spare", lambda *_: 0):
+        untold = measure(ONE, [], rate=10, batch=20).quiet
+    assert told.p50_ms < 0.55 * untold.p50_ms
