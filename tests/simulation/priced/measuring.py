@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from spillway.broker.core.admission.accounts import QUIET_SECONDS, SWEEP_SECONDS
 from spillway.web.errors import Refusal
 
 from tests.simulation.priced.prices import in_seconds
@@ -67,7 +68,7 @@ async def _script(world: PricedWorld, setting: Setting, names: Sequence[str], qu
     troubles = [(FullSpeed if name == "full" else TROUBLES[name])(world, name) for name in names]
     backlog = round(BACKLOG_PER_SECOND * setting.seconds / min(2, setting.nodes) / (4 if len(names) > 1 else 1))
     await asyncio.gather(*(one.prepare(backlog) for one in troubles))
-    await asyncio.sleep(1)
+    await asyncio.sleep(QUIET_SECONDS + 2 * SWEEP_SECONDS)  # until nodes no longer expect the tenants of the set-up back
 
     world.loop.begin(in_seconds(setting.price, setting.factor), setting.cores or len(world.loop.threads))
     for one in sorted(troubles, key=lambda one: -one.head_start):

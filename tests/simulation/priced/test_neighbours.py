@@ -4,7 +4,7 @@ from __future__ import annotations
 from unittest.mock import patch
 
 import pytest
-from spillway.broker.core.admission import prices
+from spillway.broker.core.admission import controller, prices
 from spillway.broker.runtime.base.admission import Admission
 from spillway.broker.runtime.leasing import granting
 from spillway.dispatcher.engine.slots import Slots
@@ -16,9 +16,10 @@ ONE, THREE = Setting(nodes=1), Setting(nodes=3)
 OF_RECORDS = prices.of_records
 MUTANTS = {  # each with the row that shows it
     "all live work is prompt": ("floods", THREE, patch.object(Admission, "is_prompt", lambda *_: True)),
-    "there is no rate": ("importers", THREE, patch.object(Admission, "limited", False)),
+    "imports have no rate or window": ("importers", THREE, patch.multiple(controller, RATE_MIN=1e3, WINDOW_SLICES=1000)),
     "copies cost nothing": ("fanout", ONE, patch.object(prices, "of_records", lambda records, size, copies: OF_RECORDS(records, size, 0))),
-    "a backlog is live work": ("archiver", THREE._replace(seconds=4.0), patch.object(granting, "BACKLOG_MS", 1 << 40)),
+    "a backlog is live work": ("archiver", THREE._replace(seconds=4.0, price="message", factor=2.0),
+                               patch.object(granting, "BACKLOG_MS", 1 << 40)),
 }
 
 

@@ -5,7 +5,7 @@ from typing import Final
 
 ALLOWANCE_MAX = 0.1  # of work in a second: 400 copies
 ALLOWANCE_MIN = 0.01
-JOB_ALLOWANCE = 0.03
+JOB_ALLOWANCE = 0.05
 JOB: Final = b"\0job "  # begins the account of a kind of job; no tenant has such a name
 BURST = 0.06  # of work at once
 USUAL_TIMES: Final = 4  # a tenant that uses less than this many times the median is not what makes a process busy
