@@ -68,7 +68,8 @@ class Controller:
         self._quickest, self._slowest = self._quickest * QUICKEST_DRIFT, 0.0
         self._wary = WARY_SECONDS if late else self._wary - seconds
         if not shares.quiet:
-            self.rate, self.rest_max, shares.allowance = RATE_MIN if self._wary > 0 else RATE_START, REST_SHORT, accounts.ALLOWANCE_MAX
+            self.rate, self.rest_max, shares.allowance = RATE_START, REST_SHORT, accounts.ALLOWANCE_MAX
+            self._wary = 0.0
             return
 
         floor, worst = max(RATE_MIN, FLOOR_PART * self.prompt), max(self.load, dispatcher_load)

@@ -119,6 +119,14 @@ class Admission:
         self._debt = max(0.0, self._debt - unused)
         self._serve()
 
+    def shrink(self, waiter: Waiter, price: float) -> None:
+        """Lowers the price of a slice that has just entered. It may have been cut before a quiet tenant came."""
+        if price < waiter.price and waiter in self._entered:
+            less, waiter.price = waiter.price - price, price
+            self._in_window -= less
+            self.elastic -= less
+            self._debt = max(0.0, self._debt - less)
+
     def _free(self, waiter: Waiter) -> None:
         if self._entered.pop(waiter, None) is not None:
             self._in_window = self._in_window - waiter.price if self._entered else 0.0

@@ -65,6 +65,8 @@ class PacedSending:
             except TimeoutError:
                 break
 
+            end = min(end, slice_end(own, start, admission.slice * repeated))
+            admission.shrink(entered, sum(own[start:end]))
             some, unused = positions[start:end], 0.0
             try:
                 await self._sending.store(sent, some, grants, outcome)

@@ -34,6 +34,9 @@ async def take_in_slices(request: Request, whole: Call, elastic: list[Part], pri
             # Only a producer's numbers keep a later slice from overtaking a refused record.
             end = slice_end(costs, start, admission.slice) if request.producer else len(costs)
             waiter = await admission.enter(heaviest.account, sum(costs[start:end]), sum(costs[start:]), heaviest.weight, start > 0)
+            if request.producer:
+                end = min(end, slice_end(costs, start, admission.slice))
+                admission.shrink(waiter, sum(costs[start:end]))
             size = request.size * (end - start) // len(costs)
             some = Request(request.records[start:end], request.views[start:end], request.producer, size, request.grants)
             some.origins = request.origins
