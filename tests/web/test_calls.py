@@ -50,7 +50,7 @@ def test_protobufs_own_parser_reads_the_responses_that_are_asked_for_in_its_json
 
 def test_the_quick_reader_has_the_fields_of_the_protocol():
     for name, kind in (("SendRequest", records.JsonRequest), ("ProduceRecord", records.JsonRecord), ("Message", records.JsonMessage)):
-        assert set(filter(str.islower, kind.__struct_fields__)) - {"producer_sequence"} == set(SCHEMAS[name]["properties"])
+        assert set(filter(str.islower, kind.__struct_fields__)) - {"producer_sequence", "prompt_only"} == set(SCHEMAS[name]["properties"])
 
 
 def one(**fields):

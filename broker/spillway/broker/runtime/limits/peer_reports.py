@@ -231,7 +231,9 @@ class PeerReports:
             begin = clock.monotonic()
             least, most = SHARE_SECONDS / 5, SHARE_SECONDS_MAX
             if self._pooled():
-                self._others = await self.pool.exchange(await self.tally())
+                tally, asked = await self.tally(), clock.monotonic()
+                self._others = await self.pool.exchange(tally)
+                begin += clock.monotonic() - asked  # waiting for a peer is no work
                 self._tenants.hear(self._others)
                 least, most = max(least, self.pool.rest_seconds), most if self.pool.upstream() else HUB_SECONDS_MAX
             else:
