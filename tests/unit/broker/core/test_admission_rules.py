@@ -116,3 +116,16 @@ def test_a_line_keeps_its_order_but_a_call_that_has_begun_goes_first():
     lines.remove(*add(lines, b"gone", 1))
     lines.add(begun := Waiter(b"a", 0.01, 0.01, 1.0, lambda: None), first=True)
     assert list(iter(lines.pop, None)) == [begun, first, last] and not lines.waiting
+
+
+@pytest.mark.parametrize(("quickest", "slowest", "falls"), [(0.002, 0.02, False), (0.002, 0.2, True), (0.1, 0.2, False)])
+def test_late_commits_lower_the_rate_of_an_idle_loop_and_a_slow_disk_does_not(quickest, slowest, falls):
+    shares = Accounts()
+    shares.take(b"quiet", 0.0, 0.0)
+    steering = Controller(shares)
+    before = steering.rate
+    for _ in range(10):
+        steering.committed(quickest)
+        steering.committed(slowest)
+        steering.step(0.1, 0.2, 0.0, 0.0, 0.1 * steering.rate)
+    assert steering.rate < before / 2 if falls else steering.rate > 2 * before

@@ -62,7 +62,9 @@ async def test_beside_a_quiet_tenant_the_rate_follows_the_load(time, admission, 
     time.load = load
     admission.is_prompt(b"quiet", 0.0)
     flooding = asyncio.create_task(flood())
-    await time.run(4)
+    for _ in range(4):
+        await time.run(1)
+        admission.is_prompt(b"quiet", 0.0)
     flooding.cancel()
     assert least < admission.elastic / 4 < most
 

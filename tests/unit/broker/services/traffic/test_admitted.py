@@ -76,6 +76,25 @@ async def test_a_prompt_record_passes_an_import(send, time, tenant, lane):
     assert not any(one.errors for one in await time.finish(asyncio.gather(*imports)))
 
 
+@pytest.mark.parametrize("joined", [False, True])
+async def test_a_burst_over_many_tenants_waits_unless_it_has_many_senders(leader, send, time, joined):
+    count = ceil(1.1 * controller.WINDOW_SLICES * controller.SLICE_ALONE / PRICE)
+    call = send([records(1, f"t{i}")[0] for i in range(count)], prompt_only=joined)
+    await time.run(0.3)
+    assert (leader.totals("d").messages == count) == joined
+    call.cancel()
+
+
+async def test_a_slice_that_waited_enters_no_larger_than_slices_are_by_then(leader, send, time, monkeypatch):
+    call = send(records(3 * SLICE))
+    await time.run(SLICE / RATE / 2)
+    first = leader.totals("d").messages
+    monkeypatch.setattr(controller.Controller, "slice", PRICE)
+    await time.run(SLICE / RATE * 0.75)
+    assert first < leader.totals("d").messages <= first + SLICE / 2
+    assert len(stored(await time.finish(call))) == 3 * SLICE
+
+
 async def test_queues_keep_their_order_across_slices(leader, send, time):
     call = send(records(RATE, keys=7))
     await time.run(0.3)
@@ -171,7 +190,7 @@ async def test_a_sliced_request_has_the_results_and_indexes_of_a_whole_one(leade
 
 
 async def test_a_backlog_is_leased_at_the_rate_and_a_new_message_at_once(leader, admission, send, time, monkeypatch):
-    count = round(1.5 * RATE * PRICE / (prices.RECORD / 2))
+    count = round(1.5 * RATE * PRICE / prices.MESSAGE)
     with monkeypatch.context() as unlimited:
         unlimited.setattr(admission, "_on", False)
         await time.finish(asyncio.gather(*(send(records(count // 4, tenant, keys=count)) for tenant in "abcd")))
