@@ -26,6 +26,7 @@ LATE_SECONDS, LATE_TIMES = 0.05, 3  # a commit is late if it takes that much lon
 QUICKEST_DRIFT: Final = 1.001  # at each step, so that a slower disk is learned in minutes
 WARY_SECONDS = 3.0  # after a late commit, the rate rises slowly
 REST_SHORT, REST_LONG = 0.02, 0.12  # between rounds
+REST_PROMPT = 0.008  # in place of the short one while there is little elastic work, which is what larger rounds make room for
 
 
 class Controller:
@@ -80,9 +81,11 @@ class Controller:
                 shares.allowance *= 0.8
                 if shares.allowance <= shares.allowance_min and mostly_prompt:
                     self.rest_max = min(REST_LONG, 1.25 * self.rest_max)
-        if self.rest_max > REST_SHORT and (worst < LOW or not mostly_prompt):
-            self.rest_max = max(REST_SHORT, self.rest_max * 0.9 ** (seconds / STEP_SECONDS))
-        elif worst < LOW:
+        short = REST_PROMPT if mostly_prompt else REST_SHORT
+        self.rest_max = max(short, self.rest_max)
+        if self.rest_max > short and (worst < LOW or not mostly_prompt):
+            self.rest_max = max(short, self.rest_max * 0.85 ** (seconds / STEP_SECONDS))
+        if worst < LOW and self.rest_max <= REST_SHORT:
             shares.allowance += accounts.ALLOWANCE_MIN * seconds
             self.rate *= 1.02 if self._wary > 0 else 1.1
         if late:
