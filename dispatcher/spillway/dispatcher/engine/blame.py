@@ -54,6 +54,7 @@ OTHERS_SECONDS = 60.0  # for which a success shows that others need slots
 
 FORGET_SECONDS = 900.0  # after a tenant's last failure
 TENANTS_MAX = 65_536  # beyond that, those that were seen first are forgotten
+EXCUSES_MAX = 3  # "auto" takes this many steps to undo a doubling; without a bound, an event that always hangs would never end
 SUSPECTS_MAX, SUSPECTS_EACH = 32_768, 8  # failed events that are remembered; beyond the first number, a tenant keeps the second
 
 
@@ -73,6 +74,7 @@ class _Suspect(NamedTuple):
     busy: bool  # the receiver said "busy"
     held: bool = False  # that guess was not believed
     alone_since: float = inf  # when it first got "busy" after a success of its tenant
+    excused: int = 0  # timeouts that were put down to too many requests
 
 
 class _Streak:
@@ -282,14 +284,23 @@ class Blame:
                 guess.busy and event is not None and self._may_be_overload(request, event, now)):
             return replace(guess, action=Action.RETRY)
         if action in (Action.RETRY, Action.REJECT) and self._believes(request, guess, event, now):
-            if guess.timed_out and request.queued and event is not None and suspect is None:
-                return replace(guess, action=Action.RELEASE)  # only once, or an event that always hangs would never end
+            if guess.timed_out and request.queued and event is not None and self._excuses(account, event):
+                return replace(guess, action=Action.RELEASE)
             if event is not None and action is Action.REJECT:
                 self._suspects -= account.suspects.pop(event, None) is not None
             return guess
         if event is not None and (known := account.suspects.get(event)) is not None:
             account.suspects[event] = known._replace(held=True)
         return self._parked(request, guess, now)
+
+    @staticmethod
+    def _excuses(account: Account, event: Event) -> bool:
+        """Puts one more timeout of an event down to too many requests, if it may have one."""
+        known = account.suspects.get(event)
+        if known is None or known.excused >= EXCUSES_MAX:
+            return False
+        account.suspects[event] = known._replace(excused=known.excused + 1)
+        return True
 
     def _suspect(self, request: Request, event: Event, guess: Outcome) -> _Suspect | None:
         """Remembers that an event has failed alone. Returns what was known if it has failed in this way before."""

@@ -182,9 +182,9 @@ def test_memory_is_bounded_and_one_tenant_cannot_push_out_anothers_events(monkey
 
 
 @pytest.mark.parametrize(("answer", "first"), [(TIMEOUT, Action.RELEASE), (Result(500), Action.RETRY)])
-def test_only_the_first_timeout_of_an_event_is_put_down_to_too_many_requests(answer, first):
+def test_only_the_first_timeouts_of_an_event_are_put_down_to_too_many_requests(answer, first):
     endpoint = Endpoint()
-    for action in (first, Action.RETRY):
+    for action in (first, first, first, Action.RETRY):
         request = endpoint.begin("t")
         request.queued = True
         endpoint.blame.end(request)
