@@ -600,8 +600,8 @@ class World:
             raise Violation("progress", f"replicas do not meet {REST_SECONDS:.0f} s after all nodes are up: " + ", ".join(
                 f"{n.name}: {[(s, r.applied, self.observers[s].last) for s, r in n.node.shards.items()] if n.started else 'down'}"
                 for n in self.nodes.values()))
-        # Nodes that had hung may have stored something late.
-        if not self._run_until(WELL_SECONDS, lambda: self._empty() and not self._unwell()):
+        # Nodes that had hung may have stored something late, or still let it in slice by slice.
+        if not self._run_until(WELL_SECONDS, lambda: self._empty() and not self._unwell() and not self._admitting()):
             raise Violation("progress", f"all is delivered, and not well {WELL_SECONDS:.0f} s later: {self._unwell()}")
         if self.options.applications:
             for consumer in self.consumers:
@@ -610,6 +610,9 @@ class World:
             self.leaver.start(self.leaver.run())
             if not self._run_until(LEAVE_SECONDS, lambda: self.leaver.finished and self._same()):
                 raise Violation("progress", f"not at rest {LEAVE_SECONDS:.0f} s after the last consumers came: {self._restless()}")
+
+    def _admitting(self) -> bool:
+        return any(one.node.context.admission._lines.waiting or one.node.load.ingress_bytes for one in self.nodes.values() if one.started)
 
     def leased(self, destination: bytes, seconds: float) -> list[tuple[str, int, int]]:
         """Returns the leases of a destination that last for more than some further seconds: (leader, shard, fencing token)."""

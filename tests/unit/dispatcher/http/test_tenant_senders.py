@@ -482,6 +482,7 @@ async def test_a_revoked_login_parks_the_destination_only_if_all_use_it(api, all
     assert actions[0] is Action.PARK and (Action.DOWN in actions) == all_use_it
 
 
+@pytest.mark.interpreted
 async def test_a_missing_client_certificate_parks_only_its_tenant(api, monkeypatch):
     async def refused(*_):  # asyncio's servers hang up without the alert that others send
         return no_response(b"", ssl.SSLError(1, "tlsv13 alert certificate required"), True, False)
