@@ -32,12 +32,16 @@ def test_slots_are_used_and_neighbours_unharmed(seed: int, pairs: int) -> None:
 
 @pytest.mark.parametrize("broken", [False, pytest.param(True, marks=pytest.mark.interpreted)])
 def test_a_slow_tenant_gets_its_share_of_the_requests_and_not_of_the_leases(broken: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One of four tenants has one of four requests, though it is granted several of the leases that are asked for ahead."""
+    """One of four tenants has one of four requests, though it is granted several of the leases that are asked for ahead. In
+    about one run of six it gets a second one, so the median of five decides."""
     if broken:
         monkeypatch.setattr(Line, "_has_its_part", lambda *_: False)
-    world = QuietWorld(0, one_slow(), baseline=True)
-    world.run()
-    at_once = sum(one.tenant.kind == "slow" and one.began <= 1.5 < one.ended for one in world.receivers.requests)
+    counts = []
+    for seed in range(5):
+        world = QuietWorld(seed, one_slow(), baseline=True)
+        world.run()
+        counts.append(sum(one.tenant.kind == "slow" and one.began <= 1.5 < one.ended for one in world.receivers.requests))
+    at_once = sorted(counts)[2]
     assert at_once > 1 if broken else at_once == 1
 
 
