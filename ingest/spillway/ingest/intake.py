@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 from spillway.client.errors import InvalidArgument, SpillwayError
@@ -21,6 +21,7 @@ log = logging.getLogger("spillway.ingest")
 TENANTS_LISTED = 1000  # the most that a node lists. While the overflow has as many, no tenant is known to have left it
 DIVERTED_MAX = 100_000  # names in memory; beyond that, all tenants are diverted
 REVIEW_SECONDS = 1.0
+SLOW_SECONDS, BURST_RECORDS = 1.0, 100  # after a batch that took longer, tenants with so many records in it are diverted
 CATCH_UP_SECONDS, CATCH_UP_LOOKS = 0.04, 5
 
 
@@ -53,7 +54,10 @@ class Intake:
         records = [rules.convert(one) for one in batch]
         direct = [] if diverted is None else [
             i for i, one in enumerate(records) if one.destination == rules.target and one.tenant not in diverted]
+        began = self._clock()
         refusals = await self._sender.to_target([records[i] for i in direct])
+        if self._clock() - began > SLOW_SECONDS:
+            self._divert_bursts(Counter([records[i].tenant for i in direct]))
         self.direct_total += len(direct) - len(refusals)
         if len(direct) - len(refusals) == len(records):
             return
@@ -63,7 +67,14 @@ class Intake:
         rest = [i for i in range(len(records)) if i not in stored]
         await self._overflow([records[i] for i in rest], [batch[i] for i in rest])
 
-    def _divert(self, refused: dict[str, SpillwayError]) -> None:
+    def _divert_bursts(self, counts: Counter[str]) -> None:
+        """Nodes slow a burst down, and with it all tenants behind it in the topic. The overflow makes no copies, so it takes one faster."""
+        bursts = [tenant for tenant, count in counts.items() if count >= BURST_RECORDS]
+        if 0 < len(bursts) < len(counts):
+            self._divert(dict.fromkeys(bursts, "it sends faster than its share of the cluster allows"))
+            self._review_at = self._clock() + REVIEW_SECONDS  # they have nothing there yet
+
+    def _divert(self, refused: Mapping[str, SpillwayError | str]) -> None:
         if refused and self.diverted is not None:
             tenant, error = next(iter(refused.items()))
             log.info("records of tenant %r%s wait in %s: %s", tenant, f" and {len(refused) - 1} more" if len(refused) > 1 else "",

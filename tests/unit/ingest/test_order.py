@@ -199,3 +199,18 @@ async def test_the_model_notices_a_broken_rule(monkeypatch: pytest.MonkeyPatch, 
         if not await correct(seed):
             return
     pytest.fail("no seed notices")
+
+
+@pytest.mark.parametrize(("seconds", "others", "diverted"), [(2.0, 1, {"burst"}), (0.5, 1, set()), (2.0, 0, set())])
+async def test_a_burst_that_holds_others_up_steps_aside(seconds, others, diverted):
+    class Slow(World):
+        async def send_many(self, records):
+            self.now += seconds
+            await super().send_many(records)
+
+    world, tenants = Slow(0), [b"burst"] * intake.BURST_RECORDS + [b"quiet"] * others
+    world.faulty = False
+    taking = Intake(RULES, Sender(world), world.backlog, lambda: world.now)
+    for first in (0, len(tenants)):
+        await taking.store([kafka_record(b"x", b"k", [("tenant", one)], offset=first + n) for n, one in enumerate(tenants)])
+    assert {tenant for tenant, _ in world.waiting} == diverted
