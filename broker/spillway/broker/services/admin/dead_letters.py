@@ -31,7 +31,7 @@ from spillway.broker.services.rpc.shard_leaders import (
     metadata_of,
 )
 from spillway.broker.services.rpc.subjects import subject_of_request
-from spillway.broker.services.rpc.unhurried import slow_rate, take_over
+from spillway.broker.services.rpc.unhurried import take_over
 from spillway.broker.services.rpc.visible_tenants import Seen, seen_in
 from spillway.contract.hashing import PART, queue_key
 from spillway.v1 import admin_service_pb2 as pb
@@ -128,7 +128,6 @@ class DeadLetters:
         rate = request.messages_per_second or REDRIVE_PER_SECOND
         if not REDRIVE_PER_SECOND_MIN <= rate <= REDRIVE_PER_SECOND_MAX:
             raise RequestError("messages_per_second", f"is {rate:g}; it must be {REDRIVE_PER_SECOND_MIN:g} to {REDRIVE_PER_SECOND_MAX:g}")
-        rate = min(rate, slow_rate() or rate)
         if self._shards.peer:
             led = self._shards.own_part(await self._shards.plan(context))
             if request.validate_only:

@@ -28,7 +28,7 @@ from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders, is_exhausted, metadata_of
 from spillway.broker.services.rpc.subjects import gate_of, subject_of_request
-from spillway.broker.services.rpc.unhurried import slow_rate, wait_for_messages
+from spillway.broker.services.rpc.unhurried import UNHURRIED
 from spillway.broker.services.traffic.record_checks import DIGEST_BYTES
 from spillway.contract.hashing import BULK, PART
 from spillway.v1 import history_pb2 as pb
@@ -106,7 +106,7 @@ class Replay:
         """Queues the chosen messages of a shard, each page after the one before is stored. Raises Unavailable. Raises TooMuch at the end if
         some did not fit."""
         part, after, refusal = pb.ReplayMessagesResponse(), b"", None
-        unchecked = bool(slow_rate()) and not request.validate_only
+        unchecked = UNHURRIED.get() and not request.validate_only
         while True:
             async with self._shards.page():
                 page = self._page(number, gate_of(request), after)
@@ -187,7 +187,6 @@ class Replay:
             batch.add(i, row.queue.partition(PART)[0] + BULK + (b"" if policy.ordered else PART), body)
 
         if batch.names:
-            await wait_for_messages(len(batch.names))
             admission = self._context.admission
             entered = await admission.enter(batch.names[0].split(b"\0")[1] + IMPORTS, prices.of_records(len(batch.names), batch.size, 1))
             try:

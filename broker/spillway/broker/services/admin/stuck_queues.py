@@ -26,7 +26,6 @@ from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import no_token, page_size, token, token_bytes
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
 from spillway.broker.services.rpc.subjects import gate_of, prefixes_of, subject_of_request
-from spillway.broker.services.rpc.unhurried import wait_for_messages
 from spillway.broker.services.rpc.visible_tenants import Seen, seen_in
 from spillway.contract.hashing import PART, queue_key
 from spillway.contract.limits import REASON_BYTES_MAX
@@ -81,7 +80,6 @@ class StuckQueues:
                     now = self._now_ms()
                     waiting = [queue for queue in page if not queue.token and queue.not_before > now]
                     heads = [Head(queue.key, KEEP, runtime.state.head_sequence(queue), "") for queue in waiting]
-                    await wait_for_messages(len(heads))
                     total.queues += sum(await self._treat(self._shards.led_here(runtime.number), heads))
             total.gates = max(total.gates, self._open_gates(request))
             async for part in self._shards.others_of(plan, "RetryStuckQueues", request):

@@ -27,7 +27,6 @@ from spillway.broker.services.auth.customer_limits import (
     LINKS_PER_SECOND,
     RESENDING,
     RESENDS_MAX,
-    RESENT_PER_SECOND,
     Pace,
     cost_of_call,
     cost_of_change,
@@ -42,7 +41,7 @@ from spillway.broker.services.rpc.intercept import intercept
 from spillway.broker.services.rpc.principal import Authenticator, Principal, current, enter
 from spillway.broker.services.rpc.redaction import ClientContext
 from spillway.broker.services.rpc.status import abort
-from spillway.broker.services.rpc.unhurried import slow_down
+from spillway.broker.services.rpc.unhurried import UNHURRIED
 from spillway.broker.services.rpc.visible_tenants import for_own_tenants, names_tenant
 from spillway.contract.limits import NAME_BYTES_MAX
 
@@ -252,7 +251,7 @@ class Authorize:
         testing = method.endswith("/SendTestEvent")
         if grants.allows(RESEND, request.destination) or not (testing or resends_as_customer(grants, request)):
             return
-        slow_down(RESENT_PER_SECOND)
+        UNHURRIED.set(True)
         if not rule_of(method).scans:
             await turn.enter_async_context(self._changes.turn(current(), RESENDING))
             if not testing:

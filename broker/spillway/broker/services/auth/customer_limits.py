@@ -2,8 +2,8 @@
 
 Calls beyond a rate wait, so a client that sends one after the other is slowed down, and only one that does not wait is refused.
 
-To have messages sent again is a change, too. Only RESENDS_MAX such calls run at a time, each at up to RESENT_PER_SECOND, and their scans
-yield to traffic (`rpc.unhurried`).
+To have messages sent again is a change, too. Only RESENDS_MAX such calls run at a time, and their scans yield to traffic
+(`rpc.unhurried`).
 """
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ CALLS_PER_SECOND, CALLS_MAX = 100.0, 256  # plain reads; calls that wait. A port
 CHANGES_PER_SECOND, CHANGES_MAX = 5.0, 32  # small changes, each of which takes two commits; calls that run or wait
 LINKS_PER_SECOND = 10.0  # made for one tenant, by whatever token: its users may reload a page that asks for one
 HELD_MAX, HELD_SECONDS = 256, 1.0  # further ones get their refusal late, so that a client which retries at once does not spin
-RESENDS_MAX, RESENT_PER_SECOND = 2, 100
+RESENDS_MAX = 2
 ROWS_MAX = 16  # that one call changes: its tenants, and subscriptions with a URL or credentials
 REQUEST_BYTES_MAX = 64 << 10  # of a change. In other calls, this much counts as one more read, and one more call that waits
 FILTER_BYTES_MAX = 4 << 10  # in one call; nothing else runs while they are compiled

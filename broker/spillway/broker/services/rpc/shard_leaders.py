@@ -16,7 +16,7 @@ from spillway.broker.runtime.peers.leaders import Leaders
 from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.runtime.replica.shards import Shards
-from spillway.broker.services.rpc.unhurried import passed_on, slow_rate, take_over
+from spillway.broker.services.rpc.unhurried import UNHURRIED, passed_on, take_over
 from spillway.broker.services.rpc.visible_tenants import Seen
 
 CALL_SECONDS = 5.0
@@ -46,7 +46,7 @@ class ShardLeaders:
 
     def page(self) -> AbstractAsyncContextManager[None]:
         """Gives a scan its turn; see `SpareTime.page`. A customer's yields to traffic."""
-        return self._searches.page(patient=bool(slow_rate()))
+        return self._searches.page(patient=UNHURRIED.get())
 
     # Who leads what
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from spillway.broker.services.auth.quotas import enter_quota
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders, parse_shards
-from spillway.broker.services.rpc.unhurried import slow_down
+from spillway.broker.services.rpc.unhurried import UNHURRIED
 from spillway.broker.serving import admin_service
 from spillway.v1.history_pb2 import ReplayMessagesRequest
 from spillway.v1.queue_service_pb2 import LANE_BULK, OUTCOME_REJECT
@@ -67,7 +67,7 @@ async def test_a_customer_cannot_pile_up_copies(leader, consumer, monkeypatch, r
     await leader.put("d", bytes(10_000), tenant="v")
     await leader.drain(consumer)
     leader.clock_runs = True
-    slow_down(10_000)
+    UNHURRIED.set(True)
     for i in range(3):
         assert await replay(leader, tenant="v", request_id=str(i)) == 1
         for run in await leader.take(consumer) if rejected else ():
@@ -77,7 +77,7 @@ async def test_a_customer_cannot_pile_up_copies(leader, consumer, monkeypatch, r
     with pytest.raises(Refused, match=r"RESOURCE_EXHAUSTED.*wait or are dead letters"):
         await replay(leader, tenant="v")
     assert await replay(leader, tenant="u") == 1
-    slow_down(0)
+    UNHURRIED.set(False)
     assert await replay(leader, tenant="v") == 1  # an operator's
 
 
