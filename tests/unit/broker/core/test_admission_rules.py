@@ -129,3 +129,12 @@ def test_late_commits_lower_the_rate_of_an_idle_loop_and_a_slow_disk_does_not(qu
         steering.committed(slowest)
         steering.step(0.1, 0.2, 0.0, 0.0, 0.1 * steering.rate)
     assert steering.rate < before / 2 if falls else steering.rate > 2 * before
+
+
+def test_the_allowance_can_fall_when_most_tenants_are_heavy():
+    accounts = Accounts()
+    for i in range(20):
+        accounts.take(b"%d" % i, BURST, 0.0)
+    accounts.take(b"quiet", ALLOWANCE_MIN / 10, 0.0)
+    accounts.sweep(1.0)
+    assert accounts.allowance_min == ALLOWANCE_MIN

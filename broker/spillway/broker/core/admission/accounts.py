@@ -8,7 +8,7 @@ ALLOWANCE_MIN = 0.01
 JOB_ALLOWANCE = 0.05
 JOB: Final = b"\0job "  # begins the account of a kind of job; no tenant has such a name
 BURST = 0.06  # of work at once
-USUAL_TIMES: Final = 4  # a tenant that uses less than this many times the median is not what makes a process busy
+LIGHT_TIMES: Final = 4  # a tenant that uses less than this many times as much as the lightest is not what makes a process busy
 HEAVY_SECONDS: Final = 2.0  # after a tenant exceeded the allowance, it does not count as quiet
 QUIET_SECONDS: Final = 3.0  # for which a quiet tenant is expected back
 SWEEP_SECONDS: Final = 1.0
@@ -21,7 +21,7 @@ class Accounts:
     def __init__(self) -> None:
         self.allowance = ALLOWANCE_MAX
         self.allowance_min = ALLOWANCE_MAX
-        """The lowest allowance that spares the usual tenant."""
+        """The lowest allowance that spares the light tenants. The median would not do, as most tenants may be heavy."""
         self.quiet: dict[bytes, float] = {}
         """The tenants whose latency is to be protected, and until when."""
         self._heavy: dict[bytes, float] = {}
@@ -65,9 +65,8 @@ class Accounts:
         seconds = now - self._swept_at
         if seconds < SWEEP_SECONDS:
             return
-        used = sorted(self._used.values())
-        usual = used[(len(used) - 1) // 2] / seconds if used else ALLOWANCE_MAX
-        self.allowance_min = min(ALLOWANCE_MAX, max(ALLOWANCE_MIN, USUAL_TIMES * usual))
+        lightest = min(self._used.values()) / seconds if self._used else ALLOWANCE_MAX
+        self.allowance_min = min(ALLOWANCE_MAX, max(ALLOWANCE_MIN, LIGHT_TIMES * lightest))
         self._swept_at, self._used = now, {}
         self._debts = {account: debt for account, debt in self._debts.items() if self.excess(account, now) > -BURST}
         self._heavy = {tenant: until for tenant, until in self._heavy.items() if until > now}

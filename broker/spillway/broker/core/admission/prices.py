@@ -6,7 +6,7 @@ RECORD = 30e-6  # that is stored as it is, and leased in a run with others
 MESSAGE = 120e-6  # to store a copy, and again to deliver one
 BYTE = 20e-9  # likewise
 FAILURE = 1e-3  # on top of a lease that will probably fail: its gate, its timer and its attempt
-ENTRY = 2e-3  # of a job, in a shard's log
+ENTRY = 1e-3  # of a job, in a shard's log
 
 
 def of_leases(messages: int, size: int) -> float:

@@ -63,7 +63,7 @@ class Index:
         self.settings = NO_SETTINGS
         self.funds = LeaseFunds()
         self.unsifted = Unsifted()
-        self._yielding: dict[Tenant, None] = {}  # tenants that wait for funds, in order
+        self._yielding: dict[Tenant, bool] = {}  # tenants that wait for funds, in order, and whether a new queue can end that
         self._order = 0  # of flows with the same tag, the first one that came goes first
         self._now_ms = 0  # the latest time that a caller gave
 
@@ -95,7 +95,7 @@ class Index:
         else:
             tenant.ready.append(queue)
         tenant.destination.ready += 1
-        if tenant.blocked and tenant in self._yielding and not tenant.is_elastic():
+        if tenant.blocked and self._yielding.get(tenant) and not tenant.is_elastic():
             del self._yielding[tenant]
             tenant.blocked = False
         if not tenant.queued and not tenant.blocked and tenant.gate in PASSABLE:
@@ -371,7 +371,7 @@ class Index:
         """Returns whether a tenant's elastic lease has to wait. Then it is out of the index until its turn comes."""
         if tenant.ticket or (not self._yielding and self._pay(tenant)):
             return False
-        self._yielding[tenant] = None
+        self._yielding[tenant] = tenant.is_elastic()  # otherwise it has a backlog, and new queues go behind that
         tenant.blocked = True
         return True
 

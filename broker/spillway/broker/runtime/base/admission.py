@@ -17,6 +17,7 @@ from spillway.broker.core.admission.lines import Lines, Waiter
 from spillway.cluster.clock import Clock
 
 IMPORTS = b"\0imports"  # after a tenant: the account of its bulk lane, replays and redrives, behind which its live work must not wait
+BURSTS = b"\0bursts"  # the account of large requests in which no tenant has much
 BACKLOGS, SCANS, ERASURES, NOTICES, EXPIRY, CHECKS, HISTORY = (
     JOB + name for name in (b"backlogs", b"scans", b"erasures", b"notices", b"expiry", b"checks", b"history"))
 JOB_WEIGHT = 8.0  # each stands for many tenants
@@ -176,8 +177,10 @@ class Admission:
     async def turn(self, account: bytes, price: float = 0.0) -> None:
         """Returns when a job may take its next step, and charges it that step's price. Beyond the allowance, that takes a slice."""
         while self.is_over(account):
-            weight = JOB_WEIGHT if account.startswith(JOB) else 1.0
-            self.leave(slice_ := await self.enter(account, self.controller.slice / 2, weight=weight))
+            if not (job := account.startswith(JOB)):  # a tenant's filters: their slice must not hold the window for which they wait
+                for waiter in [one for one in self._entered if one.account.removesuffix(IMPORTS) in (account, BURSTS)]:
+                    self._free(waiter)
+            self.leave(slice_ := await self.enter(account, self.controller.slice / 2, weight=JOB_WEIGHT if job else 1.0, begun=not job))
             self.charge(account, -slice_.price)
         self.charge(account, price)
 

@@ -63,6 +63,8 @@ class Choosing:
             for i in positions:
                 if choice is None or not constant:
                     choice = yield from fanout.choose(request.records[i].message, tenant, request.views[i].key, subscriptions)
+                    if not constant:
+                        fanout.note(len(choice[0]), subscriptions)
                 request.choices[i] = choice
             yield
 

@@ -6,6 +6,7 @@ Filters run on the node's only thread, and a request has up to 4096 messages for
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from math import ceil
 from typing import NamedTuple
 
 from spillway.broker.core.directory import Directory, Route
@@ -18,6 +19,7 @@ from spillway.v1.message_pb2 import Message
 
 COPIES_MAX = 1024  # copies of one message
 FILTERS_MICROSECONDS_MAX = 20_000  # for all filters that a message goes through, by `Filter.cost`
+PASSING_GAIN = 0.1  # weight of a message in a moving average
 
 Subscriptions = Mapping[str, Sequence[Subscription]]
 """The subscriptions of one tenant, by the source of their route."""
@@ -52,8 +54,8 @@ class Fanout:
         self.subscribed_sources = list(self._offered)
         """The routes whose subscriptions `choose` needs."""
         self.by_subscription = {name for ways in self._offered.values() for name in ways}
-        self.copies_for_all = sum(way.copy.destination in ends for ways in self._routes.values() for way in ways)
-        """How many copies a message makes at most, without subscriptions."""
+        self._for_all = sum(way.copy.destination in ends for ways in self._routes.values() for way in ways)
+        self._passing = 1.0  # the part of the possible copies that filters have let through lately
         self._always: Choice | None = None  # the choice for every message
         if not self._filters and not self._offered:
             self._always = self.targets(Message(), "", "")
@@ -92,6 +94,18 @@ class Fanout:
     def is_constant(self, subscriptions: Subscriptions) -> bool:
         """Returns whether all messages of a tenant go to the same targets."""
         return not self._filters and not any(one.filter for some in subscriptions.values() for one in some)
+
+    def likely_copies(self, subscriptions: Subscriptions) -> int:
+        """Returns how many copies a message of a tenant will probably make."""
+        most = self._copies_max(subscriptions)
+        return most if self.is_constant(subscriptions) else ceil(most * self._passing)
+
+    def note(self, copies: int, subscriptions: Subscriptions) -> None:
+        """Notes how many copies a message has made that went through filters."""
+        self._passing += PASSING_GAIN * (copies / max(1, self._copies_max(subscriptions)) - self._passing)
+
+    def _copies_max(self, subscriptions: Subscriptions) -> int:
+        return self._for_all + sum(map(len, subscriptions.values()))
 
     def choose(self, message: Message, tenant: str, key: str, subscriptions: Subscriptions) -> Generator[None, None, Choice]:
         """Returns where copies go. Yields after each filter."""

@@ -7,7 +7,7 @@ from typing import Final
 from spillway.broker.core.access import PRODUCE, Grants
 from spillway.broker.core.admission import accounts, prices
 from spillway.broker.core.policy import tenant_policy
-from spillway.broker.runtime.base.admission import IMPORTS
+from spillway.broker.runtime.base.admission import BURSTS, IMPORTS
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.peers.subscription_cache import Reading, SubscriptionCache
 from spillway.broker.services.traffic.fast_parse import Plain
@@ -18,7 +18,6 @@ from spillway.v1.queue_service_pb2 import LANE_BULK
 
 SAMPLE: Final = 16  # records that stand for a plain request
 READ_SECONDS: Final = 0.25  # for subscriptions; records without them are refused later, and cause nothing
-BURSTS: Final = b"\0bursts"  # the account of large requests in which no tenant has much
 REFUSED: Final = b"\0refused"  # the account of records that the caller may not send, or it could use up another tenant's allowance
 
 
@@ -93,11 +92,9 @@ class Bill:
         fanout = self._rules.of(destination).fanout
         if fanout is None:
             return int(self._rules.is_http(destination))
-        copies = fanout.copies_for_all
-        for subject in subjects:
-            if self._reading is not None and (settings := self._reading.settings(subject)) is not None:
-                copies += len(settings.subscriptions)
-        return copies
+        subscriptions = {source: settings.subscriptions for source, subject in zip(fanout.subscribed_sources, subjects, strict=False)
+                         if self._reading is not None and (settings := self._reading.settings(subject)) is not None}
+        return fanout.likely_copies(subscriptions)
 
 
 def charge_plain(records: Plain, size: int, context: Context, rules: Rules) -> Part | None:
@@ -109,12 +106,14 @@ def charge_plain(records: Plain, size: int, context: Context, rules: Rules) -> P
         key = records.names[i].rpartition(b"\0")[0], i in records.bulk
         subjects[key] = subjects.get(key, 0) + 1
 
+    shares = {key: prices.of_records(count, size, int(rules.is_http(key[0].partition(b"\0")[0].decode()))) * times / len(sample)
+              for key, times in subjects.items()}
+    burst = context.admission.is_burst([subject.partition(b"\0")[2] for subject, bulk in shares if not bulk], sum(shares.values()))
     heaviest: Part | None = None
     total = 0.0
-    for (subject, bulk), times in subjects.items():
+    for (subject, bulk), price in shares.items():
         destination, _, tenant = subject.partition(b"\0")
-        price = prices.of_records(count, size, int(rules.is_http(destination.decode()))) * times / len(sample)
-        if bulk or not context.admission.is_prompt(tenant, price):
+        if bulk or burst or not context.admission.is_prompt(tenant, price):
             total += price
             if heaviest is None or price > heaviest.price:
                 heaviest = Part(tenant + IMPORTS if bulk else tenant, _weight(context, destination.decode(), tenant.decode()))

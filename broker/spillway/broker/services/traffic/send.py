@@ -8,6 +8,7 @@ from typing import NamedTuple
 from spillway.broker.core.access import Grants
 from spillway.broker.runtime.base.calls import REPETITION, Call
 from spillway.broker.services.traffic.produce import Intake, call_of, in_doubt_if_repeated
+from spillway.broker.services.traffic.slices import QueueName, queue_of
 from spillway.broker.services.traffic.sorting import Request
 from spillway.contract.hashing import shards_of
 from spillway.contract.ids import unique_id
@@ -19,7 +20,7 @@ from spillway.v1.message_pb2 import (
     ERROR_CODE_UNAVAILABLE,
     ItemError,
 )
-from spillway.v1.queue_service_pb2 import LANE_BULK, ProduceRecord
+from spillway.v1.queue_service_pb2 import ProduceRecord
 from spillway.v1.simple_service_pb2 import Receipt, SendRequest, SendResponse
 
 ROUNDS_MAX = 8
@@ -58,7 +59,7 @@ class Outcome:
         self.sequences = [0] * len(shards)
         self.duplicates: set[int] = set()
         self.errors: list[ItemError] = []
-        self.held: dict[tuple[str, str, str, bool], tuple[int, str]] = {}  # by queue: the first refusal that may pass
+        self.held: dict[QueueName, tuple[int, str]] = {}  # by queue: the first refusal that may pass
 
 
 class _Producer:
@@ -136,13 +137,9 @@ class Sending:
         return call
 
 
-def _queue_of(record: ProduceRecordView) -> tuple[str, str, str, bool]:
-    return record.destination, record.tenant, record.key, record.lane == LANE_BULK
-
-
 def _is_behind(i: int, record: ProduceRecordView, outcome: Outcome) -> bool:
     """Refuses a record that would overtake one of an earlier slice. Returns whether it did."""
-    if (held := outcome.held.get(_queue_of(record))) is not None:
+    if (held := outcome.held.get(queue_of(record))) is not None:
         outcome.errors.append(ItemError(index=i, code=held[0], field=f"records[{i}]", description=held[1]))  # type: ignore[arg-type]
     return held is not None
 
@@ -157,10 +154,10 @@ def _sort_out(call: Call, sent: list[int], records: list[ProduceRecordView], may
     errors = [in_doubt_if_repeated(error, call.repeated) for error in sorted(call.errors)]
     unsure = {shards[sent[position]] for position, code, _, _ in errors if code == ERROR_CODE_UNAVAILABLE}
     again = []
-    held: dict[tuple[str, str, str, bool], tuple[int, str]] = {}  # by queue: the first refusal that may pass
+    held: dict[QueueName, tuple[int, str]] = {}  # by queue: the first refusal that may pass
     for position, code, field, description in errors:
         i = sent[position]
-        queue = _queue_of(records[i])
+        queue = queue_of(records[i])
         if code in PASSING:
             held.setdefault(queue, (code, behind(description)))
         elif code == ERROR_CODE_OUT_OF_SEQUENCE and queue in held:

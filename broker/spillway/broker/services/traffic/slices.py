@@ -1,6 +1,7 @@
 """Takes in an elastic request of a Produce stream, slice by slice. A stream has one order, so its other tenants wait with it."""
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -9,7 +10,11 @@ from spillway.broker.runtime.base.admission import Admission
 from spillway.broker.runtime.base.calls import Call
 from spillway.broker.services.traffic.pricing import Part, slice_end
 from spillway.broker.services.traffic.sorting import Request
-from spillway.contract.item_errors import moved
+from spillway.contract.item_errors import PASSING, behind, moved
+from spillway.peer.v1.queue_view_pb2 import ProduceRecordView
+from spillway.v1.queue_service_pb2 import LANE_BULK
+
+QueueName = tuple[str, str, str, bool]  # destination, tenant, key, and whether it is in the bulk lane
 
 
 async def take_in_slices(request: Request, whole: Call, elastic: list[Part], prices: list[float], admission: Admission,
@@ -20,30 +25,45 @@ async def take_in_slices(request: Request, whole: Call, elastic: list[Part], pri
         for i in part.positions:
             costs[i] = prices[i]
 
-    def stored(call: Call, start: int, waiter: Waiter, _: object) -> None:
+    def stored(call: Call, places: list[int], waiter: Waiter, _: object) -> None:
         admission.leave(waiter)
-        whole.results[start:start + len(call.results)] = call.results
-        whole.errors += [(start + i, code, moved(field, "records", start + i), why) for i, code, field, why in call.errors]
-        whole.duplicates += [start + i for i in call.duplicates]
+        for i, result in zip(places, call.results, strict=True):
+            whole.results[i] = result
+        for i, code, field, why in call.errors:
+            whole.fail(places[i], code, moved(field, "records", places[i]), why)
+            if code in PASSING and not request.producer:
+                held.setdefault(queue_of(request.views[places[i]]), (code, behind(why)))
+        whole.duplicates += [places[i] for i in call.duplicates]
         whole.repeated |= call.repeated
         whole.release()
 
+    def is_held(i: int) -> bool:
+        if (refusal := held.get(queue_of(request.views[i]))) is not None:
+            whole.fail(i, refusal[0], f"records[{i}]", refusal[1])
+        return refusal is not None
+
+    held: dict[QueueName, tuple[int, str]] = {}  # the first refusal that may pass
     start = 0
     try:
         while start < len(costs):
-            # Only a producer's numbers keep a later slice from overtaking a refused record.
-            end = slice_end(costs, start, admission.slice) if request.producer else len(costs)
+            end = slice_end(costs, start, admission.slice)
             waiter = await admission.enter(heaviest.account, sum(costs[start:end]), sum(costs[start:]), heaviest.weight, start > 0)
-            if request.producer:
-                end = min(end, slice_end(costs, start, admission.slice))
-                admission.shrink(waiter, sum(costs[start:end]))
-            size = request.size * (end - start) // len(costs)
-            some = Request(request.records[start:end], request.views[start:end], request.producer, size, request.grants)
+            end = min(end, slice_end(costs, start, admission.slice))
+            admission.shrink(waiter, sum(costs[start:end]))
+            places, start = [i for i in range(start, end) if not (held and is_held(i))], end
+            some = Request([request.records[i] for i in places], [request.views[i] for i in places], request.producer,
+                           request.size * len(places) // len(costs), request.grants)
             some.origins = request.origins
             call = await take(some)
             whole.waiting += 1
-            call.done.add_done_callback(partial(stored, call, start, waiter))
-            start = end
+            call.done.add_done_callback(partial(stored, call, places, waiter))
+            if not request.producer and start < len(costs):  # no numbers keep the next slice from overtaking a refused record
+                await asyncio.wait([call.done])
     finally:
         whole.release()
     return whole
+
+
+def queue_of(record: ProduceRecordView) -> QueueName:
+    """Returns the queue that a record names."""
+    return record.destination, record.tenant, record.key, record.lane == LANE_BULK

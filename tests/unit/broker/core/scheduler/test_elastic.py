@@ -109,3 +109,12 @@ def test_a_tenant_that_hangs_does_not_get_the_last_slots():
     assert len(dispatcher.ask(63, spare=1)) < 63
     dispatcher.scheduler.add(b"d\0light\0k")
     assert [pick.queue for pick in dispatcher.ask(0, spare=1)] == [b"d\0light\0k"]
+
+
+def test_a_backlog_keeps_its_place_in_line_when_more_comes():
+    node = Node(b"d\0t\0old")
+    scheduler = node.scheduler
+    scheduler.funds.limited, scheduler.funds.balance = True, 0.0
+    assert scheduler.defers(scheduler.pick(node.consumer.subscription, node.now))
+    scheduler.add(b"d\0t\0new")
+    assert scheduler.is_paced(b"d\0t")

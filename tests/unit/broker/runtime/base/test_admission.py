@@ -78,3 +78,13 @@ async def test_nothing_waits_if_admission_is_off(time):
         await time.finish(admission.enter(b"t", 100.0), 0)
         await time.finish(admission.turn(SCANS, 100.0), 0)
         assert admission.funds.take(100.0)
+
+
+async def test_the_filters_of_a_slice_do_not_wait_for_the_window_that_it_holds(time, admission):
+    admission.is_prompt(b"quiet", 0.0)
+    await fill(admission)
+    later = fill(admission)
+    await time.run(0)
+    admission.charge(b"t", 1.1 * BURST)
+    await time.finish(asyncio.create_task(admission.turn(b"t")), STUCK_SECONDS / 2)
+    later.cancel()

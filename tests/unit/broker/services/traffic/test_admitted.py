@@ -202,3 +202,32 @@ async def test_a_backlog_is_leased_at_the_rate_and_a_new_message_at_once(leader,
     assert "quiet" in {run.tenant for run in await time.finish(leader.take(consumer), 0.05)}
     await time.run(4, lambda: consumer.held == leader.totals("d").messages)
     assert consumer.held == leader.totals("d").messages
+
+
+async def test_a_request_without_a_producer_is_sliced_and_nothing_overtakes_a_refused_record(leader, time):
+    request = ProduceRequest(records=records(3 * SLICE) + records(3 * SLICE, key="other"))
+    leader.node.disk.full = True
+    task = asyncio.create_task(call_of(leader.service._intake.ingest(1, request.SerializeToString())))
+    await time.run(SLICE / RATE / 4)
+    leader.node.disk.full = False
+    call = await time.finish(task)
+    await time.finish(call.done)
+    assert [error[:2] for error in sorted(call.errors)] == [(i, codes.ERROR_CODE_RESOURCE_EXHAUSTED) for i in range(3 * SLICE)]
+    assert all(call.results[3 * SLICE:]) and leader.totals("d").messages == 3 * SLICE
+
+
+async def test_a_plain_burst_over_many_tenants_waits(leader, time, monkeypatch):
+    await leader.put("d", b"x")
+    monkeypatch.setattr(accounts, "BURST", controller.SLICE_ALONE)
+    count = ceil(1.1 * controller.WINDOW_SLICES * controller.SLICE_ALONE / PRICE)
+    task = asyncio.create_task(produce(leader, [records(1, f"t{i}")[0] for i in range(count)]))
+    await time.run(0.3)
+    assert leader.totals("d").messages < count and task.cancel()
+
+
+@pytest.mark.usefixtures("hub")
+async def test_copies_that_filters_rule_out_cost_nothing(leader, send, time):
+    await subscribe(leader, {name: {"filter": "key == 'never'"} for name in "abc"})
+    await time.finish(send(records(RATE // 2, destination="s")))
+    await time.run(1)
+    assert not (await time.finish(send(records(SLICE // 2, destination="s"), prompt_only=True))).deferred

@@ -173,7 +173,8 @@ class Steps:
             while len(found) >= REMOVED_AT_ONCE or any(one.kind == x.MESSAGES for one in found):  # queues go before the search goes on
                 await led.propose(*_removals(tenant.encode(), orders, found[:REMOVED_AT_ONCE]))
                 del found[:REMOVED_AT_ONCE]
-        await led.propose(*_removals(tenant.encode(), orders, found))
+        if found:
+            await led.propose(*_removals(tenant.encode(), orders, found))
         await self._remove_old_attempts(led, tenant, orders)
 
     async def _remove_old_attempts(self, led: Led, tenant: str, orders: dict[bytes, x.Order]) -> None:
