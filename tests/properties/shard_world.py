@@ -529,7 +529,7 @@ class World:
             unsaved += sum(len(m.body) for m in messages
                            if m.sequence in revived or shard.view.get(rows.message_key(name, m.sequence)) is None)
             assert state.size == sum(len(m.body) for m in messages)
-        assert shard.unsaved_bytes == unsaved
+        assert shard.unsaved_bytes == unsaved + shard.accounts.unsaved_bytes
         self._check_counters(shard)
 
     def _check_counters(self, shard: Shard) -> None:

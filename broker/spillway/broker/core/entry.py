@@ -143,7 +143,7 @@ class Keep(Operation):
 
 
 class Notes(Operation):
-    """Holds the operations that change no queue. Fields with a default are of feature level 5, and are not written while empty."""
+    """Holds the operations that change no queue. Fields with a default are of feature level 5 or 6, and are not written while empty."""
 
     settings: list[PutSettings]
     attempts: list[Attempted]
@@ -151,6 +151,7 @@ class Notes(Operation):
     erasures: list[Step] = []  # these do purge queues
     health: list[PutSettings] = []  # of HealthRows
     logins: list[SwapLogin] = []
+    told: list[tuple[bytes, Time]] = []  # level 6: subjects and hours of skipped copies that need no notice any more
 
 
 class Enqueue(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -191,7 +192,7 @@ class HeadsEntry(Entry):
     notes: Notes | None = None  # the 15th field: with one more, the version would no longer be the second byte
 
 
-_NOTES_OF_LEVEL_4 = 3  # fields
+_NOTES_OF_LEVELS = 3, 6  # fields at the feature levels 4 and 5
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Entry).decode
 _decode_heads = msgspec.msgpack.Decoder(HeadsEntry).decode
@@ -203,8 +204,9 @@ def encode_entry(entry: Entry) -> bytes:
     """Returns an entry as bytes for the log."""
     if isinstance(entry, HeadsEntry) and entry.notes is not None:
         notes = msgspec.structs.astuple(entry.notes)
-        if not any(notes[_NOTES_OF_LEVEL_4:]):  # older nodes refuse more fields; a tuple is encoded like the struct
-            entry = msgspec.structs.replace(entry, notes=notes[:_NOTES_OF_LEVEL_4])
+        for fields in _NOTES_OF_LEVELS:
+            if not any(notes[fields:]):  # older nodes refuse more fields; a tuple is encoded like the struct
+                return _encode(msgspec.structs.replace(entry, notes=notes[:fields]))
     return _encode(entry)
 
 

@@ -9,9 +9,10 @@
     s <dest>                counters of a destination
     g <subject>               a closed gate
     t <subject>               what a tenant has waiting
-    At <subject>            what else it stores; see `shard.accounts`
+    At <account>            what else it stores; see `shard.accounts`. An account is <dest> NUL <digest of the tenant>
     Ad <dest>               the same of all tenants
-    Ai <time> <subject>     bytes of a tenant's dedup ids that stop counting then
+    Ai <time> <account>     bytes of a tenant's dedup ids that stop counting then
+    An <tenant> NUL <dest>  the hour of a skipped copy whose notice is not sent yet
     As                      index of the first entry that these rows count
     u <digest>              a dedup id: the sequence of its message, and until when it is remembered
     v <minute> <digest>     the same dedup id, by the minute in which it is forgotten
@@ -87,6 +88,7 @@ ACCOUNT: Final = b"At"
 ACCOUNT_TOTAL: Final = b"Ad"
 ACCOUNT_IDS: Final = b"Ai"
 ACCOUNTS_SINCE: Final = b"As"
+SKIPS: Final = b"An"
 DEDUP: Final = b"u"
 DEDUP_DUE: Final = b"v"
 COPIER: Final = b"c"

@@ -2,6 +2,8 @@
 
 Counting begins with the first entry of VERSION_OF_ACCOUNTS, so it is the same on all replicas. What was stored before stays free: an
 upgrade reads none of it, and refuses nobody because of it. The constants here are part of the format.
+
+Rows have a digest in place of the tenant's name, as dedup ids outlast an erasure and still count.
 """
 from __future__ import annotations
 
@@ -14,8 +16,9 @@ from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.outbox import DESTINATION, OUTBOX, decode_promise
 from spillway.broker.core.row_values import AccountRow
 from spillway.broker.core.shard.overlay import Overlay
-from spillway.broker.core.subjects import destination_of, tenant_subject_of
+from spillway.broker.core.subjects import destination_of
 from spillway.broker.core.view import View
+from spillway.contract.hashing import digest_of
 
 ROWS_BYTES: Final = 256  # of the rows of a message and its queue, without the body
 NAME_BYTES: Final = 96  # of a queue's name, which ROWS_BYTES covers. So most messages change no account
@@ -23,6 +26,7 @@ ID_BYTES: Final = 70  # of the two rows of a dedup id
 ID_SAMPLE: Final = 251  # one id in so many is charged for all. A prime, so that both the index and the position in a sequence matter
 ID_STEP_MS: Final = 60_000  # a tenant's ids that expire within this time share a row
 LAPSES_MAX: Final = 256  # such rows that one entry removes
+_UNSAVED_BYTES: Final = 160  # of memory for a changed row, roughly; not of the format
 _NEVER: Final = 1 << 62
 _EMPTY: Final = AccountRow(rows.VERSION, 0, 0, 0)
 
@@ -51,11 +55,19 @@ class Accounts:
         """Whether `lapse` will have something to do."""
         return self.lapse_ms != _NEVER
 
+    @property
+    def unsaved_bytes(self) -> int:
+        """Counts each changed row once, as every message with a long key changes the same two."""
+        return len(self.rows.unsaved()) * _UNSAVED_BYTES
+
     def of(self, subject: bytes) -> AccountRow:
         """Returns the account of a destination, or of a tenant of it."""
         if b"\0" not in subject:
             return self.totals.get(subject, _EMPTY)
-        value = self.rows.get(rows.ACCOUNT + subject) if destination_of(subject) in self.totals else b""
+        return self._own(_account_of(subject)) if destination_of(subject) in self.totals else _EMPTY
+
+    def _own(self, account: bytes) -> AccountRow:
+        value = self.rows.get(rows.ACCOUNT + account)
         return rows.decode_row(AccountRow, value) if value else _EMPTY
 
     def begin(self, index: int) -> None:
@@ -65,12 +77,12 @@ class Accounts:
 
     def add_keys(self, queue: bytes, messages: int) -> None:
         """Counts messages that came to a queue with a long name or, negative, left it."""
-        self._add(tenant_subject_of(queue), messages * (overhead_of(len(queue)) - ROWS_BYTES), 0, 0)
+        self._add(_account_of(queue), messages * (overhead_of(len(queue)) - ROWS_BYTES), 0, 0)
 
     def add_dead(self, queue: bytes, dead_at: int, letters: int, size: int) -> None:
         """Counts dead letters of the entry `dead_at` with the bytes of their bodies and reasons. Both are negative if they go."""
         if dead_at >= self.since:
-            self._add(tenant_subject_of(queue), 0, size + letters * overhead_of(len(queue)), 0)
+            self._add(_account_of(queue), 0, size + letters * overhead_of(len(queue)), 0)
 
     def add_ids(self, queue: bytes, body: bytes, until_ms: int) -> None:
         """Counts ID_SAMPLE dedup ids for a message's tenant. Those of all routes count at the outbox's destination."""
@@ -79,11 +91,11 @@ class Accounts:
         if queue == OUTBOX:
             with suppress(CorruptEntry):  # the copier reports that
                 queue = DESTINATION + b"\0" + decode_promise(body).rest
-        subject, due = tenant_subject_of(queue), (until_ms // ID_STEP_MS + 1) * ID_STEP_MS
-        key = rows.ACCOUNT_IDS + due.to_bytes(8, "big") + subject
+        account, due = _account_of(queue), (until_ms // ID_STEP_MS + 1) * ID_STEP_MS
+        key = rows.ACCOUNT_IDS + due.to_bytes(8, "big") + account
         self.rows.put(key, (rows.sequence_of(self.rows.get(key)) + ID_SAMPLE * ID_BYTES).to_bytes(8, "big"))
         self.lapse_ms = min(self.lapse_ms, due)
-        self._add(subject, 0, 0, ID_SAMPLE * ID_BYTES)
+        self._add(account, 0, 0, ID_SAMPLE * ID_BYTES)
 
     def lapse(self, now: int) -> None:
         """Stops counting some of the dedup ids whose time has passed."""
@@ -95,19 +107,25 @@ class Accounts:
             self.rows.put(key, b"")
             self._add(key[10:], 0, 0, -rows.sequence_of(value))
 
-    def _add(self, subject: bytes, keys: int, dead: int, ids: int) -> None:
+    def _add(self, account: bytes, keys: int, dead: int, ids: int) -> None:
         if not self.since:
             return
-        destination = subject.partition(b"\0")[0]
-        own, total = self.of(subject), self.of(destination)
+        destination = account.partition(b"\0")[0]
+        own, total = self._own(account), self.of(destination)
         keys = max(keys, -own.keys)  # messages from before `since` give back what they never paid
-        for key, old in ((rows.ACCOUNT + subject, own), (rows.ACCOUNT_TOTAL + destination, total)):
+        for key, old in ((rows.ACCOUNT + account, own), (rows.ACCOUNT_TOTAL + destination, total)):
             new = AccountRow(rows.VERSION, old.keys + keys, old.dead + dead, old.ids + ids)
             self.rows.put(key, b"" if new == _EMPTY else rows.encode_row(new))
         if new == _EMPTY:
             self.totals.pop(destination, None)
         else:
             self.totals[destination] = new
+
+
+def _account_of(name: bytes) -> bytes:
+    """Takes a queue or `destination NUL tenant`."""
+    destination, _, rest = name.partition(b"\0")
+    return destination + b"\0" + digest_of(destination, rest.partition(b"\0")[0])
 
 
 def _time_of(key: bytes) -> int:

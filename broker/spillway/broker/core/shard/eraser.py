@@ -12,7 +12,7 @@ from spillway.broker.core.shard.counts import Counts
 from spillway.broker.core.shard.dead_letters import DeadLetters
 from spillway.broker.core.shard.effects import Effects
 from spillway.broker.core.shard.erasures import Erasures
-from spillway.broker.core.shard.health import StoredHealth
+from spillway.broker.core.shard.health import Skips, StoredHealth
 from spillway.broker.core.shard.kept import Kept
 from spillway.broker.core.shard.logins import StoredLogins
 from spillway.broker.core.shard.queues import Queues
@@ -24,7 +24,7 @@ class Eraser:
     """Has no state of its own."""
 
     def __init__(self, erasures: Erasures, queues: Queues, chores: Chores, dead_letters: DeadLetters, kept: Kept, attempts: Attempts,
-                 failures: Failures, usage: Usage, counts: Counts, health: StoredHealth, logins: StoredLogins) -> None:
+                 failures: Failures, usage: Usage, counts: Counts, health: StoredHealth, logins: StoredLogins, skips: Skips) -> None:
         self._erasures = erasures
         self._queues = queues
         self._chores = chores
@@ -36,6 +36,7 @@ class Eraser:
         self._counts = counts
         self._health = health
         self._logins = logins
+        self._skips = skips
 
     def apply(self, step: x.Step, effects: Effects) -> None:
         """Applies an operation. Raises CorruptEntry."""
@@ -52,7 +53,10 @@ class Eraser:
             case x.Remove():
                 self._remove(step, effects)
             case x.Unblock():
-                self._forget_failures(step.tenant, set(erasures.unblock(step, index, now)))
+                ended = set(erasures.unblock(step, index, now))
+                self._forget_failures(step.tenant, ended)
+                if x.WHOLE in ended:
+                    self._skips.forget(step.tenant)
             case x.Finish():
                 erasures.finish(step, index, now)
             case x.Forget():

@@ -1,11 +1,15 @@
-"""Stores what is known of the failing tenants that belong in a shard, one row for each; see `diagnosis.tenant_health`."""
+"""Stores what notices about tenants rest on, so that no restart loses one: who fails (`diagnosis.tenant_health`), and who missed a copy."""
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import islice
 
 from spillway.broker.core import rows
 from spillway.broker.core.bounds import check_subject
+from spillway.broker.core.policy import ENDPOINT_SUFFIXES
 from spillway.broker.core.shard.overlay import Overlay
+
+HOUR_MS = 3_600_000  # a tenant gets one notice in this time. It is part of the format
 
 
 class StoredHealth:
@@ -33,3 +37,39 @@ class StoredHealth:
     def all(self) -> dict[bytes, bytes]:
         """Returns the rows of all tenants."""
         return {key[len(rows.HEALTH):-1]: row for key, row in self._rows.scan(rows.HEALTH)}
+
+
+class Skips:
+    """Holds the hour of the last skipped copy by `destination NUL tenant`. Rows are sorted by tenant, so that an erasure finds them."""
+
+    def __init__(self, overlay: Overlay) -> None:
+        self._rows = overlay
+
+    def add(self, subject: bytes, now: int) -> None:
+        """Notes that a tenant is owed a notice."""
+        self._rows.put(_key(subject), (now - now % HOUR_MS).to_bytes(8, "big"))
+
+    def told(self, subject: bytes, hour_ms: int) -> None:
+        """Removes a tenant's row, unless it is of a later hour by now."""
+        if rows.sequence_of(self._rows.get(_key(subject))) == hour_ms:
+            self._rows.put(_key(subject), b"")
+
+    def forget(self, tenant: bytes) -> None:
+        """Removes the rows of a tenant and its further endpoints."""
+        for suffix in ("", *ENDPOINT_SUFFIXES):
+            for key, _ in list(self._rows.scan(rows.SKIPS + tenant + suffix.encode() + b"\0")):
+                self._rows.put(key, b"")
+
+    def after(self, subject: bytes, limit: int) -> list[tuple[bytes, int]]:
+        """Returns the next subjects with the start of their hours. b"" begins at the first."""
+        found = islice(self._rows.scan(rows.SKIPS, subject and _key(subject)), limit)
+        return [(_swapped(key[len(rows.SKIPS):]), rows.sequence_of(value)) for key, value in found]
+
+
+def _key(subject: bytes) -> bytes:
+    return rows.SKIPS + _swapped(subject)
+
+
+def _swapped(names: bytes) -> bytes:
+    first, _, second = names.partition(b"\0")
+    return second + b"\0" + first

@@ -1,7 +1,7 @@
 """Lets parts of a shard read and write rows directly, with the changes since the last checkpoint in memory."""
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterator
 from heapq import merge
 
 from spillway.broker.core.rows import prefix_end
@@ -56,7 +56,7 @@ class Overlay:
         if start < end:
             yield from self._view.scan(start, end)
 
-    def unsaved(self) -> Iterable[tuple[bytes, bytes]]:
+    def unsaved(self) -> Collection[tuple[bytes, bytes]]:
         """Returns the rows that the next checkpoint will write, and with an empty value those that it will delete."""
         return self._changes.items()
 

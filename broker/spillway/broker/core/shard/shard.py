@@ -29,7 +29,7 @@ from spillway.broker.core.shard.eraser import Eraser
 from spillway.broker.core.shard.erasures import Erasures
 from spillway.broker.core.shard.gates import Gates
 from spillway.broker.core.shard.heads import Heads
-from spillway.broker.core.shard.health import StoredHealth
+from spillway.broker.core.shard.health import Skips, StoredHealth
 from spillway.broker.core.shard.intake import Intake
 from spillway.broker.core.shard.kept import Kept
 from spillway.broker.core.shard.leases import Leases
@@ -64,6 +64,7 @@ class Shard:
         self.health = StoredHealth(self._indexes)
         self._dedup_ids = DedupIds()
         self._usage = Usage()
+        self.skips = Skips(self._usage.accounts.rows)
         self._queues = Queues(self._usage)
         self._dead_letters = DeadLetters(self._queues, self._usage)
         self._leases = Leases(self._queues, self._dead_letters, self.gates, self.failures, self.kept)
@@ -71,7 +72,7 @@ class Shard:
         self._chores = Chores(self._queues, self._leases, self._dead_letters)
         self._heads = Heads(self._queues)
         self._eraser = Eraser(self.erasures, self._queues, self._chores, self._dead_letters, self.kept, self.attempts, self.failures,
-                              self._usage, self.counts, self.health, self.logins)
+                              self._usage, self.counts, self.health, self.logins, self.skips)
 
         # What others call. These are the methods of the parts, as another call in between would only cost time.
         self.queues, self.leases = self._queues.memory, self._leases.live
@@ -170,6 +171,7 @@ class Shard:
             counters.overflowed_ms = self.now_ms
             if name != counters.name:
                 effects.counted.append((name, DISCARDED, copies))
+                self.skips.add(name, self.now_ms)
         if entry.version >= VERSION_OF_SHARES and (effects.acked or effects.counted):
             self.counts.add(effects)
         if effects.history is not None:
@@ -194,6 +196,8 @@ class Shard:
             self.logins.swap(swap)
         for put in notes.health:
             self.health.put(put.subject, put.row)
+        for subject, hour_ms in notes.told:
+            self.skips.told(subject, hour_ms)
         for attempted in notes.attempts:
             self.attempts.add(attempted, self.now_ms, version >= VERSION_OF_SHARES)
         for keep in notes.keeps:
@@ -209,8 +213,9 @@ class Shard:
 
     @property
     def unsaved_bytes(self) -> int:
-        """Bytes of message bodies and notes without a row."""
-        return self._queues.unsaved_bytes + self._overlay.unsaved_bytes + self._indexes.unsaved_bytes + self.erasures.rows.unsaved_bytes
+        """Bytes of message bodies, notes and accounts without a row."""
+        return (self._queues.unsaved_bytes + self._overlay.unsaved_bytes + self._indexes.unsaved_bytes + self.erasures.rows.unsaved_bytes
+                + self.accounts.unsaved_bytes)
 
     def checkpoint(self) -> Checkpoint:
         """Returns the rows to commit with the applied index. They are taken as committed when this returns: the caller

@@ -1,19 +1,22 @@
 """Tells people of tenants whose copies a route has left out. Their producers were told that all is well, so nobody else would know.
 
-Each process tells of the shards that it leads. A tenant gets one notice an hour, whose id is the same everywhere.
+Each process tells of the shards that it leads (`core.shard.health`). A tenant gets one notice an hour, whose id is the same everywhere.
 """
 from __future__ import annotations
 
-from itertools import chain, islice, zip_longest
+import asyncio
+from itertools import chain, zip_longest
 
 from spillway.broker.core.diagnosis.incidents import Kind, Notice
 from spillway.broker.core.subjects import destination_of
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.jobs.incident_events import NOTICES_PER_LOOK_MAX
 from spillway.broker.runtime.jobs.notices import Notices
+from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.runtime.replica.shards import Shards
+from spillway.broker.runtime.replica.side_rows import UNSURE_MS
 
-HOUR_MS = 3_600_000
+PAGE = 256  # rows of a shard in one look: about half a millisecond
 TOLD_MAX = 65_536  # tenants that are remembered; with more, some are told again
 
 
@@ -24,24 +27,36 @@ class SkippedCopies:
         self._context = context
         self._shards = shards
         self._notices = notices
-        self._hour = 0
-        self._told: set[bytes] = set()
+        self._told: dict[bytes, int] = {}  # the hour of each subject's last notice
+        self._after: dict[int, bytes] = {}  # where to go on in each shard, as the rows of those who were told keep coming back
 
     async def look(self) -> None:
-        """Sends some of the events that are due."""
-        hour = self._context.now_ms() // HOUR_MS
-        if hour != self._hour or len(self._told) > TOLD_MAX:
-            self._hour, self._told = hour, set()
-        copiers = [runtime.copier for runtime in self._shards.values() if runtime.copier.skipped]
-        self._forget_told()
-        in_turn = dict.fromkeys(filter(None, chain.from_iterable(zip_longest(*(copier.skipped for copier in copiers)))))
-        for subject in islice(in_turn, NOTICES_PER_LOOK_MAX):
-            if await self._notices.tell(Notice(Kind.COPIES_SKIPPED, subject, hour * HOUR_MS, 0)):
-                self._told.add(subject)
-        self._forget_told()
+        """Sends some of the events that are due, shards in turn."""
+        if len(self._told) > TOLD_MAX:
+            self._told.clear()
+        pages = [await self._page(shard) for shard in list(self._shards.led())]
+        left, silent = NOTICES_PER_LOOK_MAX, self._notices.silent()
+        for shard, subject, hour_ms in filter(None, chain.from_iterable(zip_longest(*pages))):
+            if not self._notices.wanted or destination_of(subject) in silent:
+                done = self._context.now_ms() - shard.led_since_ms > UNSURE_MS  # a new leader's directory may be behind
+            elif not (done := self._told.get(subject) == hour_ms):
+                if not left:
+                    break
+                left -= 1
+                if done := await self._notices.tell(Notice(Kind.COPIES_SKIPPED, subject, hour_ms, 0)):
+                    self._told[subject] = hour_ms
+            self._after[shard.number] = subject
+            if done and shard.leading:
+                shard.side_rows.told.append((subject, hour_ms))
+                self._context.wake(shard.number)
 
-    def _forget_told(self) -> None:
-        wanted, silent = self._notices.wanted, self._notices.silent()
-        for runtime in self._shards.values():
-            runtime.copier.skipped = {subject: None for subject in runtime.copier.skipped
-                                      if wanted and subject not in self._told and destination_of(subject) not in silent}
+    async def _page(self, shard: ShardRuntime) -> list[tuple[ShardRuntime, bytes, int]]:
+        if not shard.leading:
+            return []
+        after = self._after.get(shard.number, b"")
+        page = dict(shard.state.skips.after(after, PAGE))
+        if after:
+            page.update(shard.state.skips.after(b"", PAGE - len(page)))
+        if page:
+            await asyncio.sleep(0)
+        return [(shard, subject, hour_ms) for subject, hour_ms in page.items()]

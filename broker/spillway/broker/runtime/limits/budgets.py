@@ -111,7 +111,7 @@ class Budgets:
         for name in (destination, subject):
             usage = self._disk_usage.get(name)
             if usage is None or now - usage.at_ms > USAGE_MS:
-                usage = self._disk_usage[name] = Usage(now, share.held(name) + share.elsewhere.get(name, 0))
+                usage = self._disk_usage[name] = Usage(now, share.held(name))
             usages.append(usage)
         total, own = usages
         return share.reserves[destination].takes(share.room, total.backlog(), own.backlog() * share.processes, size,

@@ -3,6 +3,9 @@
 A destination may hold as much as is free (times `destination_disk_percent`). So one that nobody empties takes half of a disk at most, two
 take a third each, and something is always left for the others. A budget of its own (retention.bytes_max) counts instead,
 until the disk is nearly full. Of a destination that holds too much, `budgets` refuses only the tenants that fill it.
+
+Destinations that fill one after another would each halve what is free, and soon reach `disk_free_bytes_min`, where everybody is refused.
+So once they have crowded the disk, each gets only a small part of the rest, and all that it stores counts in full.
 """
 from __future__ import annotations
 
@@ -25,6 +28,8 @@ TOLD_PART = 16  # processes report only large sizes to each other; the rest adds
 # Dedup ids and kept messages count with this part. Healthy tenants have them, and they expire, so they may take 4/5 of a disk.
 EXPIRING_PART = 4
 BUDGETED_PART = 16  # the same for what retention.bytes_max limits, as budgets may add up to more than the disk
+CROWDED_TIMES = 32  # as much as is free, which crowds a disk. Above BUDGETED_PART, so one destination gets all of its share
+CROWDED_PART = 16  # of its share that a destination gets then
 TOLD_MAX = 256  # destinations in one such report
 
 
@@ -36,6 +41,7 @@ class DiskShare:
         self._context = context
         self._shards = shards
         self.processes = processes
+        self._crowded = False
         self.room = 0  # that a destination may hold
         self.copies_room = 1 << 62  # up to which replays and redrives may fill a destination
         self.sizes: dict[bytes, int] = {}  # bytes of each destination that holds too much
@@ -52,25 +58,31 @@ class DiskShare:
     async def look(self, total: int, free: int) -> None:
         """Finds these destinations anew, for a disk of `total` bytes of which `free` are left."""
         config = self._context.config
-        room = max(0, free - config.disk_free_bytes_min) * config.destination_disk_percent // 100
+        spare = max(0, free - config.disk_free_bytes_min)
+        room = spare * config.destination_disk_percent // 100
         # The room shrinks as copies come. With this part of what is free, they end at half of what a destination may hold.
         percent = config.destination_disk_percent or 100
-        self.copies_room = max(0, free - config.disk_free_bytes_min) * percent // (200 + percent)
+        self.copies_room = spare * percent // (200 + percent)
         found: dict[bytes, int] = {}
         if config.destination_disk_percent and total - free > self.copies_room:  # otherwise no destination can hold that much
             states = [runtime.state for runtime in list(self._shards.values())]
+            parts = len(states) * self._parts * (CROWDED_PART if self._crowded else 1)
             for state in states:  # a destination over the limit exceeds an equal part of it in at least one shard
-                found.update(dict.fromkeys(self._larger(state, room // len(states) // self._parts), 0))
+                found.update(dict.fromkeys(self._larger(state, room // parts), 0))
                 if len(state.counters) > TOLD_MAX:
                     await asyncio.sleep(0)
             for name in found:
-                found[name] = self.held(name)
+                found[name] = self._here(name)
 
         if (largest := {name: found[name] for name in nlargest(TOLD_MAX, found, key=found.__getitem__)}) != self.largest:
             self.largest = largest
             self.on_change()
         for name, size in self.elsewhere.items():
             found[name] = found.get(name, 0) + size
+        stored = {name: self._stored(name) for name in found}
+        self._crowded = sum(stored.values()) > CROWDED_TIMES * max(room, spare)
+        if self._crowded:
+            found, room = stored, room // CROWDED_PART
         found = {name: size for name, size in found.items() if size > room}
         for name in found.keys() - self.sizes.keys():
             log.warning("destination=%s refuses new messages of its largest tenants: %s", _logged(name), _words(found[name], room))
@@ -81,13 +93,20 @@ class DiskShare:
         self.sizes, self.room = found, room
 
     def held(self, subject: bytes) -> int:
-        """Returns the bytes of a destination, or of a tenant of it, that count in this process."""
-        return sum([self._held(runtime.state, subject) for runtime in self._shards.values()])
+        """Returns the bytes of a destination that count against `room`; of a tenant, those in this process."""
+        return self._stored(subject) if self._crowded else self._here(subject) + self.elsewhere.get(subject, 0)
 
-    def _held(self, state: Shard, subject: bytes) -> int:
-        size = (state.accounts.of(subject).ids + state.kept.size(subject)) // EXPIRING_PART
-        budgeted = self._context.policy(subject.partition(b"\0")[0]).retention.bytes_max
-        return size + sum(state.held(subject)) // (BUDGETED_PART if budgeted else 1)
+    def _stored(self, subject: bytes) -> int:
+        """Counts everything in full. The part of other processes is an estimate."""
+        here = sum([_held(runtime.state, subject, 1, 1) for runtime in self._shards.values()])
+        return here + self.elsewhere.get(subject, 0) * self._part(subject)
+
+    def _here(self, subject: bytes) -> int:
+        part = self._part(subject)
+        return sum([_held(runtime.state, subject, part, EXPIRING_PART) for runtime in self._shards.values()])
+
+    def _part(self, subject: bytes) -> int:
+        return BUDGETED_PART if self._context.policy(subject.partition(b"\0")[0]).retention.bytes_max else 1
 
     def _larger(self, state: Shard, size: int) -> list[bytes]:
         # Three parts add up, so one has over a third. That is much quicker to see for each of very many destinations.
@@ -95,7 +114,7 @@ class DiskShare:
         names = [one.name for one in state.counters.values() if one.size + one.messages * ROWS_BYTES > third]
         names += [name for name, one in state.accounts.totals.items() if one.keys + one.dead + one.ids > third]
         names += [name for name in state.kept.destinations() if state.kept.size(name) > third]
-        return [name for name in names if self._held(state, name) > size]
+        return [name for name in names if _held(state, name, 1, 1) > size]
 
     def backlog(self, subject: bytes, redriven: bool) -> int:
         """Returns about how many bytes of bodies a destination or a tenant has waiting on this node."""
@@ -114,13 +133,17 @@ class DiskShare:
         if destination == DESTINATION:
             return "the dedup ids of routes have used up their share of the disk (destination_disk_percent); shorten dedup_window"
         name = destination.decode()
-        if self._context.policy(destination).retention.bytes_max:
+        if self._crowded or self._context.policy(destination).retention.bytes_max:
             return named(name, f"destination {name!r}", "a destination") + (
                 " has nearly filled the disk (destination_disk_percent); deliver or purge some messages or dead letters, or add space")
         return named(name, f"destination {name!r}", "a destination") + only_for(
             name, f" {_words(size, self.room)}; deliver or purge some messages or dead letters, shorten dedup_window or keep_delivered, "
             "or give it a budget of its own (retention.bytes_max)",
             " has used up its share of the disk")
+
+
+def _held(state: Shard, subject: bytes, part: int, expiring_part: int) -> int:
+    return (state.accounts.of(subject).ids + state.kept.size(subject)) // expiring_part + sum(state.held(subject)) // part
 
 
 def _logged(destination: bytes) -> str:

@@ -15,13 +15,17 @@ class Reserve:
     def __init__(self) -> None:
         self._base = 0  # what the destination holds outside the reserve
         self._lent = 0
+        self._largest = 0  # that the reserve has been
 
     def takes(self, limit: int, total: int, own: int, size: int, processes: int) -> bool:
         """Returns whether a tenant that holds `own` of a destination's `total` bytes may store `size` more."""
         # A destination can be far above its limit: that was lowered, or a burst came between two reports. This must not use up the reserve,
         # so only growth counts that lending can explain.
         self._base = min(total, max(self._base, total - self._lent * processes))
-        left = max(limit // PART, min(limit, SMALL_BYTES)) - (total - self._base)
+        # A share of the disk shrinks while other destinations fill. What was lent before must not use up the smaller reserve.
+        whole = max(limit // PART, min(limit, SMALL_BYTES))
+        self._largest = max(self._largest, whole)
+        left = min(whole, self._largest - (total - self._base))
         if own * PART > left or size > left or 2 * (own + size) > limit:
             return False
         self._lent += size

@@ -30,7 +30,6 @@ CHUNK_COPIES = 4096
 CHUNK_MESSAGES = 1024
 PIECE_BYTES = 16 << 10  # of copies for one shard in one piece; batches of producers have the same limit
 COPY_BYTES = 48  # what a copy takes beside its body and name, roughly
-SKIPPED_MAX = 4096  # tenants that wait for a notice; others get theirs with a later copy
 RETRY_SECONDS = 0.02
 RETRY_SECONDS_MAX = 1.0
 EPOCH_SHIFT = 20  # epoch = term << 20 | retries in that term
@@ -47,7 +46,6 @@ class Copier:
         self._context = context
         self._reroute = reroute
         self._wake = wake
-        self.skipped: dict[bytes, None] = {}  # tenants that have missed a copy, until `jobs.skipped_copies` takes them
         self._epoch = 0
         self._chain: dict[int, int] = {}  # target shard -> number of the last copy sent in this epoch
         self._done = 0  # sequence up to which everything is copied
@@ -209,12 +207,9 @@ class Copier:
             for target in promise.overflowed:
                 destination, suffix = place_of(target)
                 name = destination.encode()
-                subject = name + b"\0" + promise.rest.partition(b"\0")[0] + suffix.encode()
                 if self._context.feature(features.ACCOUNTS):
-                    name = subject
+                    name += b"\0" + promise.rest.partition(b"\0")[0] + suffix.encode()
                 overflows[name] = overflows.get(name, 0) + 1
-                if len(self.skipped) < SKIPPED_MAX:
-                    self.skipped[subject] = None
         self._trimming = queue.front[count - 1].sequence
         self._chores.copied(count, self._trimming, list(overflows.items()))
         self._wake()

@@ -29,12 +29,13 @@ class SideRows:
         self._attempts: deque[Attempted] = deque()
         self._attempts_bytes = 0
         self._trims: deque[bytes] = deque()
+        self.told: list[tuple[bytes, int]] = []  # see Notes. If they get lost, `jobs.skipped_copies` finds their rows again
         self._lapses = False  # dedup ids stop counting only with an entry, and a tenant that is refused causes none
 
     @property
     def waiting(self) -> bool:
         """Whether something waits for an entry."""
-        return bool(self._settings or self._health or self._logins or self._attempts or self._trims or self._lapses)
+        return bool(self._settings or self._health or self._logins or self._attempts or self._trims or self._lapses or self.told)
 
     @property
     def urgent(self) -> bool:
@@ -50,6 +51,7 @@ class SideRows:
         self._unapplied.clear()
         self._attempts.clear()
         self._trims.clear()
+        self.told = []
         self._lapses = False
         self._attempts_bytes = 0
         return futures
@@ -110,6 +112,7 @@ class SideRows:
         self._lapses = False
         keeping += [self._trims.popleft() for _ in range(min(TRIMS_MAX, len(self._trims)))]
         notes = Notes([], [], [self._keep(name) for name in sorted(set(keeping))])
+        notes.told, self.told = self.told, []
         room = NOTES_BYTES_MAX
         for waiting, taken in ((self._settings, notes.settings), (self._health, notes.health)):
             while waiting and room > 0:

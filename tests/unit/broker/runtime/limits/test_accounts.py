@@ -3,9 +3,10 @@ from __future__ import annotations
 
 import asyncio
 import json
+from contextlib import suppress
 
 import pytest
-from spillway.broker.core import features, tallies
+from spillway.broker.core import erasure, features, rows, tallies
 from spillway.broker.core.directory import Target
 from spillway.broker.core.policy import Policy, Retention
 from spillway.broker.core.tallies import Tally
@@ -14,10 +15,11 @@ from spillway.broker.runtime.limits.budgets import USAGE_MS
 from spillway.broker.serving import incident_service
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.counts_pb2 import ListDeliveryCountsRequest
+from spillway.v1.history_pb2 import ReplayMessagesRequest
 from spillway.v1.message_pb2 import ERROR_CODE_OVER_BUDGET
 from spillway.v1.queue_service_pb2 import ProduceRecord
 
-from tests.unit.broker.node_world import Problem, payloads
+from tests.unit.broker.node_world import Problem, Refused, World, payloads
 from tests.unit.broker.services.traffic.test_budget_check import codes, until_done
 
 BUDGET = Retention(100_000)
@@ -127,6 +129,40 @@ async def test_a_share_of_the_disk_refuses_only_who_fills_it(world, kind):
     assert (await send(world, 1, 100), await send(world, 20, 100, "quiet")) == (0, 20)
 
 
+@pytest.mark.parametrize("kind", ["backlog", "budgeted", "dead", "kept", "replayed"])
+async def test_fillers_who_come_one_after_another_leave_room_for_a_quiet_tenant(world, kind):
+    """Each takes all that it gets. The first three share a destination, so they draw on its reserve before the others shrink its share."""
+    disk, names = 16 << 20, [f"d{i}" for i in range(12)]
+    world.know(*names, policy=Policy(keep_delivered_ms=3_600_000, retention=Retention(disk if kind == "budgeted" else 0)))
+    consumer = world.consumer(10_000, 1 << 30, "*") if kind == "kept" else None
+
+    async def look():
+        spare = disk - sum(sum(runtime.state.held(name)) + runtime.state.kept.size(name)
+                           for runtime in world.node.shards.values() for name in map(str.encode, names))
+        assert spare > disk // 200
+        await leave(world, spare)
+        return spare
+
+    async def replay(tenant, name):
+        request = ReplayMessagesRequest(destination=name, tenant=tenant, request_id=str(await look()))
+        with suppress(Refused):
+            assert (await world.admin("ReplayMessages", request)).messages
+            return True
+
+    fillers = [("a", "d0"), ("b", "d0"), *(("c", name) for name in names)]
+    if kind == "replayed":
+        for tenant, name in fillers:
+            await send(world, 10, 20_000, tenant, name)
+        await world.drain(world.consumer(10_000, 1 << 30, "*"))
+    for tenant, name in fillers:
+        while kind == "replayed" and await replay(tenant, name):
+            pass
+        while await send(world, 1, await look() // 40, tenant, name, **{"ttl": {"nanos": 1_000_000}} if kind == "dead" else {}):
+            if consumer:
+                assert await world.drain(consumer)
+    assert [await send(world, 2, 100, "quiet", name) for name in names] == [2] * len(names)
+
+
 @pytest.mark.parametrize("to", ["d", "hub"])
 async def test_dedup_ids_take_their_tenants_share_of_the_disk_until_they_expire(world, to):
     world.know("d", policy=Policy(retention=Retention(1 << 30)))
@@ -159,11 +195,86 @@ async def test_only_the_fillers_copies_are_skipped_and_that_shows(world, budget,
 
     counts = (await world.admin("ListDeliveryCounts", ListDeliveryCountsRequest(destination="d", total=True))).counts
     assert {one.tenant: one.discarded for one in counts} == {"t": 6 if level == features.ACCOUNTS else 0, "quiet": 0}
-    event, = map(json.loads, payloads(await world.drain(world.consumer(100, 1 << 20, EVENTS))))
-    assert (event["type"], event["destination"], event["tenant"]) == ("copies_skipped", "d", "t")
+    events = map(json.loads, payloads(await world.drain(world.consumer(100, 1 << 20, EVENTS))))
+    assert [(one["type"], one["destination"], one["tenant"]) for one in events] == [("copies_skipped", "d", "t")] * (
+        level == features.ACCOUNTS)
     worst, = (await world.admin("ListDestinationStats", pb.ListDestinationStatsRequest(
         order=pb.DESTINATION_ORDER_TROUBLE, page_size=1))).destinations
     assert (worst.name, worst.stats.overflowed_total) == ("d", 6) and worst.stats.HasField("last_overflow_time")
+
+
+async def skip_copies(world, *tenants):
+    world.know("d", policy=Policy(tenant_retention=Retention(10)))
+    world.route("hub", Target("d", "", True))
+    for tenant in tenants:
+        await send(world, 1, 100, tenant, "hub")
+
+
+async def noticed(world, job):
+    await until_done(world, job.look())
+    return [json.loads(one)["tenant"] for one in payloads(await world.drain(world.consumer(1000, 1 << 20, EVENTS)))]
+
+
+def names_in_accounts(world):
+    return b" ".join(key for runtime in world.node.shards.values() for key, _ in runtime.state.accounts.rows.scan(rows.ACCOUNTS))
+
+
+async def test_a_notice_of_skipped_copies_outlasts_a_restart(tmp_path):
+    for life in range(3):
+        world = World(tmp_path)
+        world.node.meta.directory.level = features.ACCOUNTS
+        world.know("d", EVENTS)
+        world.host.indexes.update({number: runtime.applied for number, runtime in world.node.shards.items()})
+        world.host.lead()
+        if life:
+            world.tick(life * 3_600_000)  # beyond the dedup window
+            assert await noticed(world, incident_service(world.node).skipped) == (["acme"] if life == 1 else [])
+        else:
+            await skip_copies(world, "acme")
+        for runtime in world.node.shards.values():
+            runtime.checkpoint()
+        await world.store.sync()
+        await world.node.links.close()
+        world.store.close()
+
+
+async def test_tenants_that_go_on_skipping_keep_no_other_from_its_notice(world, monkeypatch):
+    monkeypatch.setattr("spillway.broker.runtime.jobs.skipped_copies.PAGE", 1)
+    world.know(EVENTS)
+    job, tenants = incident_service(world.node).skipped, list("abcdefghij")
+    for _ in tenants:
+        await skip_copies(world, *tenants)
+        await until_done(world, job.look())
+    assert sorted(await noticed(world, job)) == tenants
+
+
+async def test_a_notice_that_nobody_wants_is_dropped(world):
+    await skip_copies(world, "acme")
+    for kept in (True, False):
+        await until_done(world, incident_service(world.node).skipped.look())
+        world.tick(61_000)
+        assert (b"acme" in names_in_accounts(world)) == kept
+
+
+async def test_no_account_names_an_erased_tenant(world):
+    await skip_copies(world, "acme", "acme#2", "other")
+    await send(world, 2000, 100, "acme", "hub", ids="a")
+    assert any(runtime.state.accounts.has_ids for runtime in world.node.shards.values())
+    orders = [erasure.Order(erasure.WHOLE, 1, False)]
+    for number, runtime in world.node.shards.items():
+        world.node.context.wake(number)
+        await until_done(world, runtime.erasing.propose([erasure.Block(b"acme", orders), erasure.Unblock(b"acme", orders)]))
+    assert b"acme" not in names_in_accounts(world) and b"other" in names_in_accounts(world)
+
+
+async def test_changed_accounts_count_as_unsaved_once_each(world):
+    world.know("d")
+    sizes = []
+    for _ in range(2):
+        for tenant in range(20):
+            await send(world, 1, 0, str(tenant), key="k" * 200)
+        sizes.append(sum(runtime.state.unsaved_bytes for runtime in world.node.shards.values()))
+    assert sizes[0] == sizes[1] > 20 * 100
 
 
 def test_reports_pool_dead_letters():
