@@ -32,10 +32,12 @@ from spillway.client import (
     InvalidArgument,
     LeasedRun,
     OutcomeUnknown,
+    OverBudget,
     PartialFailure,
     Producer,
     Receipt,
     Record,
+    ResourceExhausted,
     SendTimeout,
     Settlement,
     SpillwayError,
@@ -55,6 +57,7 @@ from spillway.v1.queue_service_pb2 import Settlement as SettlementProto
 
 from tests.simulation.cluster import clients
 from tests.simulation.cluster.backups import shard_in
+from tests.simulation.cluster.budgets import FULL
 from tests.simulation.cluster.clients import Sent, Source
 from tests.simulation.cluster.loop import PROCESS, Process
 from tests.simulation.cluster.node import START_MS, Secrets
@@ -273,17 +276,22 @@ class ProducingApplication(Source, _Application):
             self._unknown(sent)
 
     def _failed(self, sent: Sent, error: SpillwayError) -> None:
-        """Notes a failed record. Only a time limit or a closed producer may cause this, because all destinations exist and no node forgets
-        a producer."""
+        """Notes a failed record. Only a time limit, a budget or a closed producer may cause this, because all destinations exist and
+        no node forgets a producer."""
         if isinstance(error, SendTimeout):
             self.world.counts["sends timed out"] += 1
+        elif isinstance(error, OverBudget) and self.world.options.budgets and sent.record.destination in (FULL, *self.world.targets):
+            self.world.counts["sends over budget"] += 1
+        elif isinstance(error, OutcomeUnknown) and self.world.options.budgets:  # behind a record that was refused when it was sent again
+            self.world.counts["sends in doubt beside a budget"] += 1
         elif isinstance(error, Closed):
             self.world.counts["sends turned away at the end"] += 1
         elif isinstance(error, OutcomeUnknown) and self._hasty:
             self.world.counts["sends given up at the end"] += 1
         else:
             raise Violation("bug", f"a record of {self.process.name} failed: {type(error).__name__}: {error}")
-        if isinstance(error, OutcomeUnknown) or (isinstance(error, SendTimeout) and error.outcome_unknown):
+        # A budget may refuse a record while an earlier attempt is still under way; see `Track`.
+        if isinstance(error, OutcomeUnknown | OverBudget) or (isinstance(error, SendTimeout) and error.outcome_unknown):
             self._unknown(sent)
         else:
             self._refused(sent)
@@ -293,6 +301,8 @@ class ProducingApplication(Source, _Application):
         self.pending.remove(sent)
         if sent.record.dedup_id:
             self._repeat(sent)
+        elif self.world.options.budgets:  # after a refusal the producer may go on under a new id
+            self.world.late_payloads.add(sent.record.message.payload)
         else:
             self._doubtful.add(sent.record.message.payload)
 
@@ -503,11 +513,14 @@ class OperatingApplication(_Application, clients.Operator):
             await super().run()
 
     async def _act(self, what: str, name: str) -> None:
-        """See Operator. The only expected errors are Unavailable, and that there is no dead letter to redrive."""
+        """See Operator. The only expected errors are Unavailable, and that a redrive finds no dead letter or no room."""
         try:
             await self._ask(self._client, what, name)
         except Unavailable:
             self.world.counts["operator: unavailable"] += 1
+        except ResourceExhausted:
+            if (what, name, self.world.options.budgets) != ("redrive", FULL, True):
+                raise
         except DestinationNotFound as error:
             if what != "redrive" or "dead letter" not in str(error):
                 raise

@@ -41,6 +41,11 @@ def test_a_search_by_id_agrees_with_the_logs(faults: dict[str, float]) -> None:
     assert world.run()["messages found by id"]
 
 
+def test_skipped_copies_are_counted_once_and_their_notices_kept_whatever_fails() -> None:
+    options = Options(budgets=True, routes=True, seconds=6.0, success=0.5, faults={"kill_leader": 1.0})
+    assert any(World(seed, options).run()["copies skipped"] for seed in range(5))
+
+
 def test_test_events_are_stored_once_whatever_fails() -> None:
     world = World(1, Options(trials=True, seconds=6.0, shards=3, messages=10, success=0.5, faults={"kill_leader": 1.0, "alone": 1.0}))
     assert world.run()["test events"]

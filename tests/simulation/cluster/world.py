@@ -31,7 +31,7 @@ from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, LeasedRun
 
 from tests.properties.order_history import violations
-from tests.simulation.cluster import applications
+from tests.simulation.cluster import applications, budgets
 from tests.simulation.cluster.applications import (
     ConsumingApplication,
     DrainingApplication,
@@ -159,6 +159,15 @@ class Options:
     scarce: float = 0.0
     """If not 0, the price of a slice and a tenant's burst, so small that a few records wait and are sliced."""
 
+    budgets: bool = False
+    """Whether a destination has a small budget, so that records are refused and the route's copies are skipped."""
+
+    def with_budgets(self, seed: int) -> Options:
+        """Adds that, with a route, in a sixth of the seeds from 1,000 on."""
+        if seed < 1000 or self.changes or random.Random(f"with budgets {seed}").random() < 5 / 6:
+            return self
+        return replace(self, budgets=True, routes=True)
+
     def with_scarcity(self, seed: int) -> Options:
         """Makes requests wait for admission in a third of the seeds from 100 on."""
         rnd = random.Random(f"with scarcity {seed}")
@@ -258,7 +267,7 @@ class Options:
 class World:
     """Runs one seed."""
 
-    MEDDLES = True  # whether operators may take away and add messages, by erasures and test events
+    MEDDLES = True  # whether operators may take away and add messages, by erasures, budgets and test events
     LOOP, NODE = SimLoop, SimNode
 
     def __init__(self, seed: int, options: Options | None = None, show: Callable[[str], None] | None = None, nodes: int = 0) -> None:
@@ -268,7 +277,7 @@ class World:
             Options.draw(self.rnd).with_members(seed).with_applications(seed).with_ids(seed).with_processes(seed).with_tenants(seed).with_busy(seed)
             .with_subscriptions(seed).with_searches(seed).with_scarcity(seed))
         if options is None and self.MEDDLES:
-            self.options = self.options.with_erasures(seed).with_trials(seed)
+            self.options = self.options.with_erasures(seed).with_trials(seed).with_budgets(seed)
         if nodes:
             self.options = self.options.with_nodes(nodes)
         self.counts: Counter[str] = Counter()
@@ -334,6 +343,8 @@ class World:
         if self.options.tenants and rnd.random() < 0.8:
             policy.keep_delivered.CopyFrom(_ms(3_600_000))
             policy.keep_delivered_bytes_max = rnd.choice((0, 1 << 20))
+        if self.options.budgets and name == budgets.FULL:
+            budgets.draw(rnd, policy)
         return admin.Destination(name=name, policy=policy)
 
     def _plan(self) -> None:
@@ -345,7 +356,8 @@ class World:
         if options.routes:
             self.targets["all"] = names
         if options.routes and not options.subscriptions:
-            self.routes.append(admin.Route(source="all", targets=[admin.RouteTarget(destination=n) for n in names]))
+            full = admin.OVER_BUDGET_SKIP if options.budgets and rnd.random() < 0.7 else None
+            self.routes.append(admin.Route(source="all", targets=[admin.RouteTarget(destination=n, over_budget=full) for n in names]))
         sources = names + list(self.targets) * (4 if options.subscriptions else 1)
         tenants, keys = rnd.choice((1, 3)), rnd.choice((1, 2, 5)) * max(1, options.shards // 5)
         queues = [(d, f"t{t}", f"k{k}") for d in sources for t in range(tenants) for k in range(keys)]
@@ -695,6 +707,9 @@ class World:
         producer with an id must be in its order in every queue."""
         stored: Counter[tuple[bytes, bytes]] = Counter()
         wrong = []
+        # What an erasure drops leaves no dedup id. So a retry after the erasure stores it, behind the later records of its call.
+        self.late_payloads |= {sent.record.message.payload for _, sent, _ in self.acks
+                               if sent.record.dedup_id and self.eraser.may_lose(sent)}
         for observer in self.observers.values():
             last: dict[tuple[bytes, str, str], int] = {}
             self.counts["messages replayed"] += observer.check_replays()
@@ -717,6 +732,7 @@ class World:
         refused = [found for found in stored if found[1] in self.refused_payloads]
         if refused:
             raise Violation("bug", f"{len(refused)} records are stored, and a producer was told that they are not, such as {refused[0]}")
+        stored.update(budgets.skipped(self, stored))
         for producer, sent, _ in self.acks:
             if self.eraser.may_lose(sent):
                 continue

@@ -7,11 +7,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from spillway.broker.core.scheduler.scheduler import Scheduler
 from spillway.broker.runtime.replica.gates import Gates
+from spillway.client import Batch
 from spillway.client.leases import LeasedRun
 from spillway.contract.limits import CONCURRENCY_MAX
 from spillway.dispatcher.engine import slots
@@ -46,10 +48,10 @@ def _throttled() -> Scene:
     return Scene("throttled", 5.0, (site,), tuple(tenants))
 
 
-def _poison() -> Scene:
-    """Has a batch of one key with a bad event in its second half."""
-    site = Site("h", False, 4, (0.02, 0.02), batch=8, wait=0.3)
-    tenant = _tenant(site, "t", 1, 8)
+def _poison(keys: int = 1, lists: bool = False) -> Scene:
+    """Has a batch with a bad event in its second half."""
+    site = Site("h", False, 4, (0.02, 0.02), batch=8, wait=0.3, lists=lists)
+    tenant = _tenant(site, "t", keys, 8)
     events = tuple(replace(one, bad=400) if i == 5 else one for i, one in enumerate(tenant.events))
     return Scene("poison", 1.0, (site,), (replace(tenant, kind="poison 400", events=events),))
 
@@ -108,7 +110,7 @@ def one_slow() -> Scene:
 
 
 SCENES = {"slow": _slow(), "far": _far(), "far, then hanging": _far(hangs_from=1.0),
-          "throttled": _throttled(), "poison": _poison(),
+          "throttled": _throttled(), "poison": _poison(), "listed poison": _poison(8, lists=True),
           "all 400": _outage(400), "all 502": _outage(502), "batches get 429": _outage(429, batch=100),
           "broken mapping": _broken(0), "broken mapping of batches": _broken(8),
           "429 behind skipped events": _throttled_behind_skips(),
@@ -214,6 +216,8 @@ SEEN = {
     "502 for everything never parks": Mutation(_credulous, "all 502", "hammered"),
     "a failed batch is a step for each key": Mutation(_step_for_each_lease, "batches get 429", "steps"),
     "the second half of a batch goes first": Mutation(_second_half_first, "poison", "order"),
+    "what a refusal does not list counts as stored": Mutation(
+        lambda: patch("tests.simulation.dispatcher.world.Batch", partial(Batch, stores_rest=True)), "listed poison", "loss"),
     "a refused event is acknowledged": Mutation(_acknowledge_refused, "all 502", "loss"),
     "a broken mapping makes dead letters of all": Mutation(_unjudged_mappings, "broken mapping of batches", "dead letter"),
     "bodies take any memory": Mutation(lambda: patch.object(TenantMapping, "_hold", lambda *_: True), "inflated batches", "memory"),

@@ -79,6 +79,8 @@ class Receivers:
                 refused = [event for event, one in zip(events, statuses, strict=True) if one != 200]
             elif (status := max(statuses)) == 200:
                 refused = []
+            if tenant.site.lists:
+                results = json.dumps({"errors": [i for i, one in enumerate(statuses) if one != 200]}).encode()
 
         request = Request(tenant, events, now, now + seconds, status, refused, spell is not None, bodies)
         self.requests.append(request)

@@ -43,6 +43,7 @@ class Site:
     mapped: bool = False  # whether it has a mapping; see `mappings`
     broken: float = 0.0  # until then, that fails for every event
     inflates: bool = False
+    lists: bool = False  # whether its responses list the bad events, though it stores nothing of a batch with one
 
     @property
     def slots(self) -> int:
@@ -143,6 +144,16 @@ def with_mappings(scene: Scene, seed: int) -> Scene:
             events = tuple(replace(one, unwanted=not one.unmappable and rnd.random() < part) for one in tenant.events)
             tenants[i] = replace(tenant, site=site, events=events, own_body=own, broken=broken() if own else 0.0)
     return replace(scene, sites=(site, *scene.sites[1:]), tenants=tuple(tenants))
+
+
+def with_lists(scene: Scene, seed: int) -> Scene:
+    """Adds a destination that lists bad events to a quarter of the small scenes from seed 1,000 on."""
+    rnd = random.Random(f"lists {seed}")
+    if seed < 1000 or rnd.random() < 3 / 4:
+        return scene
+    site = Site("l", False, 4, (0.001, 0.1), batch=rnd.choice((8, 100)), wait=0.3, attempts=rnd.choice((0, 1, 3)), lists=True)
+    tenants = [_troublemaker(rnd, site, f"x{i}", "poison", rnd.choice((3, 12)), 16, scene.seconds) for i in range(2)]
+    return replace(scene, sites=(*scene.sites, site), tenants=(*scene.tenants, *tenants))
 
 
 def large(seed: int, kind: str) -> Scene:

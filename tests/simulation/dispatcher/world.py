@@ -77,7 +77,7 @@ class DispatcherWorld(World):
     scene: Scene
 
     def _draw_scene(self) -> Scene:
-        scene = scenes.small(self.seed, self.options.seconds)
+        scene = scenes.with_lists(scenes.small(self.seed, self.options.seconds), self.seed)
         return scenes.with_mappings(scene, self.seed) if self.seed % SEALED_EVERY == MAPPED_LEFT else scene
 
     def _plan(self) -> None:
@@ -115,6 +115,8 @@ class DispatcherWorld(World):
 
     def _seen(self, request: Request) -> None:
         self.counts["requests"] += 1
+        if request.tenant.site.lists and request.status == 400 and len(request.events) > 1:
+            self.counts["batches refused with a list"] += 1
         self.trace("request", request.events[0].name, f"{len(request.events)} {request.status}")
         try:
             checkers.mapped(request)
@@ -281,8 +283,8 @@ def _url(name: str, sealed: bool) -> str:
 
 def _destination(world: DispatcherWorld, site: Site, now: float = 0.0) -> Destination:
     url = "" if site.own_urls else _url(site.name, bool(world.options.seal_public_key))
-    http = HttpTarget(url, scenes.TIMEOUT_SECONDS, site.concurrency or "auto",
-                      batch=Batch(site.batch, wait=site.wait or None, partial=site.partial) if site.batch else None,
+    batch = Batch(site.batch, wait=site.wait or None, partial=site.partial, failed="body.errors" * site.lists) if site.batch else None
+    http = HttpTarget(url, scenes.TIMEOUT_SECONDS, site.concurrency or "auto", batch=batch,
                       url_per_tenant=site.own_urls, aws=None if world.aws is None else aws.login(site.name),
                       mapping=mappings.of_site(world.scene, site, now))
     return replace(destination_from_pb(_stored(site)), http=http)

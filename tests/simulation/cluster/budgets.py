@@ -1,0 +1,57 @@
+"""Gives the destination FULL a budget that a few messages fill, and checks what routes have skipped against the logs."""
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Container
+from typing import TYPE_CHECKING
+
+from spillway.broker.core.entry import decode_entry
+from spillway.broker.core.outbox import OUTBOX, decode_promise
+from spillway.v1 import admin_service_pb2 as admin
+from spillway.v1.message_pb2 import Message
+
+from tests.simulation.cluster.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.simulation.cluster.world import World
+
+FULL = "a"
+
+
+def draw(rnd: random.Random, policy: admin.DeliveryPolicy) -> None:
+    """Adds a budget to a policy. Each message fits into it."""
+    budget = rnd.choice((policy.retention, policy.tenant_retention))
+    budget.bytes_max = rnd.choice((500, 2000))
+    if rnd.random() < 0.3:
+        budget.age_max.FromSeconds(1)
+
+
+def skipped(world: World, stored: Container[tuple[bytes, bytes]]) -> set[tuple[bytes, bytes]]:
+    """Returns (destination, payload) of the skipped copies. Each must be counted once, and have a notice waiting on every replica."""
+    found = set()
+    for number, observer in world.observers.items():
+        missed: Counter[bytes] = Counter()
+        for promise in (decode_promise(body) for queue, body in observer.bodies.values() if queue == OUTBOX):
+            for target in promise.overflowed:
+                copy = target.encode(), Message.FromString(promise.body).payload
+                if not world.options.budgets or target != FULL or copy in stored:
+                    raise Violation("budget", f"{copy} counts as skipped, though it is stored or has no budget")
+                found.add(copy)
+                missed[copy[0] + b"\0" + promise.rest.partition(b"\0")[0]] += 1
+        if not world.options.budgets:
+            continue
+
+        counted: Counter[bytes] = Counter()
+        for _, command in observer.log.values():
+            counted.update(dict(decode_entry(command).overflows))
+        unnamed = counted.pop(FULL.encode(), 0)  # before the feature level had risen
+        if counted - missed or counted.total() + unnamed != missed.total():
+            raise Violation("budget", f"shard {number} has skipped {missed}, and counted {counted} and {unnamed} more")
+        world.counts["copies skipped"] += missed.total()
+        for node in () if world.options.erasures else world.nodes.values():
+            runtime = node.node.shards.get(number)
+            if runtime is not None and runtime.applied >= observer.last and (
+                    owed := dict(runtime.state.skips.after(b"", 1000))).keys() != counted.keys():
+                raise Violation("budget", f"shard {number} on {node.name} has skipped {counted}, and owes notices to {owed}")
+    return found
