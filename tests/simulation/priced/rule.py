@@ -10,6 +10,7 @@ from typing import NamedTuple
 from bench.neighbours.rule import KEPT_MIN, P99_MORE_MS, P99_TIMES
 
 ALONE_P50_MS_MAX, ALONE_P99_MS_MAX = 100.0, 250.0  # a ratio alone would reward a slow baseline
+HEAVY_PART_MIN = 0.2
 
 
 class Felt(NamedTuple):
@@ -57,6 +58,7 @@ def missed(run: Run, alone: Run | None = None) -> list[str]:
     if alone is not None:
         base = alone.quiet
         wrong["baseline"] = base.kept < 1 or base.p50_ms > ALONE_P50_MS_MAX or base.p99_ms > ALONE_P99_MS_MAX
+        wrong["starved"] = bool(run.done) and heavy_part(run, alone) < HEAVY_PART_MIN
         wrong["p99"] = run.quiet.p99_ms > max(P99_TIMES * base.p99_ms, base.p99_ms + P99_MORE_MS)
     return [what for what, so in wrong.items() if so] + [f"{name} did nothing" for name, rate in run.done.items() if not rate]
 

@@ -63,16 +63,17 @@ def test_missing_copies_arrive_at_the_end_and_others_do_not_count() -> None:
 
 
 @pytest.mark.parametrize(("alone", "run", "wrong"), [
-    (Felt(5, 10), Run(Felt(5, 260, 0.98), {"flood": 1}), []),
+    (Felt(5, 10), Run(Felt(5, 260, 0.98), {"flood": 1}, cores={"n1": 1.3}), []),
+    (Felt(5, 10), Run(Felt(), {"flood": 1}, cores={"n1": 1.2}), ["starved"]),
     (Felt(5, 10), Run(Felt(5, 261)), ["p99"]),
     (Felt(5, 10), Run(Felt(5, 10, 0.97)), ["throughput"]),
     (Felt(5, 300), Run(Felt(5, 600)), ["baseline"]),
     (Felt(5, 300), Run(Felt(5, 601)), ["baseline", "p99"]),
     (Felt(101, 110), Run(Felt()), ["baseline"]),
     (Felt(5, 10, 0.99), Run(Felt()), ["baseline"]),
-    (Felt(5, 10), Run(Felt(), {"flood": 1, "large": 0}, timeouts=1), ["timeouts", "large did nothing"])])
+    (Felt(5, 10), Run(Felt(), {"flood": 1, "large": 0}, cores={"n1": 2}, timeouts=1), ["timeouts", "large did nothing"])])
 def test_the_rule(alone: Felt, run: Run, wrong: list[str]) -> None:
-    assert missed(run, Run(alone)) == wrong
+    assert missed(run, Run(alone, cores={"n1": 1})) == wrong
 
 
 def test_the_heavy_part_is_what_it_adds() -> None:

@@ -135,8 +135,8 @@ class Replay:
         return part
 
     async def _check_pile(self, number: int, subject: bytes) -> None:
-        """Raises TooMuch if a tenant has too much in a shard. A customer could otherwise fill the disk with a loop of replays, as it can
-        reject each copy, and no budget counts dead letters."""
+        """Raises TooMuch if a tenant has too much in a shard. A customer could otherwise take half of the disk with a loop of replays,
+        as it can reject each copy."""
         _, size = self._shards.led_here(number).state.tenant(subject)
         after: bytes | None = b""
         while after is not None and size <= PILE_BYTES_MAX:
