@@ -77,10 +77,11 @@ async def _script(world: PricedWorld, setting: Setting, names: Sequence[str], qu
         await asyncio.sleep(one.head_start)
     world.operator.start(quiet.run())
     await asyncio.sleep(LEAD_IN_SECONDS)
-    return await _count(world, setting.seconds, troubles, quiet)
+    # All together are over 110 tenants. At other prices, one turn for each may take longer than any patience, so their sum counts.
+    return await _count(world, setting.seconds, troubles, quiet, each=len(names) < 2 or not setting.price)
 
 
-async def _count(world: PricedWorld, seconds: float, troubles: list[Trouble], quiet: _Quiet) -> Run:
+async def _count(world: PricedWorld, seconds: float, troubles: list[Trouble], quiet: _Quiet, each: bool) -> Run:
     def totals() -> list[dict[str, float]]:
         return [{one.name: one.done() for one in troubles}, {name: one.ran for name, one in loop.threads.items()}, dict(loop.charged)]
 
@@ -96,8 +97,9 @@ async def _count(world: PricedWorld, seconds: float, troubles: list[Trouble], qu
 
     while (found := quiet.felt(since, until)).kept < 1 and loop.now < until + GRACE_SECONDS:
         await asyncio.sleep(0.05)
+    done = {name: rate for name, rate in done.items() if each or rate}
     # One slow call can outlast the counted time. That is not worth waiting for in a run that has failed.
-    while not all((done := {name: done[name] or rate for name, rate in rates()[0].items()}).values()):
+    while not all((done := {name: done[name] or rate for name, rate in rates()[0].items() if name in done}).values()):
         if found.kept < 1 or loop.now > since + PATIENCE_SECONDS:
             break
         await asyncio.sleep(0.1)

@@ -58,7 +58,7 @@ def missed(run: Run, alone: Run | None = None) -> list[str]:
     if alone is not None:
         base = alone.quiet
         wrong["baseline"] = base.kept < 1 or base.p50_ms > ALONE_P50_MS_MAX or base.p99_ms > ALONE_P99_MS_MAX
-        wrong["starved"] = bool(run.done) and heavy_part(run, alone) < HEAVY_PART_MIN
+        wrong["starved"] = bool(run.done or run.units) and heavy_part(run, alone) < HEAVY_PART_MIN
         wrong["p99"] = run.quiet.p99_ms > max(P99_TIMES * base.p99_ms, base.p99_ms + P99_MORE_MS)
     return [what for what, so in wrong.items() if so] + [f"{name} did nothing" for name, rate in run.done.items() if not rate]
 

@@ -5,7 +5,16 @@ from collections import Counter
 
 import pytest
 from spillway.broker.core.admission.accounts import ALLOWANCE_MAX, ALLOWANCE_MIN, BURST, HEAVY_SECONDS, QUIET_SECONDS, Accounts
-from spillway.broker.core.admission.controller import FLOOR_PART, RATE_MIN, RATE_START, REST_LONG, REST_SHORT, STEP_SECONDS, Controller
+from spillway.broker.core.admission.controller import (
+    FLOOR_PART,
+    RATE_MIN,
+    RATE_START,
+    REST_LONG,
+    REST_SHORT,
+    STAY_SECONDS,
+    STEP_SECONDS,
+    Controller,
+)
 from spillway.broker.core.admission.lines import CALL_MAX, Lines, Waiter
 
 
@@ -138,3 +147,12 @@ def test_the_allowance_can_fall_when_most_tenants_are_heavy():
     accounts.take(b"quiet", ALLOWANCE_MIN / 10, 0.0)
     accounts.sweep(1.0)
     assert accounts.allowance_min == ALLOWANCE_MIN
+
+
+def test_without_quiet_tenants_the_window_holds_a_bounded_time_of_work():
+    steering = Controller(Accounts())
+    steering.committed(0.002)
+    for speed in (1.5, 2.5):  # work that is stored in a second
+        for _ in range(100):
+            steering.stored(steering.window / speed)
+        assert steering.window / speed == pytest.approx(STAY_SECONDS, rel=0.2)

@@ -51,6 +51,10 @@ class Accounts:
         self.charge(account := tenant + LEASES, 2 * price, now)  # with the half that storing them cost
         self.saw(account, self.excess(account, now) <= 0 and self._heavy.get(tenant, 0.0) <= now, now)
 
+    def leases_much(self, tenant: bytes) -> bool:
+        """Returns whether a tenant's live leases have lately been beyond the allowance."""
+        return tenant + LEASES in self._heavy
+
     def saw(self, tenant: bytes, little: bool, now: float) -> None:
         """Notes whether a tenant with live work here is a quiet one."""
         if not little:

@@ -20,11 +20,13 @@ RATE_START = 0.15  # beyond twice of what is in use, so that a burst does not be
 FLOOR_PART: Final = 0.25  # of prompt work, so a fifth of all
 SLICE_SECONDS = 0.08  # of the rate enter together, to share entries
 SLICE_MIN, SLICE_MAX = 0.015, 0.06
-SLICE_ALONE = 0.25
+SLICE_ALONE = 0.25  # at most, without quiet tenants
+STAY_SECONDS = 0.15  # for which such a slice may be in the window, beyond its commits. The first quiet event waits about as long
 WINDOW_SLICES = 2
 LATE_SECONDS, LATE_TIMES = 0.05, 3  # a commit is late if it takes that much longer than this many times the quickest
 QUICKEST_DRIFT: Final = 1.001  # at each step, so that a slower disk is learned in minutes
 WARY_SECONDS = 3.0  # after a late commit, the rate rises slowly
+DRAIN_SECONDS = 1.0  # after the first quiet tenant, late commits come from what entered before, and say nothing of the rate
 REST_SHORT, REST_LONG = 0.02, 0.12  # between rounds
 REST_PROMPT = 0.008  # in place of the short one while there is little elastic work, which is what larger rounds make room for
 
@@ -39,13 +41,14 @@ class Controller:
         self.prompt = 0.0  # work in a second, as is the next
         self.elastic = 0.0
         self._accounts = accounts_
+        self._alone = SLICE_ALONE
         self._quickest, self._slowest = inf, 0.0  # of commits: lately, and in this step
-        self._wary = 0.0  # seconds that are left
+        self._wary = self._draining = 0.0  # seconds that are left
 
     @property
     def slice(self) -> float:
         """How much elastic work enters together."""
-        return min(SLICE_MAX, max(SLICE_MIN, self.rate * SLICE_SECONDS)) if self._accounts.quiet else SLICE_ALONE
+        return min(SLICE_MAX, max(SLICE_MIN, self.rate * SLICE_SECONDS)) if self._accounts.quiet else self._alone
 
     @property
     def window(self) -> float:
@@ -59,18 +62,25 @@ class Controller:
         if seconds > self._slowest:
             self._slowest = seconds
 
+    def stored(self, seconds: float) -> None:
+        """Notes how long a slice was in the window."""
+        if not self._accounts.quiet:
+            slow = seconds > STAY_SECONDS + LATE_TIMES * self._quickest
+            self._alone = min(SLICE_ALONE, max(SLICE_MAX, self._alone * (0.8 if slow else 1.05)))
+
     def step(self, seconds: float, load: float, dispatcher_load: float, prompt: float, elastic: float) -> None:
         """Adapts to the loads of the last `seconds`, and to the work that has entered in them."""
         gain, shares = min(1.0, GAIN * seconds / STEP_SECONDS), self._accounts
         self.load += gain * (load - self.load)
         self.prompt += gain * (prompt / seconds - self.prompt)
         self.elastic += gain * (elastic / seconds - self.elastic)
-        late = self._slowest > LATE_SECONDS + LATE_TIMES * self._quickest
+        self._draining -= seconds
+        late = self._draining <= 0 and self._slowest > LATE_SECONDS + LATE_TIMES * self._quickest
         self._quickest, self._slowest = self._quickest * QUICKEST_DRIFT, 0.0
         self._wary = WARY_SECONDS if late else self._wary - seconds
         if not shares.quiet:
             self.rate, self.rest_max, shares.allowance = RATE_START, REST_SHORT, accounts.ALLOWANCE_MAX
-            self._wary = 0.0
+            self._wary, self._draining = 0.0, DRAIN_SECONDS
             return
 
         floor, worst = max(RATE_MIN, FLOOR_PART * self.prompt), max(self.load, dispatcher_load)

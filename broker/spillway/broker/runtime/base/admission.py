@@ -116,6 +116,8 @@ class Admission:
 
     def leave(self, waiter: Waiter, unused: float = 0.0) -> None:
         """Frees a slice's part of the window. `unused` is the price of what it did not cause after all."""
+        if (since := self._entered.get(waiter)) is not None:
+            self.controller.stored(self._clock.monotonic() - since)
         self._free(waiter)
         self._debt = max(0.0, self._debt - unused)
         self._serve()

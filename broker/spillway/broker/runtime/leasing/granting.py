@@ -171,7 +171,10 @@ class Granting:
         return shard
 
     def _is_backlog(self, pick: Pick, now: int) -> bool:
-        """Returns whether a picked queue has failed or waited for long. What its message paid when it entered is then used up."""
+        """Returns whether a picked queue has failed or waited for long, so that what its message paid when it entered is used up. A burst
+        counts at once, as it may have entered at full speed before a quiet tenant came."""
+        if self._scheduler.funds.limited and self._context.admission.accounts.leases_much(pick.tenant.name):
+            return True
         shard = self._shards.leading(shard_of(pick.queue, self._shard_count))
         if shard is None:
             return False

@@ -20,6 +20,7 @@ from spillway.v1 import queue_service_pb2 as pb
 from xxhash import xxh3_64_intdigest
 
 HELP_MS = 250  # how long work may wait for the streams that know of it before another one is told
+UNFUNDED_MAX = 8  # of a demand for a backlog that waits for admission; more would hold the slots that other nodes have prompt work for
 IDLE_MS = 200  # how long a demand may wait for something to lease
 
 
@@ -192,6 +193,8 @@ class OnDemand:
                 self._idle.pop(subscription, None)
                 if name not in self._told and (leases := scheduler.grantable(subscription, now_ms)):
                     self._tell(name, leases, now_ms, answers)
+            elif subscription.free > UNFUNDED_MAX and scheduler.lacks_funds() and scheduler.destinations[name].ready:
+                self._give_back(subscription, answers)
             elif subscription.round:
                 self._idle.setdefault(subscription, now_ms)
         answers.send()

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from spillway.broker.core.directory import HttpTarget, destination
 from spillway.broker.core.policy import Limit, Policy
+from spillway.broker.runtime.leasing.granting import BACKLOG_MS
 from spillway.broker.runtime.leasing.on_demand import HELP_MS, IDLE_MS
 from spillway.v1 import queue_service_pb2 as pb
 from spillway.v1.message_pb2 import Message
@@ -326,3 +327,17 @@ async def test_it_gets_no_lease_of_a_destination_outside_its_subscription(world:
     assert not got.runs and [one.destination for one in got.unused] == ["e"]
     await stream.close()
     await other.close()
+
+
+async def test_a_backlog_that_waits_for_admission_holds_no_slots(world: World, monkeypatch) -> None:
+    stream, admission = Stream(world), world.node.context.admission
+    world.ingest(*(record("d", tenant=f"t{i}") for i in range(20)))
+    await stream.ready()
+    pass_time(world, 2 * BACKLOG_MS)
+    monkeypatch.setattr(type(admission), "limited", True)
+    monkeypatch.setattr(admission, "fund_leases", lambda: None)
+    admission.look()
+    stream.ask("d", 20)
+    got = await stream.take()
+    assert not got.runs and [one.leases for one in got.unused] == [20]
+    await stream.close()
