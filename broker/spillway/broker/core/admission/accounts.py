@@ -49,7 +49,8 @@ class Accounts:
     def leased(self, tenant: bytes, price: float, now: float) -> None:
         """Notes a tenant's live leases. They are paid for, but a quiet tenant that enters elsewhere shows here only by them."""
         self.charge(account := tenant + LEASES, 2 * price, now)  # with the half that storing them cost
-        self.saw(account, self.excess(account, now) <= 0 and self._heavy.get(tenant, 0.0) <= now, now)
+        if not (little := self.excess(account, now) <= 0) or self._heavy.get(tenant, 0.0) <= now:
+            self.saw(account, little, now)
 
     def leases_much(self, tenant: bytes) -> bool:
         """Returns whether a tenant's live leases have lately been beyond the allowance."""

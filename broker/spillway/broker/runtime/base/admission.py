@@ -95,6 +95,14 @@ class Admission:
             self.accounts.saw(tenant, False, now)
         return True
 
+    def note_batch(self, stream: int, price: float, queues: list[bytes]) -> None:
+        """Notes a stream's large request. If the stream floods, none of its tenants is quiet: they would be protected from themselves."""
+        now, account = self._clock.monotonic(), JOB + b"stream %d" % stream
+        self.accounts.charge(account, price, now)
+        if self.accounts.excess(account, now) > 0:
+            for tenant in {queue.split(b"\0", 2)[1] for queue in queues}:
+                self.accounts.saw(tenant, False, now)
+
     async def enter(self, account: bytes, price: float, left: float = 0.0, weight: float = 1.0, begun: bool = False) -> Waiter:
         """Waits until a slice may enter. Give the result to `leave` once it is stored. `left` is the price of what remains of its call,
         and `begun` says that an earlier slice has entered."""

@@ -13,6 +13,7 @@ from functools import lru_cache
 
 from google.protobuf.message import DecodeError
 from spillway.broker.core.access import PRODUCE, Grants
+from spillway.broker.core.admission import prices
 from spillway.broker.core.features import LANES, PRODUCERS
 from spillway.broker.core.outbox import Choice, CopyTo
 from spillway.broker.errors import RequestError
@@ -56,6 +57,7 @@ from spillway.v1.queue_service_pb2 import ProduceRequest
 
 BATCH_BYTES_MAX = 16 << 10  # of one batch for a shard: entries are filled batch by batch, and streams take turns
 Taken = Call | Coroutine[None, None, Call]  # the latter if it is elastic, a destination has to be created, or choosing takes long
+BATCH_RECORDS = 32  # a request with so many comes from a producer that cares for throughput
 PLAIN_SLICES_MAX = 3  # a plain request up to this size enters whole, which is much cheaper
 
 
@@ -126,6 +128,8 @@ class Intake:
                 if not grants.allows(PRODUCE, *subject.decode().split("\0")):
                     return None
 
+        if not self.peer and len(records.names) >= BATCH_RECORDS:
+            self.admission.note_batch(stream, prices.of_records(len(records.names), len(data), 0), records.names)
         if self.peer or (elastic := charge_plain(records, len(data), self._context, self._rules)) is None:
             return self._submit_plain(stream, records, len(data))
         if elastic.price > PLAIN_SLICES_MAX * self.admission.slice:

@@ -88,3 +88,11 @@ async def test_the_filters_of_a_slice_do_not_wait_for_the_window_that_it_holds(t
     admission.charge(b"t", 1.1 * BURST)
     await time.finish(asyncio.create_task(admission.turn(b"t")), STUCK_SECONDS / 2)
     later.cancel()
+
+
+@pytest.mark.parametrize(("batches", "limited"), [(1, True), (3, False)])
+async def test_the_tenants_of_a_stream_that_floods_are_not_quiet(admission, batches, limited):
+    for _ in range(batches):
+        admission.note_batch(1, BURST / 2, [b"d\0a\0k", b"d\0b\0k"])
+        assert admission.is_prompt(b"a", 0.0)
+    assert admission.limited == limited
