@@ -45,6 +45,7 @@ async def test_a_demand_that_is_taken_back_at_once_is_answered(cluster: Callable
             leases.ask(node, "d", 1)
             leases.ask(node, "d", -1)
             assert await program.told.get() == ("unused", 1)
+            assert await program.told.get() == (node, 1)  # or it would never ask again
             leases.ask(node, "d", 3)
             leases.ask(node, "d", -1)
             assert {await program.told.get() for _ in range(3)} == {("unused", 1), ("came", 1)}

@@ -182,11 +182,10 @@ class OnDemandConsumer(Consumer):
             return None
         self._announced.discard(stream)
         request = pb.LeaseRequest()
-        for destination, one in list(asked.items())[:DEMAND_DESTINATIONS_MAX]:
+        for destination, one in list(asked.items())[:DEMAND_DESTINATIONS_MAX // 2]:
             del asked[destination]
-            if unsent := min(one.leases, one.taken_back):  # the node will never answer these
-                self._listener.unused(stream.node, destination, unsent)
-            if leases := one.leases - one.taken_back:
+            # Not their sum: the node announces more only when it has been asked for all that it announced.
+            for leases in filter(None, (one.leases, -one.taken_back)):
                 request.demand.destinations.add(destination=destination, leases=leases, run_messages_max=one.run_messages_max,
                                                 bundle=one.bundle, spare=one.spare)
                 request.demand.load_percent = int(100 * self.load)

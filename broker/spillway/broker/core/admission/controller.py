@@ -41,7 +41,7 @@ class Controller:
         self.prompt = 0.0  # work in a second, as is the next
         self.elastic = 0.0
         self._accounts = accounts_
-        self._alone = SLICE_ALONE
+        self._alone = SLICE_MAX
         self._quickest, self._slowest = inf, 0.0  # of commits: lately, and in this step
         self._wary = self._draining = 0.0  # seconds that are left
 
@@ -66,7 +66,7 @@ class Controller:
         """Notes how long a slice was in the window."""
         if not self._accounts.quiet:
             slow = seconds > STAY_SECONDS + LATE_TIMES * self._quickest
-            self._alone = min(SLICE_ALONE, max(SLICE_MAX, self._alone * (0.8 if slow else 1.05)))
+            self._alone = min(SLICE_ALONE, max(SLICE_MAX, self._alone * (0.8 if slow else 1.1)))
 
     def step(self, seconds: float, load: float, dispatcher_load: float, prompt: float, elastic: float) -> None:
         """Adapts to the loads of the last `seconds`, and to the work that has entered in them."""
@@ -83,6 +83,7 @@ class Controller:
             self._wary, self._draining = 0.0, DRAIN_SECONDS
             return
 
+        self._alone = SLICE_MAX
         floor, worst = max(RATE_MIN, FLOOR_PART * self.prompt), max(self.load, dispatcher_load)
         mostly_prompt = self.prompt > 2 * self.elastic
         if worst > HIGH:

@@ -69,11 +69,12 @@ class DemandStream:
 class _Told:
     """Remembers which streams know that a destination has something to lease."""
 
-    __slots__ = ("leases", "since_ms")
+    __slots__ = ("leases", "since_ms", "unanswered")
 
     def __init__(self) -> None:
         self.leases: dict[DemandStream, int] = {}  # how many each knows of and has not asked for yet
         self.since_ms = 0  # when the last of these streams was told
+        self.unanswered = False  # since the last sweep
 
 
 class _Answers:
@@ -166,6 +167,7 @@ class OnDemand:
             told = self._told.get(name)
             if told is not None and stream in told.leases:
                 told.leases[stream] -= leases
+                told.unanswered = False
                 if told.leases[stream] <= 0:
                     self._forget(name, stream)
             destination = self._destination(one.destination)
@@ -236,11 +238,19 @@ class OnDemand:
         self._scheduler.follow_listeners(known)
 
     def sweep(self) -> None:
-        """Forgets destinations without work. Call it now and then."""
+        """Forgets destinations without work, and repeats what no stream has answered: clients up to 0.5 can lose count, and the
+        destination would wait for ever. Call it now and then."""
         for stream in self._streams.values():
             stream.forget_idle()
         for name in [name for name in self._told if name not in self._scheduler.demands]:
             del self._told[name]
+        answers = _Answers()
+        for name, told in self._told.items():
+            if told.unanswered and self._scheduler.demands[name].heap and (destination := self._destination(name.decode())) is not None:
+                for stream, leases in told.leases.items():
+                    answers.ready(stream, destination, leases)
+            told.unanswered = True
+        answers.send()
 
     def _tell(self, name: bytes, leases: int, now_ms: int, answers: _Answers) -> None:
         destination = self._destination(name.decode())

@@ -341,3 +341,13 @@ async def test_a_backlog_that_waits_for_admission_holds_no_slots(world: World, m
     got = await stream.take()
     assert not got.runs and [one.leases for one in got.unused] == [20]
     await stream.close()
+
+
+async def test_an_announcement_that_gets_no_answer_is_repeated(world: World) -> None:
+    stream = Stream(world)
+    produce(world, "d")
+    await stream.ready()
+    for expected in ([], [1]):
+        world.node.on_demand.sweep()
+        assert [one.leases for one in (await stream.take()).ready] == expected
+    await stream.close()
