@@ -218,6 +218,7 @@ class OrderedStream:
             self._watch = None
         if self._task is not None:
             self._task.cancel()
+            self._task.add_done_callback(lambda _: self._give_back("the link has closed"))  # it may not have begun, or be ending already
 
 
 def _answers_in(data: bytes) -> Iterable[tuple[bytes, int]]:
