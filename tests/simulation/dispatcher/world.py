@@ -10,10 +10,12 @@ import json
 import logging
 from collections import Counter
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from unittest.mock import patch
 
+from spillway.broker.core.admission import controller
 from spillway.broker.core.entry import Entry
 from spillway.client import Batch, Destination, Endpoint, HttpTarget, Receipt, Tenant, Unavailable
 from spillway.client.admin.convert import destination_from_pb
@@ -208,7 +210,9 @@ class QuietWorld(DispatcherWorld):
 
     def run(self) -> Counter[str]:
         """See World. Then runs the scene without its troublemakers, and compares."""
-        super().run()
+        # Busy nodes only pretend, so no lower rate would relieve them, and backlogs would leave slots idle. `priced` judges that pace.
+        with patch.multiple(controller, RATE_MIN=1.0, RATE_START=1.0) if self.options.busy else nullcontext():
+            super().run()
         if self._baseline:
             return self.counts
 
