@@ -230,5 +230,7 @@ class SubscriptionCache:
         """Waits until no process relies on what a shard had before. Call it when the shard's leader has applied a change."""
         if len(self._members.processes) > 1:  # what the last leader has promised
             self._promise(shard.number, shard.led_since + PROMISE_SECONDS)
+        elif shard.term > 1:  # it has restarted, and may yet acknowledge the repetition of a message that it stored before
+            self._promise(shard.number, shard.led_since)
         if shard.number in self._promised:
             await asyncio.sleep(max(0.0, self._promised[shard.number] + UNDER_WAY_SECONDS - self._now()))
