@@ -7,6 +7,7 @@ import pytest
 from spillway.broker.core.admission import controller, prices
 from spillway.broker.runtime.base.admission import Admission
 from spillway.broker.runtime.leasing import granting
+from spillway.broker.runtime.replica import checkpoints
 from spillway.dispatcher.engine.slots import Slots
 
 from tests.simulation.priced.measuring import Setting, measure
@@ -20,6 +21,7 @@ MUTANTS = {  # each with the row that shows it
     "copies cost nothing": ("fanout", ONE, patch.object(prices, "of_records", lambda records, size, copies: OF_RECORDS(records, size, 0))),
     "a backlog is live work": ("archiver", THREE._replace(seconds=4.0, price="message", factor=2.0),
                                patch.object(granting, "BACKLOG_MS", 1 << 40)),
+    "shards are saved in a row": ("all", THREE._replace(cores=None, price="row", factor=2.0), patch.object(checkpoints, "REST_TIMES", 0)),
 }
 
 

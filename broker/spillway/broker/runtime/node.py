@@ -103,7 +103,7 @@ class Node:
         news = asyncio.Event()  # set when other nodes should hear something soon
         self.scheduler = scheduler = Scheduler(context.policy)
         scheduler.funds, admission.funded = admission.funds, self._demanded
-        self.checkpoints = Checkpoints()
+        self.checkpoints = Checkpoints(context)
         self.shards = shards = Shards(host.wake, context.now_ms())
         self.timers = shards.timers
         self.gates = gates = Gates(context, scheduler, self.timers, shards, lambda: meta.directory.holds,

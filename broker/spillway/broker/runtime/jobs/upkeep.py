@@ -80,7 +80,7 @@ class Upkeep:
             wake_ms = self._scheduler.next_wake_ms()
             if self._granting.meta_changed or (wake_ms is not None and wake_ms <= now):
                 self._shards.take_turn()
-            if self._checkpoints:
+            if self._checkpoints and not self._checkpoints.rest:
                 self._checkpoints.save_next()
                 if self._store.needs_sync:
                     self._sync_due.set()
@@ -168,7 +168,7 @@ class Upkeep:
             if shard.needs_checkpoint() and shard.number in self._shards and abs(grown) < BUSY_BYTES:
                 self._log_bytes[shard.number] = 0
                 self._checkpoints.save(shard)
-                await asyncio.sleep(0)
+                await asyncio.sleep(self._checkpoints.rest)
 
     async def _sample_all(self) -> None:
         now = self._context.now_ms()

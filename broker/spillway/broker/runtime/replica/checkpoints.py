@@ -1,8 +1,15 @@
-"""Saves shards one at a time, so that checkpoints do not pile up in a turn."""
+"""Saves shards one at a time, so that checkpoints do not pile up in a turn.
+
+Shards fill alike, and saving all in a row would hold quiet tenants up. Memory depends on checkpoints, so they cannot wait in a line of
+admission. They rest instead.
+"""
 from __future__ import annotations
 
 from typing import Protocol
 
+from spillway.broker.runtime.base.context import Context
+
+REST_TIMES, REST_SECONDS_MAX = 3, 0.05
 SAVE_AT_ONCE_BYTES = 8 << 20  # a shard with more unsaved bytes does not wait for its turn
 
 
@@ -23,11 +30,18 @@ class Saved(Protocol):
 class Checkpoints:
     """Remembers which shards have enough unsaved changes."""
 
-    def __init__(self) -> None:
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._rested_at = 0.0
         self._due: dict[Saved, None] = {}
 
     def __bool__(self) -> bool:
         return bool(self._due)
+
+    @property
+    def rest(self) -> float:
+        """The seconds until the next shard should be saved."""
+        return max(0.0, self._rested_at - self._context.clock.monotonic()) if self._context.admission.limited else 0.0
 
     def add(self, shard: Saved) -> None:
         """Notes that a shard is to be saved soon."""
@@ -39,7 +53,10 @@ class Checkpoints:
         """Saves a shard now, if it has changed."""
         self.forget(shard)
         if shard.needs_checkpoint():
+            began = self._context.clock.monotonic()
             shard.checkpoint()
+            now = self._context.clock.monotonic()
+            self._rested_at = now + min(REST_SECONDS_MAX, REST_TIMES * (now - began))
 
     def save_next(self) -> None:
         """Saves the shard that has waited longest."""

@@ -85,7 +85,7 @@ class Scrubber:
         for shard in list(self._shards.values()):
             if self._shards.get(shard.number) is shard:
                 self._checkpoints.save(shard)
-                await asyncio.sleep(0)
+                await asyncio.sleep(self._checkpoints.rest)
         await self._store.sync()
 
         while late := [number for number, index in erased.items() if not self._host.shed(number, index)]:
