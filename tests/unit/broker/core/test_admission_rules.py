@@ -152,7 +152,7 @@ def test_the_allowance_can_fall_when_most_tenants_are_heavy():
 def test_without_quiet_tenants_the_window_holds_a_bounded_time_of_work():
     steering = Controller(Accounts())
     steering.committed(0.002)
-    for speed in (1.5, 2.5):  # work that is stored in a second
+    for speed in (0.7, 1.2):  # work that is stored in a second
         for _ in range(100):
             steering.stored(steering.window / speed)
         assert steering.window / speed == pytest.approx(STAY_SECONDS, rel=0.2)
