@@ -181,9 +181,10 @@ class Eraser(Operator):
 
     # Checks
 
-    def may_lose(self, sent: Sent) -> bool:
+    def may_lose(self, sent: Sent, again_at: float = 0.0) -> bool:
         """Returns whether a record may have been dropped: it was under way while its user was being erased or suppressed."""
-        return any(begin <= sent.acknowledged_at and sent.drawn_at <= end for begin, end in self._spans_of(sent))
+        last = again_at or sent.acknowledged_at  # a repetition is judged by its own acknowledgement
+        return any(begin <= last and sent.drawn_at <= end for begin, end in self._spans_of(sent))
 
     def may_remove(self, sent: Sent) -> bool:
         """Returns whether a record may have been removed: it was sent before an erasure of its user had ended."""

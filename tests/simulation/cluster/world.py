@@ -481,7 +481,7 @@ class World:
                 raise Violation("I1", f"number {sent.number} of producer {producer.producer_id!r} is acknowledged, and not in the log of "
                                 f"shard {sent.shard}")
             return
-        if sequence in observer.dropped and self.eraser.may_lose(sent):
+        if sequence in observer.dropped and self.eraser.may_lose(sent, self.loop.now):
             return
         stored = observer.bodies.get(sequence)
         if stored is None:
