@@ -21,7 +21,8 @@ log = logging.getLogger("spillway.ingest")
 TENANTS_LISTED = 1000  # the most that a node lists. While the overflow has as many, no tenant is known to have left it
 DIVERTED_MAX = 100_000  # names in memory; beyond that, all tenants are diverted
 REVIEW_SECONDS = 1.0
-SLOW_SECONDS, BURST_RECORDS = 1.0, 100  # after a batch that took longer, tenants with so many records in it are diverted
+SLOW_SECONDS = 1.0  # a batch that takes longer to store is slow
+BURST_RECORDS = 100  # a tenant with at least this many records in a slow batch is diverted
 CATCH_UP_SECONDS, CATCH_UP_LOOKS = 0.04, 5
 
 

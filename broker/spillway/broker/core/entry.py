@@ -151,7 +151,7 @@ class Notes(Operation):
     erasures: list[Step] = []  # these do purge queues
     health: list[PutSettings] = []  # of HealthRows
     logins: list[SwapLogin] = []
-    told: list[tuple[bytes, Time]] = []  # level 6: subjects and hours of skipped copies that need no notice any more
+    told: list[tuple[bytes, Time]] = []  # level 6: skip notices that are no longer owed, as (subject, hour)
 
 
 class Enqueue(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):

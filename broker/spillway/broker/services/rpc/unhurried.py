@@ -5,7 +5,8 @@ from __future__ import annotations
 from contextvars import ContextVar
 from typing import Any
 
-METADATA = ("spillway-unhurried", "100")  # of a call between nodes. Those of 0.5 have no admission, and resend so many messages a second
+# Marks a call between nodes. Nodes of version 0.5 have no admission, and read the value as a limit in messages per second.
+METADATA = ("spillway-unhurried", "100")
 
 UNHURRIED: ContextVar[bool] = ContextVar("spillway_unhurried", default=False)
 """Whether the call that this task serves is marked."""

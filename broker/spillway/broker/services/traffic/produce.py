@@ -57,7 +57,7 @@ from spillway.v1.queue_service_pb2 import ProduceRequest
 
 BATCH_BYTES_MAX = 16 << 10  # of one batch for a shard: entries are filled batch by batch, and streams take turns
 Taken = Call | Coroutine[None, None, Call]  # the latter if it is elastic, a destination has to be created, or choosing takes long
-BATCH_RECORDS = 32  # a request with so many comes from a producer that cares for throughput
+BATCH_RECORDS = 32  # only requests with at least this many records can mark their stream as a flood
 PLAIN_SLICES_MAX = 3  # a plain request up to this size enters whole, which is much cheaper
 
 
