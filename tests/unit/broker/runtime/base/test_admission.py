@@ -96,3 +96,14 @@ async def test_the_tenants_of_a_stream_that_floods_are_not_quiet(admission, batc
         admission.note_batch(1, BURST / 2, [b"d\0a\0k", b"d\0b\0k"])
         assert admission.is_prompt(b"a", 0.0)
     assert admission.limited == limited
+
+
+@pytest.mark.parametrize(("price", "others_take", "waits"), [(0.01, 0.5, 0.0), (0.25, 0.5, 0.7), (0.25, 2.0, STUCK_SECONDS)])
+async def test_a_record_beyond_the_window_gives_way_to_those_of_other_processes_for_a_while(time, admission, price, others_take, waits):
+    admission.is_prompt(b"quiet", BURST / 10)
+    entering = asyncio.create_task(admission.enter(b"t", price))
+    for _ in range(round(others_take / 0.05)):
+        admission.note_large()
+        await time.run(0.05)
+    await time.finish(entering, 1)
+    assert admission.waited == pytest.approx(waits, rel=0.25, abs=0.01)
