@@ -64,7 +64,7 @@ class Choosing:
                 if choice is None or not constant:
                     choice = yield from fanout.choose(request.records[i].message, tenant, request.views[i].key, subscriptions)
                     if not constant:
-                        fanout.note(len(choice[0]), subscriptions)
+                        fanout.note(tenant, len(choice[0]), subscriptions)
                 request.choices[i] = choice
             yield
 

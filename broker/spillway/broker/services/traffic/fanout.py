@@ -20,6 +20,7 @@ from spillway.v1.message_pb2 import Message
 COPIES_MAX = 1024  # copies of one message
 FILTERS_MICROSECONDS_MAX = 20_000  # for all filters that a message goes through, by `Filter.cost`
 PASSING_GAIN = 0.1  # weight of a message in a moving average
+PASSING_TENANTS_MAX = 16_384
 
 Subscriptions = Mapping[str, Sequence[Subscription]]
 """The subscriptions of one tenant, by the source of their route."""
@@ -56,6 +57,7 @@ class Fanout:
         self.by_subscription = {name for ways in self._offered.values() for name in ways}
         self._for_all = sum(way.copy.destination in ends for ways in self._routes.values() for way in ways)
         self._passing = 1.0  # the part of the possible copies that filters have let through lately
+        self._passing_of: dict[str, float] = {}  # the same for the last tenants, or one could lower another's price
         self._always: Choice | None = None  # the choice for every message
         if not self._filters and not self._offered:
             self._always = self.targets(Message(), "", "")
@@ -95,14 +97,20 @@ class Fanout:
         """Returns whether all messages of a tenant go to the same targets."""
         return not self._filters and not any(one.filter for some in subscriptions.values() for one in some)
 
-    def likely_copies(self, subscriptions: Subscriptions) -> int:
+    def likely_copies(self, tenant: str, subscriptions: Subscriptions) -> int:
         """Returns how many copies a message of a tenant will probably make."""
         most = self._copies_max(subscriptions)
-        return most if self.is_constant(subscriptions) else ceil(most * self._passing)
+        return most if self.is_constant(subscriptions) else ceil(most * self._passing_of.get(tenant, self._passing))
 
-    def note(self, copies: int, subscriptions: Subscriptions) -> None:
+    def note(self, tenant: str, copies: int, subscriptions: Subscriptions) -> None:
         """Notes how many copies a message has made that went through filters."""
-        self._passing += PASSING_GAIN * (copies / max(1, self._copies_max(subscriptions)) - self._passing)
+        part = copies / max(1, self._copies_max(subscriptions))
+        if tenant not in self._passing_of:  # so each tenant counts once for what newcomers are charged
+            self._passing += PASSING_GAIN * (part - self._passing)
+            if len(self._passing_of) >= PASSING_TENANTS_MAX:
+                self._passing_of.clear()
+        own = self._passing_of.get(tenant, part)
+        self._passing_of[tenant] = own + PASSING_GAIN * (part - own)
 
     def _copies_max(self, subscriptions: Subscriptions) -> int:
         return self._for_all + sum(map(len, subscriptions.values()))

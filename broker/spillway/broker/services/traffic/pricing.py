@@ -70,7 +70,7 @@ class Bill:
         for (destination, tenant, bulk), positions in self._groups.items():
             subjects = self._allowed.get((destination, tenant))
             account = REFUSED if subjects is None else tenant.encode()
-            copies = 0 if subjects is None else self._copies(destination, subjects)
+            copies = 0 if subjects is None else self._copies(destination, tenant, subjects)
             part = parts.get((account, bulk))
             if part is None:
                 part = parts[account, bulk] = Part(account + IMPORTS if bulk else account, _weight(self._context, destination, tenant))
@@ -88,13 +88,13 @@ class Bill:
                 burst.price += parts.pop(key).price
         return [part for (account, bulk), part in parts.items() if bulk or not admission.is_prompt(account, part.price)]
 
-    def _copies(self, destination: str, subjects: list[bytes]) -> int:
+    def _copies(self, destination: str, tenant: str, subjects: list[bytes]) -> int:
         fanout = self._rules.of(destination).fanout
         if fanout is None:
             return int(self._rules.is_http(destination))
         subscriptions = {source: settings.subscriptions for source, subject in zip(fanout.subscribed_sources, subjects, strict=False)
                          if self._reading is not None and (settings := self._reading.settings(subject)) is not None}
-        return fanout.likely_copies(subscriptions)
+        return fanout.likely_copies(tenant, subscriptions)
 
 
 def charge_plain(records: Plain, size: int, context: Context, rules: Rules) -> Part | None:
