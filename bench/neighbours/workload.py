@@ -8,6 +8,7 @@ import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -16,6 +17,7 @@ from bench.harness.checkout import TODAY, Checkout, named
 from bench.harness.children import Children
 from bench.harness.medians import medians
 from bench.harness.pairs import Figure, compare, faults
+from bench.harness.usage import machine_seconds
 from bench.neighbours.report import line_of
 from bench.neighbours.rule import judged
 from bench.neighbours.troubles import TROUBLES
@@ -24,6 +26,7 @@ from bench.workloads.job import Running
 ROWS = (*TROUBLES, "all")
 RELEASE = "0ef9b2c1"  # 0.5.0
 ROUNDS, SECONDS, QUICK_SECONDS = 3, 6.0, 3.0
+STOLEN_CORES_MAX, TRIES = 0.08, 3
 FLOORS = (Figure("full speed, copies/s", "full_speed", at_least=0.95), Figure("light load, p50 ms", "light.p50_ms", 1.1),
           Figure("a quarter of full speed, p50 ms", "quarter.p50_ms", 0.55), Figure("one importer, copies/s", "importer"))
 IMPORTER = Figure("copies/s", "rate", at_least=0.9)
@@ -46,9 +49,7 @@ def neighbours(directory: Path, _quick: bool, rows: Sequence[str], plan: Plan, s
     for number, nodes, row in product(range(1, plan.rounds + 1), plan.nodes, ("alone", *rows)):
         start, what = time.monotonic(), f"round {number}, {nodes} node(s), {row}"
         try:
-            with tempfile.TemporaryDirectory(dir=directory, ignore_cleanup_errors=True) as own:
-                found = _run(Path(own), nodes, checkout, "beside_troubles", folder=own, seconds=plan.seconds,
-                             names=[name for name in TROUBLES if row in (name, "all")])
+            found = _undisturbed(directory, say, partial(_beside, row, nodes, checkout, plan.seconds))
         except (RuntimeError, TimeoutError) as error:
             errors.append(f"{what}: {error}")
             say(f"FAILED: {errors[-1]}")
@@ -72,8 +73,8 @@ def floors(directory: Path, _quick: bool, plan: Plan, say: Callable[[str], None]
         full_speed = 0.0  # of the release's first run, so that all runs have the same quarter
         for number in range(1, plan.rounds + 1):
             for side in sides if number % 2 else reversed(sides):
-                with tempfile.TemporaryDirectory(dir=directory, ignore_cleanup_errors=True) as own:
-                    runs[side].append(found := _run(Path(own), nodes, side, "at_each_load", seconds=plan.seconds, full_speed=full_speed))
+                run = partial(_run, nodes=nodes, checkout=side, role="at_each_load", seconds=plan.seconds, full_speed=full_speed)
+                runs[side].append(found := _undisturbed(directory, say, run))
                 full_speed, what = full_speed or found["full_speed"], f"round {number}, {nodes} node(s), {side.name}"
                 errors += [f"{what}: {fault}" for fault in faults(found)]
                 say(f"{what}: {found['full_speed']:,.0f} copies/s, one importer {found['importer']:,.0f}; p50 "
@@ -93,6 +94,26 @@ def _prices(nodes: int, measured: dict[str, Any]) -> list[dict[str, Any]]:
     """Returns the priced simulation's CPU time for a copy beside the measured one."""
     priced = json.loads(subprocess.check_output([sys.executable, "-m", "tests.simulation.priced.costs", str(nodes)], cwd=TODAY.root))
     return [{"nodes": nodes, "load": load, "priced_us": programs, "measured_us": measured[load]} for load, programs in priced.items()]
+
+
+def _undisturbed(directory: Path, say: Callable[[str], None], run: Callable[[Path], dict[str, Any]]) -> dict[str, Any]:
+    """Repeats a run from which the host of a virtual machine took CPU time, whatever its result. Returns the least disturbed one."""
+    runs = []
+    for _ in range(TRIES):
+        start, before = time.monotonic(), machine_seconds()["stolen"]
+        with tempfile.TemporaryDirectory(dir=directory, ignore_cleanup_errors=True) as own:
+            found = run(Path(own))
+        stolen = (machine_seconds()["stolen"] - before) / (time.monotonic() - start)
+        runs.append({**found, "stolen_cores": stolen})
+        if stolen <= STOLEN_CORES_MAX:
+            break
+        say(f"DISTURBED: the host took {stolen:.2f} cores")
+    return min(runs, key=lambda one: one["stolen_cores"])
+
+
+def _beside(row: str, nodes: int, checkout: Checkout, seconds: float, directory: Path) -> dict[str, Any]:
+    return _run(directory, nodes, checkout, "beside_troubles", folder=str(directory), seconds=seconds,
+                names=[name for name in TROUBLES if row in (name, "all")])
 
 
 def _run(directory: Path, nodes: int, checkout: Checkout, role: str, **options: Any) -> dict[str, Any]:
