@@ -165,6 +165,28 @@ class OutcomeUnknown(SpillwayError):
     after the record was sent. The same for a change of tenants with an etag, if its response was lost."""
 
 
+class _OverBudgetInDoubt(OverBudget, OutcomeUnknown):
+    pass
+
+
+class _DeniedInDoubt(PermissionDenied, OutcomeUnknown):
+    pass
+
+
+class _NotFoundInDoubt(DestinationNotFound, OutcomeUnknown):
+    pass
+
+
+_IN_DOUBT: dict[type[SpillwayError], type[SpillwayError]] = {
+    OverBudget: _OverBudgetInDoubt, PermissionDenied: _DeniedInDoubt, DestinationNotFound: _NotFoundInDoubt}
+
+
+def in_doubt(refusal: SpillwayError) -> SpillwayError:
+    """Returns the refusal of a record whose earlier attempt got no response. If that may have been accepted, it is OutcomeUnknown, too."""
+    kind = _IN_DOUBT.get(type(refusal))
+    return refusal if kind is None else kind(f"{refusal}; an earlier attempt may have stored the record")
+
+
 class PartialFailure(SpillwayError):
     """Some records of a batch failed. `receipts[i]` is the receipt of record i, or None. `errors` has the error of each failed record, by
     its position."""

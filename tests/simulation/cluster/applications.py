@@ -290,8 +290,7 @@ class ProducingApplication(Source, _Application):
             self.world.counts["sends given up at the end"] += 1
         else:
             raise Violation("bug", f"a record of {self.process.name} failed: {type(error).__name__}: {error}")
-        # A budget may refuse a record while an earlier attempt is still under way; see `Track`.
-        if isinstance(error, OutcomeUnknown | OverBudget) or (isinstance(error, SendTimeout) and error.outcome_unknown):
+        if isinstance(error, OutcomeUnknown) or (isinstance(error, SendTimeout) and error.outcome_unknown):
             self._unknown(sent)
         else:
             self._refused(sent)

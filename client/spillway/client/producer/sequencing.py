@@ -20,7 +20,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
-from spillway.client.errors import OutcomeUnknown, SpillwayError
+from spillway.client.errors import OutcomeUnknown, SpillwayError, in_doubt
 from spillway.client.model import Receipt
 from spillway.client.net.retry import Verdict
 
@@ -205,7 +205,7 @@ class Track:
             entry.gap = i == 0 and entry.first and verdict is Verdict.OUT_OF_SEQUENCE
             if verdict is Verdict.REFUSED or verdict is Verdict.REFUSED_UNKNOWN:
                 self._holes[entry.number] = entry.tainted or verdict is Verdict.REFUSED_UNKNOWN
-                self._fail(entry, refusal.error)
+                self._fail(entry, in_doubt(refusal.error) if entry.tainted else refusal.error)
                 continue
             if verdict is Verdict.UNKNOWN:
                 self._taint(entry)

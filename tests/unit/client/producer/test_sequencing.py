@@ -4,9 +4,18 @@ from __future__ import annotations
 import itertools
 from collections import deque
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from spillway.client.errors import InvalidArgument, OutcomeUnknown, SpillwayError, Unavailable
+from spillway.client.errors import (
+    DestinationNotFound,
+    InvalidArgument,
+    OutcomeUnknown,
+    OverBudget,
+    PermissionDenied,
+    SpillwayError,
+    Unavailable,
+)
 from spillway.client.model import Receipt
 from spillway.client.net.retry import Verdict
 from spillway.client.producer.sequencing import Entry, Refusal, Track
@@ -239,6 +248,17 @@ def test_a_refusal_after_an_unknown_attempt_does_not_lose_the_next_record() -> N
     assert sink.errors.keys() >= {0}
     assert 2 in shard.log and shard.log.count(2) == 1
     assert isinstance(sink.errors.get(1), OutcomeUnknown)
+
+
+@pytest.mark.parametrize("kind", [OverBudget, PermissionDenied, DestinationNotFound])
+def test_a_refusal_says_whether_an_earlier_attempt_may_be_stored(kind) -> None:
+    track, sink, _ = make()
+    fill(track, sink, 2)
+    track.broken(take(track, 1))
+    track.resume()
+    for batch in [take(track, 1), take(track, 1)]:
+        track.mixed(batch, [0], {0: Refusal(Verdict.REFUSED, kind("no"))})
+    assert [(isinstance(one, kind), isinstance(one, OutcomeUnknown)) for one in sink.errors.values()] == [(True, True), (True, False)]
 
 
 def test_a_record_that_never_went_out_can_be_dropped() -> None:
