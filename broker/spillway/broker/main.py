@@ -19,6 +19,7 @@ from spillway.broker.file_descriptors import allow_files
 from spillway.broker.library_logs import ask_for_reasons, is_worth_logging, sort_out
 from spillway.broker.native import LIBRARY
 from spillway.broker.restore import check, restore_into
+from spillway.broker.runtime.base.allocator import reuse_large_blocks
 from spillway.cluster.errors import ClusterError
 from spillway.contract.backup import BackupInvalid, read_manifest
 from spillway.contract.program import program
@@ -109,6 +110,7 @@ def _run(config: NodeConfig, shards_named: bool, companions: Companions | None =
     # grpcio: the middle generation is collected before there are many, which takes a few milliseconds.
     gc.set_threshold(20_000, 10, 1000)
     allow_files()
+    reuse_large_blocks()
     gc.freeze()
     if (processes := processes_of(config)) > 1:
         return lifecycle.run_supervised(config, shards_named, processes, begin, companions)

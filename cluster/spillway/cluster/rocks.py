@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import logging
 import os
+import random
 import resource
 import threading
 from collections.abc import Callable
@@ -23,6 +24,12 @@ def open_files_max() -> int:
     """Returns how many files a database may keep open: a quarter of the process' limit, so that enough are left for connections."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return OPEN_FILES_MAX if soft == resource.RLIM_INFINITY else max(16, min(OPEN_FILES_MAX, soft // 4))
+
+
+def staggered(buffer_bytes: int) -> int:
+    """Returns a size for a write buffer near the given one. Replicas write the same bytes, so with equal buffers all of them would flush
+    at the same moment, and no majority would be quick."""
+    return int(buffer_bytes * random.SystemRandom().uniform(0.8, 1.8))
 
 
 def is_damage(text: str) -> bool:

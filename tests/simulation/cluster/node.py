@@ -567,7 +567,7 @@ def system(world: World) -> Iterator[None]:
         stack.enter_context(patch.object(log_disk, "SyncMark", SimMark))
         stack.enter_context(patch.object(state_store, "_options", lambda size: None))
         stack.enter_context(patch.object(disk, "shutil", Shutil))
-        stack.enter_context(patch.object(upkeep, "_malloc_trim", None))
+        stack.enter_context(patch.object(upkeep, "malloc_trim", None))
         for module in subscriptions, trial:
             stack.enter_context(patch.object(module, "secrets", Secrets(world.rnd)))
         for module in (links, lease_proxy):

@@ -10,7 +10,16 @@ from typing import Any, Protocol
 
 from rocksdict import DBCompressionType, DBRecoveryMode, Options, Rdict, ReadOptions, WriteBatch
 from spillway.cluster.errors import REPLACE_HINT, StorageDamaged, StorageFailed, StoreRefused
-from spillway.cluster.rocks import MANIFEST_BYTES_MAX, NO_ROW, Compaction, close_database, is_damage, open_files_max, why_not_opened
+from spillway.cluster.rocks import (
+    MANIFEST_BYTES_MAX,
+    NO_ROW,
+    Compaction,
+    close_database,
+    is_damage,
+    open_files_max,
+    staggered,
+    why_not_opened,
+)
 
 WRITE_BUFFER_BYTES = 16 << 20  # most entries are dropped from the log before the buffer is written out
 WAL_BYTES_MAX = 64 << 20  # limits how much of the write-ahead log of busy groups a quiet one holds back
@@ -90,7 +99,7 @@ class RocksDisk:
         """Opens or creates the database. Raises StoreRefused if it is damaged or in use."""
         options = Options(raw_mode=True)
         options.create_if_missing(True)
-        options.set_write_buffer_size(WRITE_BUFFER_BYTES)
+        options.set_write_buffer_size(staggered(WRITE_BUFFER_BYTES))
         options.set_max_write_buffer_number(3)
         options.set_max_total_wal_size(WAL_BYTES_MAX)
         options.set_compression_type(DBCompressionType.lz4())  # the cheapest; entries are hardly ever read again

@@ -2,13 +2,13 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 from collections import deque
 from contextlib import suppress
 
 from spillway.broker.core.admission import prices
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.runtime.base.admission import EXPIRY
+from spillway.broker.runtime.base.allocator import malloc_trim
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.disk import Disk
 from spillway.broker.runtime.base.meta_group import MetaRuntime
@@ -34,7 +34,6 @@ SYNC_SECONDS = 1.0
 SAMPLE_SECONDS = 5.0
 TRIM_SECONDS = 10.0
 QUIET_SECONDS = 5.0  # after this long without a checkpoint the stores give back their write buffers, too
-_malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # glibc only; ctypes releases the GIL meanwhile
 
 
 class Upkeep:
@@ -180,6 +179,6 @@ class Upkeep:
     async def _trim_memory(self) -> None:
         """Gives memory that a burst left behind back to the system. The allocator alone would keep it."""
         now = self._context.clock.monotonic()
-        if _malloc_trim is not None and now - self._trimmed > TRIM_SECONDS:
+        if malloc_trim is not None and now - self._trimmed > TRIM_SECONDS:
             self._trimmed = now
-            await asyncio.get_running_loop().run_in_executor(None, _malloc_trim, 0)
+            await asyncio.get_running_loop().run_in_executor(None, malloc_trim, 0)
