@@ -16,7 +16,7 @@ class Node:
     """Stands for `Nodes` and `Leaders`. The tenant "heavy" waits for `turn`. A key is its record's sequence, and 0 is refused."""
 
     def __init__(self):
-        self.node, self.calls = SimpleNamespace(doubted=False), []
+        self.node, self.calls, self.places = SimpleNamespace(doubted=False), [], []
         self.turn = asyncio.get_running_loop().create_future()
         self.joining = coalescing.Joining(self, self)
 
@@ -28,6 +28,7 @@ class Node:
 
     async def call(self, method, data, token, at):
         request, response = SendRequest.FromString(data), SendResponse()
+        self.places.append(at)
         self.calls.append([int(one.key) for one in request.records])
         for i, record in enumerate(request.records):
             receipt = response.receipts.add()
@@ -72,6 +73,14 @@ async def test_an_import_has_a_call_of_its_own(count, lane):
     node = Node()
     await asyncio.gather(node.send("a", *[1] * count, lane=lane), node.send("a", 2), node.send("b", 3))
     assert node.calls == [[1] * count, [2, 3]]
+
+
+async def test_very_large_records_all_go_to_the_node_in_use():
+    node, leader = Node(), SimpleNamespace(doubted=False)
+    node.node_for = lambda queues, token: leader
+    await node.send("a", 1, 2, 3, message={"payload": bytes(100 << 10)})
+    await node.send("a", 4, message={"payload": bytes(300 << 10)})
+    assert node.places == [leader, None]
 
 
 async def test_a_small_body_passes_between_large_ones():

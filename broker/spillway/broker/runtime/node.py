@@ -96,7 +96,7 @@ class Node:
 
         # What shards share
         clock = clock or SystemClock()
-        admission = Admission(clock, config.admission, chance)
+        admission = Admission(clock, config.admission)
         self.context = context = Context(config, clock, chance, meta.policy, host.wake, host.fatal, admission,
                                          SpareTime(lambda: self.context.clock.monotonic(), admission),
                                          idle_timer=IdleTimer(lambda: host.idle), tenancy=meta.tenancy, feature=meta.feature)

@@ -24,6 +24,8 @@ WAIT_SECONDS = 0.002  # for more requests, while another call is under way
 ITEMS_MAX, BYTES_MAX = 1024, 256 << 10
 JOINED_RECORDS_MAX = 64  # a larger request would mostly be handed back
 SAMPLE = 32  # records of a call that decide where it goes
+# Larger records all go to the node in use, and wait for each other there. Each keeps all replicas busy, and cannot be cut into slices.
+LARGE_BYTES = 256 << 10
 HELD_BYTES_MAX = 256 << 20  # of all calls under way, which go on when their callers hang up
 
 
@@ -109,7 +111,8 @@ class Joining:
             del self._filling[key]
         kind, token, shared = key
         sample = islice(chain.from_iterable(one.records for one in call.requests), SAMPLE)
-        leader = self._leaders.node_for((queue_key(one.destination, one.tenant, one.key) for one in sample), token)
+        queues = (queue_key(one.destination, one.tenant, one.key) for one in sample)
+        leader = None if call.size > LARGE_BYTES * call.items else self._leaders.node_for(queues, token)
         node = leader or self._nodes.node
         mixed = shared is None and len({one.customer for one in call.requests}) > 1
         held = call.requests

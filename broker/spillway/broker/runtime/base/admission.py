@@ -23,8 +23,8 @@ BACKLOGS, SCANS, ERASURES, NOTICES, EXPIRY, CHECKS, HISTORY = (
 JOB_WEIGHT = 8.0  # each stands for many tenants
 CHORE_PART = 0.02  # of the time
 STUCK_SECONDS = 1.0  # then a slice leaves the window: a shard without a leader must not stop the work of the others
-DISTANCE_SECONDS = 0.2  # between the entries of two very large records
-LARGE_LATELY_SECONDS = 10.0
+# A record that is larger than a slice keeps all replicas busy, and prompt work piles up. That gets this many times as long to drain.
+DRAIN_TIMES = 3
 HEARD_SECONDS = 0.5  # for which a dispatcher's load counts
 AHEAD_SECONDS = 0.02  # of the rate, so that late timers waste none of it
 IDLE_WORK = 0.02  # in a second
@@ -33,7 +33,7 @@ IDLE_WORK = 0.02  # in a second
 class Admission:
     """Works for one process."""
 
-    def __init__(self, clock: Clock, on: bool = True, random: Callable[[], float] = lambda: 0.5) -> None:
+    def __init__(self, clock: Clock, on: bool = True) -> None:
         self.accounts = Accounts()
         self.controller = Controller(self.accounts)
         self.funds = LeaseFunds()
@@ -45,8 +45,6 @@ class Admission:
         """The part of the last step in which the event loop ran, or waited for a core."""
         self._on = on
         self._clock = clock
-        self._random = random
-        self._large_at = -inf
         self._lines = Lines()
         self._entered: dict[Waiter, float] = {}  # what takes up the window, and since when
         self._in_window = 0.0
@@ -116,8 +114,6 @@ class Admission:
         self._serve()
         try:
             await turn.wait()
-            if self.limited and price > WINDOW_SLICES * SLICE_MAX:
-                await self._keep_distance()
         except asyncio.CancelledError:
             if turn.is_set():
                 self.leave(waiter, price)
@@ -128,22 +124,13 @@ class Admission:
             self.waited += self._clock.monotonic() - since
         return waiter
 
-    def note_large(self) -> None:
-        """Notes that a replica here has stored a very large entry."""
-        self._large_at = self._clock.monotonic()
-
-    async def _keep_distance(self) -> None:
-        """A record that is larger than the window cannot be cut, and keeps all replicas busy. So it lets those of other processes end."""
-        since = self._clock.monotonic()
-        while self._large_at > since - LARGE_LATELY_SECONDS:
-            await asyncio.sleep(2 * DISTANCE_SECONDS * self._random())  # or the processes would begin together
-            if self._clock.monotonic() > min(self._large_at + DISTANCE_SECONDS, since + STUCK_SECONDS):
-                return
-
-    def leave(self, waiter: Waiter, unused: float = 0.0) -> None:
-        """Frees a slice's part of the window. `unused` is the price of what it did not cause after all."""
+    def leave(self, waiter: Waiter, unused: float = 0.0, single: bool = False) -> None:
+        """Frees a slice's part of the window. `unused` is the price of what it did not cause after all. `single`: it is one record."""
         if (since := self._entered.get(waiter)) is not None:
-            self.controller.stored(self._clock.monotonic() - since)
+            self.controller.stored(stayed := self._clock.monotonic() - since)
+            if single and self.limited and waiter.price - unused > SLICE_MAX:
+                self.look()
+                self._debt = max(self._debt, DRAIN_TIMES * stayed * self.controller.rate)
         self._free(waiter)
         self._debt = max(0.0, self._debt - unused)
         self._serve()

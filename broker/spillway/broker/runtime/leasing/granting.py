@@ -170,7 +170,7 @@ class Granting:
             self._proposing[number] = shard
         return shard
 
-    def _is_backlog(self, pick: Pick, now: int) -> bool:
+    def _needs_funds(self, pick: Pick, now: int) -> bool:
         """Returns whether a picked queue has failed or waited for long, so that what its message paid when it entered is used up. A burst
         counts at once, as it may have entered at full speed before a quiet tenant came."""
         if self._scheduler.funds.limited and self._context.admission.accounts.leases_much(pick.tenant.name):
@@ -190,7 +190,7 @@ class Granting:
 
     def _grant(self, pick: Pick, now: int) -> None:
         """Proposes a lease of the picked queue, if that can be leased."""
-        if not pick.tenant.ticket and self._is_backlog(pick, now) and self._scheduler.defers(pick):
+        if not pick.tenant.ticket and self._needs_funds(pick, now) and self._scheduler.defers(pick):
             return
         name, consumer = pick.queue, pick.consumer
         policy = self._policy_of(pick.tenant.destination.name)

@@ -26,6 +26,7 @@ from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE
 log = logging.getLogger(__name__)
 
 CHUNK_BYTES = 512 << 10  # of copies under way
+AWAITED_BYTES = 8 << 20  # the same for a large message behind which others wait: they should not wait for a commit for each copy
 CHUNK_COPIES = 4096
 CHUNK_MESSAGES = 1024
 PIECE_BYTES = 16 << 10  # of copies for one shard in one piece; batches of producers have the same limit
@@ -138,7 +139,8 @@ class Copier:
         for message in messages:
             promise = decode_promise(message.body)
             targets = promise.targets
-            while partial < len(targets) and copies < CHUNK_COPIES and size < CHUNK_BYTES:
+            size_max = AWAITED_BYTES if not copies and len(messages) > 1 else CHUNK_BYTES
+            while partial < len(targets) and copies < CHUNK_COPIES and size < size_max:
                 target, rest = targets[partial].encode(), promise.rest
                 if 0 in target:
                     target, _, suffix = target.partition(b"\0")

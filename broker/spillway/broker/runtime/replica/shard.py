@@ -333,9 +333,7 @@ class ShardRuntime:
         self.applied = index
         self.applied_term = term
         self.log_bytes += len(command)
-        if len(command) > LARGE_BYTES:
-            self._has_large = True
-            self._context.admission.note_large()
+        self._has_large |= len(command) > LARGE_BYTES
         if self.leading and term == self.term and self._in_flight:
             self._apply_own(index, self._in_flight.popleft())
         elif term == self._led_term:  # it was in flight when the leadership ended

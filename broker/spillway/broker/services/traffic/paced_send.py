@@ -73,7 +73,7 @@ class PacedSending:
                 # Duplicates make no copies. So the retry of a call that was stored in part gets further.
                 unused = sum([max(0.0, costs[i] - 2 * prices.MESSAGE) for i in some if i in outcome.duplicates])
             finally:
-                admission.leave(entered, unused)
+                admission.leave(entered, unused, single=len(some) == 1)
             start, repeated = end, 2 if outcome.duplicates.issuperset(some) else 1
             if asyncio.get_running_loop().time() > came + END_SECONDS:
                 break

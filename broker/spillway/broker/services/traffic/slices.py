@@ -26,7 +26,7 @@ async def take_in_slices(request: Request, whole: Call, elastic: list[Part], pri
             costs[i] = prices[i]
 
     def stored(call: Call, places: list[int], waiter: Waiter, _: object) -> None:
-        admission.leave(waiter)
+        admission.leave(waiter, single=len(places) == 1)
         for i, result in zip(places, call.results, strict=True):
             whole.results[i] = result
         for i, code, field, why in call.errors:

@@ -98,12 +98,13 @@ async def test_the_tenants_of_a_stream_that_floods_are_not_quiet(admission, batc
     assert admission.limited == limited
 
 
-@pytest.mark.parametrize(("price", "others_take", "waits"), [(0.01, 0.5, 0.0), (0.25, 0.5, 0.7), (0.25, 2.0, STUCK_SECONDS)])
-async def test_a_record_beyond_the_window_gives_way_to_those_of_other_processes_for_a_while(time, admission, price, others_take, waits):
+@pytest.mark.parametrize(("single", "waits"), [(True, 2.4), (False, 0.0)])
+async def test_a_record_that_is_larger_than_a_slice_leaves_three_times_its_time_to_prompt_work(time, admission, monkeypatch, single, waits):
+    monkeypatch.setattr(admission.controller, "step", lambda *_: None)
     admission.is_prompt(b"quiet", BURST / 10)
-    entering = asyncio.create_task(admission.enter(b"t", price))
-    for _ in range(round(others_take / 0.05)):
-        admission.note_large()
-        await time.run(0.05)
-    await time.finish(entering, 1)
-    assert admission.waited == pytest.approx(waits, rel=0.25, abs=0.01)
+    large = await admission.enter(b"t", 0.1)
+    await time.run(0.8)
+    admission.is_prompt(b"quiet", BURST / 10)
+    admission.leave(large, single=single)
+    await time.finish(fill(admission), 3)
+    assert admission.waited == pytest.approx(waits, abs=0.05)
