@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from bisect import bisect_left, insort
 from typing import Any
+from weakref import WeakSet
 
 Change = tuple[str, bytes, bytes]
 
@@ -60,19 +61,20 @@ class Table:
     def __init__(self, rows: dict[bytes, bytes] | None = None) -> None:
         self.rows = dict(rows or {})
         self.keys = sorted(self.rows)
-        self.shared = False
+        self._sharing = WeakSet([self])
 
     def version(self) -> Table:
         """Returns the rows as of now, for reading."""
-        self.shared = True
         out = Table.__new__(Table)
-        out.rows, out.keys, out.shared = self.rows, self.keys, True
+        out.rows, out.keys, out._sharing = self.rows, self.keys, self._sharing
+        self._sharing.add(out)
         return out
 
     def apply(self, changes: list[Change]) -> None:
         """Changes rows."""
-        if self.shared:
-            self.rows, self.keys, self.shared = dict(self.rows), list(self.keys), False
+        if len(self._sharing) > 1:
+            self._sharing.remove(self)
+            self.rows, self.keys, self._sharing = dict(self.rows), list(self.keys), WeakSet([self])
         rows, keys = self.rows, self.keys
         for kind, key, value in changes:
             if kind == "put":
