@@ -25,6 +25,7 @@ CHORE_PART = 0.02  # of the time
 STUCK_SECONDS = 1.0  # then a slice leaves the window: a shard without a leader must not stop the work of the others
 # A record that is larger than a slice keeps all replicas busy, and prompt work piles up. That gets this many times as long to drain.
 DRAIN_TIMES = 3
+PAID_SECONDS = 1.0  # then its price counts as paid; at a low rate, it would stop all elastic work for many seconds
 HEARD_SECONDS = 0.5  # for which a dispatcher's load counts
 AHEAD_SECONDS = 0.02  # of the rate, so that late timers waste none of it
 IDLE_WORK = 0.02  # in a second
@@ -130,7 +131,8 @@ class Admission:
             self.controller.stored(stayed := self._clock.monotonic() - since)
             if single and self.limited and waiter.price - unused > SLICE_MAX:
                 self.look()
-                self._debt = max(self._debt, DRAIN_TIMES * stayed * self.controller.rate)
+                rate = self.controller.rate
+                self._debt = max(DRAIN_TIMES * stayed * rate, min(self._debt, PAID_SECONDS * rate))
         self._free(waiter)
         self._debt = max(0.0, self._debt - unused)
         self._serve()
