@@ -217,7 +217,8 @@ class Admission:
         """Lets the controller take a step if one is due. Returns the time."""
         now = self._clock.monotonic()
         if self._debt:
-            paid = min(self._debt, (now - self._paid_at) * self.controller.rate) if self.limited else self._debt
+            owed = self.limited and self.funds.limited  # not what entered before the rate held
+            paid = min(self._debt, (now - self._paid_at) * self.controller.rate) if owed else self._debt
             self._debt -= paid
             self._paid += paid
         self._paid_at = now

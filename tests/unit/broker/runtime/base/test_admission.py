@@ -108,3 +108,10 @@ async def test_a_record_beyond_a_slice_is_followed_by_a_pause_that_fits_its_time
     admission.leave(large, single=single)
     await time.finish(fill(admission), 3)
     assert admission.waited == pytest.approx(waits, abs=0.05)
+
+
+async def test_what_entered_before_the_first_quiet_tenant_is_no_debt(time, admission):
+    before = await fill(admission)
+    admission.is_prompt(b"quiet", BURST / 10)
+    admission.leave(before)
+    await time.finish(fill(admission), 0)
