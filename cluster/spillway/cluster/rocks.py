@@ -18,6 +18,7 @@ log = logging.getLogger(__name__)
 OPEN_FILES_MAX = 512  # for one database
 MANIFEST_BYTES_MAX = 1  # so each change of files begins a new MANIFEST: an old one has the first and last key of files that are long gone
 NO_ROW = b"\xff" * 9  # deleting it gives a flush something to write
+_STAGGER = random.SystemRandom().uniform(0.8, 1.8)
 
 
 def open_files_max() -> int:
@@ -29,7 +30,7 @@ def open_files_max() -> int:
 def staggered(buffer_bytes: int) -> int:
     """Returns a size for a write buffer near the given one. Replicas write the same bytes, so with equal buffers all of them would flush
     at the same moment, and no majority would be quick."""
-    return int(buffer_bytes * random.SystemRandom().uniform(0.8, 1.8))
+    return int(buffer_bytes * _STAGGER)
 
 
 def is_damage(text: str) -> bool:
