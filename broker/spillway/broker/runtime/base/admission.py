@@ -23,8 +23,8 @@ BACKLOGS, SCANS, ERASURES, NOTICES, EXPIRY, CHECKS, HISTORY = (
 JOB_WEIGHT = 8.0  # each stands for many tenants
 CHORE_PART = 0.02  # of the time
 STUCK_SECONDS = 1.0  # then a slice leaves the window: a shard without a leader must not stop the work of the others
-# A record that is larger than a slice keeps all replicas busy, and prompt work piles up. That gets this many times as long to drain.
-DRAIN_TIMES = 3
+# A record that is larger than a slice keeps all replicas busy, and prompt work piles up. So rests follow its copies, and itself.
+UNFELT_SECONDS, COPY_REST_TIMES, COPY_REST_MAX = 0.01, 3, 0.1
 PAID_SECONDS = 1.0  # then its price counts as paid; at a low rate, it would stop all elastic work for many seconds
 HEARD_SECONDS = 0.5  # for which a dispatcher's load counts
 AHEAD_SECONDS = 0.02  # of the rate, so that late timers waste none of it
@@ -132,10 +132,14 @@ class Admission:
             if single and self.limited and waiter.price - unused > SLICE_MAX:
                 self.look()
                 rate = self.controller.rate
-                self._debt = max(DRAIN_TIMES * stayed * rate, min(self._debt, PAID_SECONDS * rate))
+                self._debt = max(stayed * rate, min(self._debt, PAID_SECONDS * rate))
         self._free(waiter)
         self._debt = max(0.0, self._debt - unused)
         self._serve()
+
+    def rest_within_record(self, seconds: float) -> float:
+        """Returns how long to rest after a commit that stored only some copies of one record."""
+        return min(COPY_REST_MAX, COPY_REST_TIMES * (seconds - UNFELT_SECONDS)) if self.limited else 0.0
 
     def shrink(self, waiter: Waiter, price: float) -> None:
         """Lowers the price of a slice that has just entered. It may have been cut before a quiet tenant came."""

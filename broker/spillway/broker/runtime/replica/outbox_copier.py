@@ -53,6 +53,7 @@ class Copier:
         self._partial = 0  # copies made of the message behind it
         self._trimming = 0  # sequence up to which a removal is proposed; 0: none is
         self._waiting: deque[tuple[int, RecordBatch]] = deque()  # (sequence, batch whose call waits for it)
+        self._woken = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     def start(self, term: int) -> None:
@@ -86,6 +87,7 @@ class Copier:
 
     def wake(self) -> None:
         """Starts to copy if nothing does, as the outbox has something."""
+        self._woken.set()
         if self._task is None or self._task.done():
             self._task = asyncio.get_running_loop().create_task(self._run())
             self._task.add_done_callback(self._context.task_done)
@@ -102,15 +104,26 @@ class Copier:
             if not chunk:
                 self._release(1 << 64)
                 return
+            began = self._context.clock.monotonic()
             if await self._copy(chunk):
                 wait = RETRY_SECONDS
                 self._trim()
                 self._release(self._done)
+                if self._partial and len(chunk) == 1:
+                    await self._rest(self._context.admission.rest_within_record(self._context.clock.monotonic() - began))
             else:
                 self._epoch += 1
                 self._chain.clear()
                 await asyncio.sleep(wait)
                 wait = min(wait * 2, RETRY_SECONDS_MAX)
+
+    async def _rest(self, seconds: float) -> None:
+        """Spreads the copies of a large message over time, as long as no other message waits behind it."""
+        if seconds > 0 and self.backlog() == 1:
+            self._woken.clear()
+            timer = asyncio.get_running_loop().call_later(seconds, self._woken.set)
+            await self._woken.wait()
+            timer.cancel()
 
     def _chunk(self) -> list[Message]:
         """Returns the next messages of the outbox."""

@@ -98,7 +98,7 @@ async def test_the_tenants_of_a_stream_that_floods_are_not_quiet(admission, batc
     assert admission.limited == limited
 
 
-@pytest.mark.parametrize(("single", "price", "takes", "waits"), [(True, 0.1, 0.8, 2.4), (False, 0.1, 0.8, 0.0), (True, 0.4, 0.1, 1.0)])
+@pytest.mark.parametrize(("single", "price", "takes", "waits"), [(True, 0.1, 0.8, 0.8), (False, 0.1, 0.8, 0.0), (True, 0.4, 0.1, 1.0)])
 async def test_a_record_beyond_a_slice_is_followed_by_a_pause_that_fits_its_time(time, admission, monkeypatch, single, price, takes, waits):
     monkeypatch.setattr(admission.controller, "step", lambda *_: None)
     admission.is_prompt(b"quiet", BURST / 10)

@@ -263,6 +263,17 @@ async def test_large_messages_to_many_targets_are_copied_piece_by_piece(world: W
     assert world.host.largest < 2 << 20
 
 
+async def test_the_copies_of_a_large_message_rest_only_until_another_waits(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(world.node.context.admission, "rest_within_record", lambda seconds: 3600.0)
+    world.route("s", "a", "b", "c")
+    sends = []
+    for payload, copies in ((bytes(600_000), 1), (b"small", 6)):
+        sends.append(asyncio.create_task(world.put("s", payload)))
+        await settle_down(world)
+        assert sum(world.totals(name).enqueued for name in "abc") == copies
+    await asyncio.gather(*sends)
+
+
 @pytest.mark.interpreted
 async def test_an_outbox_that_was_put_away_is_still_emptied(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """A checkpoint between copying and removing takes the outbox out of memory. It is still emptied afterwards."""
