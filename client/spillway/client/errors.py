@@ -184,7 +184,7 @@ _IN_DOUBT: dict[type[SpillwayError], type[SpillwayError]] = {
 def in_doubt(refusal: SpillwayError) -> SpillwayError:
     """Returns the refusal of a record whose earlier attempt got no response. If that may have been accepted, it is OutcomeUnknown, too."""
     kind = _IN_DOUBT.get(type(refusal))
-    return refusal if kind is None else kind(f"{refusal}; an earlier attempt may have stored the record")
+    return refusal if kind is None else kind(f"{refusal} (the record may be stored anyway, because an earlier send got no response)")
 
 
 class PartialFailure(SpillwayError):

@@ -23,7 +23,7 @@ BACKLOGS, SCANS, ERASURES, NOTICES, EXPIRY, CHECKS, HISTORY = (
 JOB_WEIGHT = 8.0  # each stands for many tenants
 CHORE_PART = 0.02  # of the time
 STUCK_SECONDS = 1.0  # then a slice leaves the window: a shard without a leader must not stop the work of the others
-# A record that is larger than a slice keeps all replicas busy, and prompt work piles up. So rests follow its copies, and itself.
+# A record that is larger than a slice keeps all replicas busy, and prompt work piles up. So we rest after each copy and at the end.
 UNFELT_SECONDS, COPY_REST_TIMES, COPY_REST_MAX = 0.01, 3, 0.1
 PAID_SECONDS = 1.0  # then its price counts as paid; at a low rate, it would stop all elastic work for many seconds
 HEARD_SECONDS = 0.5  # for which a dispatcher's load counts

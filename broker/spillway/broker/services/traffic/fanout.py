@@ -57,7 +57,7 @@ class Fanout:
         self.by_subscription = {name for ways in self._offered.values() for name in ways}
         self._for_all = sum(way.copy.destination in ends for ways in self._routes.values() for way in ways)
         self._passing = 1.0  # the part of the possible copies that filters have let through lately
-        self._passing_of: dict[str, float] = {}  # the same for the last tenants, or one could lower another's price
+        self._passing_of: dict[str, float] = {}  # the same by tenant, so that one cannot lower another's price
         self._always: Choice | None = None  # the choice for every message
         if not self._filters and not self._offered:
             self._always = self.targets(Message(), "", "")
