@@ -23,14 +23,16 @@ leaves to others while it has its turn alone:
   whose leases has come back yet, gets more than its weighted share of the credit only under two conditions: nobody else waits, and as much
   stays free as the quick leases lately used, with room for chance, and an eighth. So hanging leases do not pile up in the moments in which
   the others have nothing to give. What is usual is what the quicker flows take. Each flow has a vote on it, not each lease, because leases
-  that hang end together.
+  that hang end together. The first quarter of a dispatcher's slots is open to flows none of whose leases has come back yet. Otherwise,
+  for some time after a peak, each new tenant's batch would wait beside free slots.
 - Probes of destinations that were down hold no more than an eighth of the credit, or as much as is free beside them. So many dead
   destinations, whose probes take long to fail, do not keep the others waiting.
 
 This is guaranteed: the others keep their weighted share of the credit (less one lease, as leases are whole) from tenants whose leases hang.
-If they want less than that, at random moments, they do not wait for such tenants at all. Two things are not guaranteed, and last no longer
-than the leases. A tenant whose leases have come back quickly, and then hang, may take more within two seconds, in moments in which the
-others have nothing to give. And a flow that is alone, or among others that want little, is not held back for those who may come.
+If they want less than that, at random moments, they do not wait for such tenants at all. Three things are not guaranteed, and last no
+longer than the leases. A tenant whose leases have come back quickly, and then hang, may take more within two seconds, in moments in which
+the others have nothing to give. A flow that is alone, or among others that want little, is not held back for those who may come. New
+tenants whose leases hang may hold that first quarter.
 
 Limits are checked when the turn of a destination or tenant comes: messages a second, leases at a time, and the limit that adapts to
 failures. If nothing is left, the flow leaves the index until a timer or the end of a lease brings it back. So a limit costs O(log n) once,
@@ -72,6 +74,7 @@ COST_PER_BYTE_MS: Final = 1 / 65_536  # 64 KiB cost as much as a millisecond of 
 HOLD_GAIN: Final = 0.2  # weight of a new observation in the moving average
 HOLD_MS_MAX: Final = 3_600_000  # a longer lease counts as one of this length
 HEADROOM: Final = 8  # 1/8 of a subscription's credit is kept from tenants that hold more than 1/8 of it
+IDLE: Final = 4  # a dispatcher with less than 1/4 of a destination's slots in use has room for leases that may hang
 LIGHT_MS: Final = 1000  # the headroom is kept for this long after a lease of a light tenant
 HANG_TIMES: Final = 10  # leases hang once they are held for this many times the usual time, or USUAL_MS_MIN if that is longer
 VOTE_MS: Final = 1000  # a flow has one vote on what is usual in this time, however many of its leases end
@@ -257,13 +260,14 @@ class Scheduler(Demands):
         """Returns whether a flow must leave the free credit to others, because its leases hang or may hang. `others`: some wait now. The
         flow has its share of the credit already."""
         patience = HANG_TIMES * max(USUAL_MS_MIN, usual_ms)
-        if flow.proven and flow.hold_ms <= patience and flow.held * self._now_ms - flow.due_sum <= flow.held * patience:
+        free = subscription.free + subscription.spare
+        trusted = flow.proven or (subscription.spare > 0 and IDLE * subscription.taken < free + subscription.taken)
+        if trusted and flow.hold_ms <= patience and flow.held * self._now_ms - flow.due_sum <= flow.held * patience:
             return False
         if others:
             return True
         use = subscription.use(self._now_ms)
         # A flow uses more than its average now and then. If leases begin at random moments, hardly ever by more than two deviations.
-        free = subscription.free + subscription.spare
         return use > USE_MIN and free <= use + 2 * sqrt(subscription.variance) + (free + subscription.taken) // HEADROOM
 
     # What becomes of a pick

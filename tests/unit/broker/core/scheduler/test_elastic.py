@@ -102,6 +102,23 @@ def test_a_batch_is_not_held_back_beside_free_slots():
     assert len(Dispatcher().ask(64, spare=0)) < 64
 
 
+def test_after_a_peak_a_new_tenant_gets_a_quarter_of_the_slots_at_once():
+    dispatcher = Dispatcher()
+    scheduler = dispatcher.scheduler
+    for pick in dispatcher.ask(200, spare=1000):
+        scheduler.settled(pick, dispatcher.now + 20, None)
+    for _ in range(50):
+        for tenant in range(256):
+            scheduler.add(b"d\0%d\0k" % tenant)
+        picks = dispatcher.ask(256, spare=0)
+        dispatcher.now += 50
+        for pick in picks:
+            scheduler.settled(pick, dispatcher.now, None)
+    for key in range(100):
+        scheduler.add(b"d\0new\0%d" % key)
+    assert len(dispatcher.ask(100, spare=156)) == 64
+
+
 def test_a_tenant_that_hangs_does_not_get_the_last_slots():
     dispatcher = Dispatcher()
     assert len(dispatcher.ask(64, spare=64)) == 64
