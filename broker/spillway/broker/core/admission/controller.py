@@ -88,6 +88,7 @@ class Controller:
         mostly_prompt = self.prompt > 2 * self.elastic
         if worst > HIGH:
             self.rate = 0.85 * min(self.rate, self.elastic)
+            self.rest_max = max(self.rest_max, min(REST_SHORT, 1.25 * self.rest_max))
             if self.rate <= floor:
                 shares.allowance *= 0.8
                 if shares.allowance <= shares.allowance_min and mostly_prompt:
