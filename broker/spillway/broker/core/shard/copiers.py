@@ -34,6 +34,11 @@ class Copiers:
             checkpoint.puts.append((rows.COPIER + name.encode(), rows.encode_row(rows.CopierRow(rows.VERSION, *self._known[name]))))
         self._changed.clear()
 
+    def takes_all(self, name: str, epoch: int, previous: int, first: int) -> bool:
+        """Returns whether `follow` would store every copy of a piece that begins with the number `first`."""
+        known, chain, last = self._known.get(name, (0, 0, 0))
+        return epoch >= known and previous <= (chain if epoch == known else 0) and first > last
+
     def follow(self, batch: Enqueue, copies: list[int]) -> int:
         """Returns how many of a route's copies are here already. Returns -1 if they do not follow those before them, or come from an
         earlier life of their copier: then what lies between may be lost, or is still on its way."""

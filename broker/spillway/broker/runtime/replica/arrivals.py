@@ -53,8 +53,9 @@ def foresee(state: Shard, batches: list[RecordBatch]) -> dict[bytes, Arrival]:
             unsure.update([batch.names[i] for i in batch.options])
 
     numbers: dict[str, tuple[str, int]] = {}
+    chains: dict[str, tuple[int, int]] = {}
     for batch in batches:
-        if batch.copies is not None or not _is_new(state, batch, numbers):
+        if not (_is_new(state, batch, numbers) if batch.copies is None else _are_new(state, batch, batch.copies, chains)):
             unsure.update(batch.names)
             continue
 
@@ -89,6 +90,17 @@ def successors(state: Shard, settles: list[Settle], policy_of: Callable[[bytes],
         if sizes:
             found[queue.key] = Arrival(sizes)
     return found
+
+
+def _are_new(state: Shard, piece: RecordBatch, copies: list[int], chains: dict[str, tuple[int, int]]) -> bool:
+    """Is like `_is_new` for a route's copies. `chains` has the copiers of earlier pieces, with their epoch and last number."""
+    earlier = chains.get(piece.producer)
+    if earlier is None:
+        new = state.copiers.takes_all(piece.producer, piece.epoch, piece.first, copies[0])
+    else:
+        new = earlier == (piece.epoch, piece.first)
+    chains[piece.producer] = (piece.epoch, copies[-1] if new else -1)
+    return new
 
 
 def _is_new(state: Shard, batch: RecordBatch, numbers: dict[str, tuple[str, int]]) -> bool:

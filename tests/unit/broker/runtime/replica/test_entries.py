@@ -1,6 +1,7 @@
 """Tests what goes into which entry: leases with their messages, and floods in large pieces beside light streams."""
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -8,9 +9,10 @@ from typing import Any
 import pytest
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core.admission.accounts import QUIET_SECONDS, SWEEP_SECONDS
+from spillway.broker.core.entry import decode_entry
 from spillway.broker.core.features import PRODUCERS
 from spillway.broker.core.policy import Limit, Policy
-from spillway.broker.runtime.base.calls import Call
+from spillway.broker.runtime.base.calls import Call, RecordBatch
 from spillway.broker.runtime.leasing.pacing import LONG_TURN, TURN_BYTES, Pacing
 from spillway.broker.services.auth.origins import Origins
 from spillway.broker.services.rpc.principal import current
@@ -47,6 +49,27 @@ async def test_one_entry_stores_and_leases(world: World) -> None:
     assert payloads(await world.take(consumer)) == [b"1", b"2"]
     assert world.host.indexes[HOME] == 1
     assert (consumer.messages, consumer.bytes, world.node.scheduler.waiting(b"d").ready) == (0, (1 << 20) - 6, 0)
+
+
+@pytest.mark.parametrize(("pieces", "leased"), [
+    ([(5, 20, 21)], 1), ([(5, 20, 21), (5, 21, 22)], 2), ([(6, 0, 21)], 1),
+    ([(6, 0, 20)], 0), ([(4, 20, 21)], 0), ([(5, 21, 22)], 0), ([(5, 20, 21), (5, 20, 21)], 1)])
+async def test_copies_are_leased_in_their_entry_if_they_will_be_stored(world: World, pieces: list, leased: int) -> None:
+    shard = world.node.shards[HOME]
+
+    def copy(epoch: int, previous: int, number: int, queue: bytes = b"d\0t\0k") -> None:
+        piece = RecordBatch(Call(1, 0, asyncio.get_running_loop(), lambda call: None), "\x021", previous)
+        piece.epoch, piece.copies = epoch, [number]
+        piece.add(0, queue, b"")
+        shard.enqueue(-1, piece)
+
+    copy(5, 0, 20, b"other\0t\0k")
+    world.host.turn()
+    world.consumer(5, 1 << 20, "d")
+    for one in pieces:
+        copy(*one)
+    world.host.before_collect()
+    assert sum(grant.messages for grant in decode_entry(shard.collect()).grants) == leased
 
 
 async def test_nothing_is_delivered_before_its_entry_is_applied(world: World) -> None:
