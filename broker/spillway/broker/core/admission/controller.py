@@ -28,6 +28,7 @@ QUICKEST_DRIFT: Final = 1.001  # at each step, so that a slower disk is learned 
 WARY_SECONDS = 3.0  # after a late commit, the rate rises slowly
 DRAIN_SECONDS = 1.0  # after the first quiet tenant, late commits come from what entered before, and say nothing of the rate
 REST_SHORT, REST_LONG = 0.02, 0.12  # between rounds
+REST_ALONE = 0.06  # without quiet tenants. A slice waits for two rounds, so longer ones would shrink the window until cores stand idle
 REST_PROMPT = 0.008  # in place of the short one while there is little elastic work, which is what larger rounds make room for
 
 

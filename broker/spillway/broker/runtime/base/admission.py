@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from math import inf
 
 from spillway.broker.core.admission.accounts import JOB, Accounts
-from spillway.broker.core.admission.controller import REST_LONG, SLICE_ALONE, SLICE_MAX, STEP_SECONDS, WINDOW_SLICES, Controller
+from spillway.broker.core.admission.controller import REST_ALONE, REST_LONG, SLICE_ALONE, SLICE_MAX, STEP_SECONDS, WINDOW_SLICES, Controller
 from spillway.broker.core.admission.lease_funds import LeaseFunds
 from spillway.broker.core.admission.lines import Lines, Waiter
 from spillway.cluster.clock import Clock
@@ -69,7 +69,7 @@ class Admission:
     @property
     def rest_max(self) -> float:
         """The longest rest between rounds."""
-        return self.controller.rest_max if self.limited else REST_LONG
+        return self.controller.rest_max if self.limited else REST_ALONE if self._on else REST_LONG
 
     @property
     def idle(self) -> bool:

@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import pytest
 from spillway.broker.core.admission.accounts import QUIET_SECONDS
-from spillway.broker.core.admission.controller import REST_LONG, REST_SHORT
+from spillway.broker.core.admission.controller import REST_ALONE, REST_SHORT
 from spillway.broker.runtime.base.admission import Admission
 from spillway.broker.runtime.base.linger import ROUND_OPERATIONS, Linger
 
@@ -42,8 +42,8 @@ def test_a_process_with_time_to_spare_never_rests():
 def test_the_rest_grows_under_load_and_ends_with_it():
     process = Process()
     assert 0 < process.run(0.5, 0.9, MANY) < 0.01
-    assert process.run(3, 0.9, MANY) == REST_LONG
-    assert process.run(3, 0.45, MANY) == REST_LONG
+    assert process.run(3, 0.9, MANY) == REST_ALONE
+    assert process.run(3, 0.45, MANY) == REST_ALONE
     assert process.run(2, 0.2, MANY) == 0
 
 
@@ -65,12 +65,12 @@ def test_a_process_that_is_busy_with_other_work_does_not_rest():
 
 def test_a_flood_to_a_plain_destination_begins_no_rest():
     assert Process().run(10, 1.0, MANY, others=30_000) == 0
-    assert Process().run(10, 1.0, MANY, others=2_000) == REST_LONG
+    assert Process().run(10, 1.0, MANY, others=2_000) == REST_ALONE
 
 
 def test_the_rest_is_short_beside_a_quiet_tenant():
     process = Process()
-    assert process.run(5, 1.0, 4000) == REST_LONG
+    assert process.run(5, 1.0, 4000) == REST_ALONE
     assert process.admission.is_prompt(b"quiet", 0.0)
     assert process.run(QUIET_SECONDS - 1, 1.0, 4000) <= REST_SHORT
-    assert process.run(QUIET_SECONDS, 1.0, 4000) == REST_LONG
+    assert process.run(QUIET_SECONDS, 1.0, 4000) == REST_ALONE
