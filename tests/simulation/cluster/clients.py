@@ -11,6 +11,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Any
 
 import grpc
+from spillway.broker.services.admin.redrive import ROOM_SECONDS
 from spillway.contract.hashing import queue_key, shard_of
 from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1 import cluster_service_pb2 as cluster
@@ -451,9 +452,10 @@ class Operator(Client):
 
     async def _call(self, method: str, request: Any) -> Any:
         """Makes a call, and repeats it until it is answered. Returns None if it was refused."""
+        seconds = 10.0
         while True:
             try:
-                call = getattr(AdminServiceStub(self.channel()), method)(request, timeout=10.0)
+                call = getattr(AdminServiceStub(self.channel()), method)(request, timeout=seconds)
                 if method == "RedriveDeadLetters":
                     return [part async for part in call]
                 return await call
@@ -461,6 +463,8 @@ class Operator(Client):
                 if error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED):
                     if self.world.calm or method == "CreateDestination":
                         await asyncio.sleep(self.rnd.uniform(0.05, 0.5))
+                        if method == "RedriveDeadLetters":  # at a full budget, it waits for room before it gives up
+                            seconds = 10.0 + ROOM_SECONDS
                         continue
                     return None
                 if error.code() in (grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL):
