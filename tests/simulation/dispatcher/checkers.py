@@ -212,7 +212,8 @@ def _slots(world: DispatcherWorld, site: Site) -> int:
 def neighbours(world: DispatcherWorld, alone: DispatcherWorld) -> None:
     """Healthy tenants keep 90 % of what they get without the troublemakers, or of their fair share of the slots if that is less."""
     scene = world.scene
-    share = len(alone.scene.tenants) / len(scene.tenants) * sum(_slots(world, site) for site in scene.sites) * scene.seconds
+    seconds = scene.seconds - min(one.began for one in alone.receivers.requests)  # nobody has a slot before the first lease comes
+    share = len(alone.scene.tenants) / len(scene.tenants) * sum(_slots(world, site) for site in scene.sites) * seconds
     needed = sum(min(one.ended, scene.seconds) - one.began for one in alone.receivers.requests if one.began < scene.seconds)
     without, beside = (len(waits(one, "healthy")) for one in (alone, world))
     owed = without * min(1.0, share / needed)
