@@ -122,7 +122,7 @@ class Line:
         running = tenant.running
         if not running or (running + 1) * self._competing <= requests:
             return False
-        if not tenant.proven and 2 * ahead >= requests:
+        if not tenant.proven and (2 * ahead >= requests or len(self._aside) < ahead):  # so few aside leave no request idle
             return True  # its leases say nothing yet, as the broker does not know what they cost
         return running * (requests + ahead) >= requests * tenant.leases and running * now - tenant.began_sum > running * self._usual
 

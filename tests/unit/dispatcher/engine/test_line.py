@@ -66,6 +66,16 @@ def test_a_slow_tenant_gets_only_its_part_of_the_requests_while_others_compete()
     assert names(line.remove_overdue(now + WAIT_SECONDS_MAX)) == "s" and line.ahead(0.05, now) > 0
 
 
+@pytest.mark.parametrize(("ahead", "requests"), [(4, 4), (1, 7), (0, 8)])
+def test_a_new_tenant_leaves_as_many_leases_aside_as_are_asked_for_ahead(ahead: int, requests: int) -> None:
+    line = line_of("a" * 6 + "b" * 5 + "c" * 5)
+    running = [line.take(16, ahead, 0.0) for _ in range(16)]
+    assert line_of("n" * 8, 0.0, line).take(16, ahead, 0.0) is None
+    for lease in running:
+        line.end(lease)
+    assert names(list(iter(lambda: line.take(16, ahead, 0.0), None))) == "n" * requests
+
+
 def test_a_slow_tenant_is_not_held_back_while_requests_are_plenty() -> None:
     line, now = after(4, 0.01)
     for tenant in "q" + 15 * "s":
