@@ -191,7 +191,7 @@ WORKLOADS: dict[str, Callable[[Path, bool], Any]] = {
     "r": http_calls, "s": console.measure, "t": real_job, "u": slow_urls, "w": hot_tenant, "x": subscriptions,
     "y": customers_token, "z": mappings, "archive": archive.measure}
 REPEATED = ("a", "b", "c", "n", "p", "q", "r", "peers")  # the workloads that --rounds repeats; v and go have rounds of their own
-WITHOUT_LIMITS = {"s", "v", "w", "x", "y", "z", "go", "archive", "neighbours", "floors"}  # they have their yardstick in themselves
+WITHOUT_LIMITS = {"s", "v", "w", "x", "y", "z", "go", "archive", "neighbours", "floors", "path"}  # they bring their own
 
 
 def main(argv: list[str]) -> int:
@@ -203,17 +203,18 @@ def main(argv: list[str]) -> int:
                              "p own URLs, q batches, r HTTP calls, s console, t the real job, u slow URLs, "
                              "v beside the last release, w hot tenant, x subscriptions, y customer's token, z mappings, "
                              "go the Go client, archive archivers and replays, neighbours quiet customers beside troublemakers, "
-                             "floors speed and latency beside 0.5.0; default: all of these. "
+                             "floors speed and latency beside 0.5.0, path single events, bursts and backlogs beside it;"
+                             " default: all of these. "
                              "peers compares Spillway with other systems, and soak watches memory for an hour")
     parser.add_argument("--minutes", type=float, default=60.0, metavar="N", help="how long the workload soak runs; default: 60")
     parser.add_argument("--peers", metavar="NAMES", help=f"the systems for the workload peers; default: {','.join(comparison.PEERS)}")
     parser.add_argument("--quick", action="store_true", help="run shorter and smaller workloads, for a quick look and not for figures")
     parser.add_argument("--rounds", type=int, metavar="N",
-                        help=f"run {', '.join(REPEATED)}, v, go, neighbours and floors N times, and report the medians; default: 1, but "
+                        help=f"run {', '.join(REPEATED)}, v, go, neighbours, floors and path N times, for medians; default: 1, but "
                              f"{release.ROUNDS} for v, {go.ROUNDS} for go and {neighbours.ROUNDS} for the last two without --quick")
     parser.add_argument("--rows", metavar="NAMES", help=f"what to measure; default for v: {','.join(release.CASES)}; for neighbours: "
                                                         f"{','.join(neighbours.ROWS)}")
-    quiet = parser.add_argument_group("options of the workloads neighbours and floors")
+    quiet = parser.add_argument_group("options of the workloads neighbours, floors and path")
     quiet.add_argument("--nodes", choices=("1", "3", "1,3"), metavar="COUNTS", help="sizes of the cluster: 1, 3, or 1,3 (default)")
     quiet.add_argument("--seconds", type=float, metavar="N", help=f"counted time of each run; default: {neighbours.SECONDS:g}")
     quiet.add_argument("--checkout", metavar="COMMIT|DIR", help="whose programs neighbours runs (default: these), and floors compares "
@@ -227,7 +228,7 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--json", action="store_true", help="print the JSON instead of the table")
     arguments = parser.parse_args(argv)
 
-    chosen = sorted(set(arguments.workloads)) or sorted([*WORKLOADS, "v", "go", "neighbours", "floors"])
+    chosen = sorted(set(arguments.workloads)) or sorted([*WORKLOADS, "v", "go", "neighbours", "floors", "path"])
     peers = arguments.peers.split(",") if arguments.peers else list(comparison.PEERS)
     known = [*(release.CASES if "v" in chosen or "neighbours" not in chosen else ()), *(neighbours.ROWS if "neighbours" in chosen else ())]
     rows = list(dict.fromkeys(arguments.rows.split(","))) if arguments.rows else known
@@ -241,6 +242,7 @@ def main(argv: list[str]) -> int:
         "v": partial(release.measure, names=[row for row in rows if row in release.CASES], rounds=arguments.rounds, shape=shape, say=say),
         "go": partial(go.measure, rounds=arguments.rounds, say=say),
         "neighbours": partial(neighbours.neighbours, rows=[row for row in rows if row in neighbours.ROWS], plan=plan, say=say),
+        "path": partial(neighbours.path, plan=plan, say=say),
         "floors": partial(neighbours.floors, plan=plan, say=say),
         "soak": partial(job.soak, minutes=arguments.minutes, say=say)}
     if unknown := set(chosen) - set(workloads):
@@ -253,8 +255,8 @@ def main(argv: list[str]) -> int:
         parser.error(f"no row {', '.join(sorted(unknown))}; there are {', '.join(known)}")
     if (given or (arguments.rows and "neighbours" not in chosen)) and "v" not in chosen:
         parser.error("--rows, --tenants, --batch and --batched-deliveries need the workload v; --rows also fits neighbours")
-    if (arguments.nodes or arguments.seconds or arguments.checkout) and not {"neighbours", "floors"} & set(chosen):
-        parser.error("--nodes, --seconds and --checkout need the workload neighbours or floors")
+    if (arguments.nodes or arguments.seconds or arguments.checkout) and not {"neighbours", "floors", "path"} & set(chosen):
+        parser.error("--nodes, --seconds and --checkout need the workload neighbours, floors or path")
     if not 1 <= counted <= 60:
         parser.error(f"--seconds is {counted:g}; it must be 1 to 60")
     if not SENDERS <= shape.tenants <= 1_000_000:
@@ -299,7 +301,7 @@ def main(argv: list[str]) -> int:
         if failures := errors(results["peers"]):
             results["failed"]["peers"] = "\n".join(failures)
 
-    for letter in ("s", "v", "w", "x", "go", "neighbours", "floors"):
+    for letter in ("s", "v", "w", "x", "go", "neighbours", "floors", "path"):
         if failures := results.get(letter, {}).get("errors"):
             results["failed"][letter] = "\n".join(failures)
 

@@ -37,7 +37,7 @@ NEEDED = {
     **{f"{call}Request": fields for fields, calls in {
         "": "Erase GetErasures LiftSuppressions",  # a body, with one of two fields
         "name": "DeleteDestination GetDestination GetDestinationStats",
-        "source": "DeleteRoute GetRoute",
+        "source": "ColocateRoute DeleteRoute GetRoute",
         "route": "CreateRoute UpdateRoute",
         "node_id": "DrainNode RemoveNode UndrainNode",
         "destination tenants": "DeleteTenants PatchTenants UpdateTenants",

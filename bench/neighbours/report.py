@@ -1,4 +1,4 @@
-"""Formats the results of the workloads neighbours and floors for people."""
+"""Formats the results of the workloads neighbours, floors and path for people."""
 from __future__ import annotations
 
 from collections import Counter
@@ -46,6 +46,12 @@ def render_floors(results: dict[str, Any]) -> str:
                       pairs_table("full speed", "importer", found["importers"]), "",
                       table(("CPU time in us", *_PROGRAMS[:3]), costs), "",
                       table(("priced in the simulation, us (off by)", *_PROGRAMS[:3]), prices), *found["interpreted"]])
+
+
+def render_path(results: dict[str, Any]) -> str:
+    """Returns the table of both versions."""
+    found = results["path"]
+    return "\n".join([f"path  Beside {found['release']}", pairs_table(found["release"], "today", found["rows"]), *found["interpreted"]])
 
 
 def _latency(quiet: dict[str, Any]) -> str:

@@ -22,12 +22,8 @@ LEAD_IN_SECONDS = 1.5
 GRACE_SECONDS = 2.0  # after the counted time, under the same load, for the copies that were due in it
 FORGOTTEN_SECONDS = 3.0  # with the lead-in, until nodes no longer expect the other customers back
 SET_UP_SECONDS_MAX = 180.0
+LIGHT_RATE = 40.0  # of the quiet customers, in events a second
 BACKLOG_PER_SECOND = 4_000  # of counted time, on one node; half of it on several
-
-
-def light_rate(nodes: int) -> float:
-    """Returns the quiet customers' events a second."""
-    return 40.0 if nodes == 1 else 10.0
 
 
 async def beside_troubles(counters: Counters, addresses: list[str], web_port: int, port: int, pids: dict[str, list[int]], folder: str,
@@ -42,7 +38,7 @@ async def beside_troubles(counters: Counters, addresses: list[str], web_port: in
         async with asyncio.timeout(SET_UP_SECONDS_MAX):
             await scene.open()
             await asyncio.gather(*(one.prepare() for one in troubles.values()))
-        return await _measure(scene, troubles, light_rate(len(addresses)), seconds)
+        return await measure(scene, troubles, LIGHT_RATE, seconds)
 
 
 async def at_each_load(counters: Counters, addresses: list[str], web_port: int, port: int, pids: dict[str, list[int]], seconds: float,
@@ -52,8 +48,8 @@ async def at_each_load(counters: Counters, addresses: list[str], web_port: int, 
         scene = Scene(client, tasks, web_port, port, pids)
         async with asyncio.timeout(SET_UP_SECONDS_MAX):
             await scene.open()
-        idle = await _measure(scene, {}, 0.0, 1.0)
-        light = await _measure(scene, {}, rate := light_rate(len(addresses)), seconds, finish=True)
+        idle = await measure(scene, {}, 0.0, 1.0)
+        light = await measure(scene, {}, LIGHT_RATE, seconds, finish=True)
 
         named = {f"{name} {pid}": pid for name, some in pids.items() for pid in some}
         job = Job(Shape(), scene.ledger, scene.tools, scene.company, tasks, named)
@@ -62,16 +58,16 @@ async def at_each_load(counters: Counters, addresses: list[str], web_port: int, 
         await job.run([job.paced(job.neighbours, NEIGHBOURS_SHARE * (full_speed or full))], LEAD_IN_SECONDS, seconds, AFTER_SECONDS)
         quarter, account = summary(job.waits()), job.account()
         await asyncio.sleep(FORGOTTEN_SECONDS)
-        flood = await _measure(scene, {"flood": Flood(scene)}, 0.0, seconds)  # last, as it may leave a backlog
+        flood = await measure(scene, {"flood": Flood(scene)}, 0.0, seconds)  # last, as it may leave a backlog
 
     return {"full_speed": full, "importer": flood["done"]["flood"]["per_second"], "light": light["quiet"], "quarter": quarter, **account,
             "cpu_us": {"idle_per_second": {name: 1e6 * idle["cores"][name] for name in pids},
-                       "light_per_copy": {name: 1e6 * light["cores"][name] / (rate * TOOLS) for name in pids},
+                       "light_per_copy": {name: 1e6 * light["cores"][name] / (LIGHT_RATE * TOOLS) for name in pids},
                        "full_per_copy": {name: 1e6 * sum(used[f"{name} {pid}"] for pid in some) / used["neighbours"]
                                          for name, some in pids.items()}}}
 
 
-async def _measure(scene: Scene, troubles: dict[str, Trouble], rate: float, seconds: float, finish: bool = False) -> dict[str, Any]:
+async def measure(scene: Scene, troubles: dict[str, Trouble], rate: float, seconds: float, finish: bool = False) -> dict[str, Any]:
     """With `finish`, no quiet event is cut off at the end, so that the ledger stays true for later loads."""
     for one in sorted(troubles.values(), key=lambda one: -one.head_start):
         one.begin()
@@ -98,7 +94,8 @@ async def _measure(scene: Scene, troubles: dict[str, Trouble], rate: float, seco
     done = dict(await asyncio.gather(*(progress(name, one) for name, one in troubles.items())))
     while quiet_figures()["kept"] < 1 and time.monotonic() < until + GRACE_SECONDS:
         await asyncio.sleep(0.05)
-    found = {"quiet": quiet_figures(), "done": done, "cores": cores, "calls": {**scene.calls, "longest_seconds": scene.longest_call()}}
+    found = {"quiet": quiet_figures(), "done": done, "cores": cores, "calls": {**scene.calls, "longest_seconds": scene.longest_call()},
+             "since": since, "until": until}
     if quiet is not None:
         quiet.cancel()
     async with asyncio.timeout(SET_UP_SECONDS_MAX):

@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import itertools
 import os
 import random
 import re
@@ -62,6 +63,7 @@ class Scene:
         self.backlog = 0  # messages of a troublemaker that has one
         self.counting = asyncio.Event()  # is set when the counted time begins
         self.due: list[float] = []  # when each quiet event was
+        self.confirmed: list[tuple[float, float]] = []  # when they were due, and confirmed
         self.calls: Counter[str] = Counter(dict.fromkeys(("throttled", "without_retry_after", "timeouts", "other_errors"), 0))
         self._tasks, self._running = tasks, set[asyncio.Task[None]]()
         self._longest = 0.0
@@ -97,11 +99,16 @@ class Scene:
     async def quiet(self, per_second: float) -> None:
         """Sends single events, each at a random time of its period, however long the responses take."""
         start = time.monotonic()
-        while True:
-            due = start + (len(self.due) + random.random()) / per_second
-            await asyncio.sleep(due - time.monotonic())
+        for number in itertools.count():
+            due = start + (number + random.random()) / per_second
+            if due > time.monotonic():
+                await asyncio.sleep(due - time.monotonic())
             self.due.append(due := round(due, 4))  # as in its mark
-            self.start(self.company.send(random.choice(self._quiet), (random.randrange(USERS),), due, len(self.due)))
+            self.start(self._send(due, len(self.due)))
+
+    async def _send(self, due: float, server: int) -> None:
+        await self.company.send(random.choice(self._quiet), (USERS + server,), due, server)
+        self.confirmed.append((due, time.monotonic()))
 
     async def post(self, path: str, body: bytes) -> bool:
         """Makes a troublemaker's request, and returns whether it was taken. After a refusal, it waits as told."""

@@ -30,6 +30,19 @@ STOLEN_CORES_MAX, TRIES = 0.08, 3
 FLOORS = (Figure("full speed, copies/s", "full_speed", at_least=0.95), Figure("light load, p50 ms", "light.p50_ms", 1.1),
           Figure("a quarter of full speed, p50 ms", "quarter.p50_ms", 0.55), Figure("one importer, copies/s", "importer"))
 IMPORTER = Figure("copies/s", "rate", at_least=0.9)
+_SINGLES = (Figure("40 events/s, p50 ms to confirmation", "light.confirmed.p50_ms", 0.45),
+            Figure("40 events/s, p50 ms to arrival", "light.arrived.p50_ms", 0.45),
+            Figure("200 events/s, p50 ms to arrival", "busy.arrived.p50_ms", 0.35))
+_BACKLOG = (Figure("tools down, then back: nodes' us/copy", "outage.nodes_us", 0.7), Figure("bytes on disk/copy", "outage.bytes", 0.5),
+            Figure("a burst, events accepted/s", "burst.accepted_per_second", at_least=4))
+# By whether there are several nodes: the loads of each cluster, and their figures.
+PATH = {False: ((("light", "busy", "calls"), ("outage", "burst")),
+                (*_SINGLES, Figure("of 2,000 calls/s, accepted", "calls.per_second"), Figure("their p99 ms", "calls.confirmed.p99_ms"),
+                 *_BACKLOG)),
+        True: ((("light", "busy", "full", "importer"), ("outage", "burst")),
+               (*_SINGLES, Figure("40 events/s, nodes' cores", "light.cores.nodes", 0.65),
+                Figure("full speed, nodes' us/copy", "full.nodes_us", 0.75),
+                Figure("an importer beside 40 events/s, copies/s", "importer.per_second", at_least=0.8), *_BACKLOG))}
 
 
 class Plan(NamedTuple):
@@ -88,6 +101,29 @@ def floors(directory: Path, _quick: bool, plan: Plan, say: Callable[[str], None]
     errors += [f"{one['title']}: {one['what']} has the ratio {one['ratio']}" for one in rows + importers if one["met"] is False]
     return {"release": sides[0].name, "rows": rows, "importers": importers, "cpu_us": costs, "prices": prices,
             "interpreted": interpreted, "errors": errors}
+
+
+def path(directory: Path, _quick: bool, plan: Plan, say: Callable[[str], None]) -> dict[str, Any]:
+    """Does the same for single events, bursts and backlogs."""
+    sides = (named(plan.checkout or RELEASE, say), TODAY)
+    rows, errors, interpreted = [], [], _interpreted(sides, say)
+    for nodes in plan.nodes:
+        (clusters, figures), pairs = PATH[nodes > 1], []
+        for number in range(1, plan.rounds + 1):
+            found: dict[Checkout, dict[str, Any]] = {side: {} for side in sides}
+            for loads, side in product(clusters, sides if number % 2 else sides[::-1]):
+                found[side] |= (run := _undisturbed(directory, say, partial(_along, loads, nodes, side, plan.seconds)))
+                errors += [f"round {number}, {nodes} node(s), {side.name}: {fault}" for fault in faults(run)]
+            pairs.append((found[sides[0]], found[TODAY]))
+            say(f"round {number}, {nodes} node(s): " + "; ".join(
+                "{what} {earlier:,.4g} -> {today:,.4g}".format(**compare(figure, pairs[-1:])) for figure in figures))
+        rows += [{"title": f"{nodes} node(s)", **compare(figure, pairs)} for figure in figures]
+    errors += [f"{one['title']}: {one['what']} has the ratio {one['ratio']}" for one in rows if one["met"] is False]
+    return {"release": sides[0].name, "rows": rows, "interpreted": interpreted, "errors": errors}
+
+
+def _along(loads: Sequence[str], nodes: int, checkout: Checkout, seconds: float, directory: Path) -> dict[str, Any]:
+    return _run(directory, nodes, checkout, "along_the_path", folder=str(directory), seconds=seconds, loads=loads)
 
 
 def _prices(nodes: int, measured: dict[str, Any]) -> list[dict[str, Any]]:

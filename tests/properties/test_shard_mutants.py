@@ -14,12 +14,12 @@ from spillway.broker.core.queue import Queue
 from spillway.broker.core.shard import Effects, Shard
 from spillway.broker.core.shard import shard as shard_module
 from spillway.broker.core.shard.chores import Chores
-from spillway.broker.core.shard.copiers import Copiers
 from spillway.broker.core.shard.dead_letters import DeadLetters
 from spillway.broker.core.shard.dedup import DedupIds
 from spillway.broker.core.shard.intake import Intake
 from spillway.broker.core.shard.leases import Leases
 from spillway.broker.core.shard.queues import Queues
+from spillway.broker.core.shard.routed.copiers import Copiers
 from spillway.broker.core.shard.usage import Usage
 from spillway.broker.core.view import Checkpoint, View
 from spillway.contract.hashing import PART

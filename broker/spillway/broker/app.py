@@ -32,6 +32,7 @@ from spillway.broker.services.auth.quotas import Quotas, share_of
 from spillway.broker.services.auth.tokens_file import TokensFile
 from spillway.broker.services.peer.auth import PeerNames
 from spillway.broker.services.peer.erasure import ErasureService
+from spillway.broker.services.peer.moves import MoveService
 from spillway.broker.services.peer.process import ProcessService
 from spillway.broker.services.peer.reports import ShareService
 from spillway.broker.services.peer.tenant_settings import SettingsService
@@ -55,6 +56,7 @@ from spillway.peer.v1.erasure_service_pb2_grpc import add_ErasureServiceServicer
 from spillway.peer.v1.incident_service_pb2_grpc import add_IncidentServiceServicer_to_server
 from spillway.peer.v1.member_service_pb2 import JoinRequest
 from spillway.peer.v1.member_service_pb2_grpc import add_MemberServiceServicer_to_server
+from spillway.peer.v1.move_service_pb2_grpc import add_MoveServiceServicer_to_server
 from spillway.peer.v1.peer_service_pb2 import Hello
 from spillway.peer.v1.process_service_pb2_grpc import add_ProcessServiceServicer_to_server
 from spillway.peer.v1.settings_service_pb2_grpc import add_SettingsServiceServicer_to_server
@@ -272,6 +274,7 @@ class App:
         add_SettingsServiceServicer_to_server(SettingsService(self.node.settings, self.node.subscribed, self.node.meta), self.peer_server)
         add_ErasureServiceServicer_to_server(ErasureService(self.node.erasure_steps, self.node.erasure_feed, self.node.meta),
                                              self.peer_server)
+        add_MoveServiceServicer_to_server(MoveService(self.node.move_steps, self.node.meta), self.peer_server)
         add_ShareServiceServicer_to_server(ShareService(self.node.reports), self.peer_server)
         add_IncidentServiceServicer_to_server(self.events, self.peer_server)
         add_MemberServiceServicer_to_server(member_service(self.node), self.peer_server)

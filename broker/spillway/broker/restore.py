@@ -19,6 +19,7 @@ from spillway.broker.core.directory import Directory, is_restored, succeeds
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.errors import ConfigError, DataDirError
 from spillway.broker.runtime.base.meta_group import DIRECTORY_ROWS
+from spillway.broker.runtime.jobs.moves.restored import fit
 from spillway.cluster.errors import SnapshotInvalid
 from spillway.cluster.raft import restored
 from spillway.cluster.raft.journal import JournalStore
@@ -56,7 +57,12 @@ def restore_into(config: NodeConfig, backup: Path | Bucket, manifest: Manifest) 
             try:
                 groups = [(group.group, asyncio.run(_install(store, backup, group))) for group in manifest.groups]
                 cluster_id = secrets.token_hex(8)
-                filled.level = _adopt_directory(store.group(META_GROUP), cluster_id, where(backup, file_name(META_GROUP)))
+                directory = _adopt_directory(store.group(META_GROUP), cluster_id, where(backup, file_name(META_GROUP)))
+                filled.level = directory.level
+                try:
+                    fit({number: rows for number, rows in groups if number != META_GROUP}, directory.colocation)
+                except CorruptEntry as error:
+                    raise BackupInvalid(f"a shard of {backup} cannot be restored: {error}") from None
                 above = restored.jump(int(elapsed.total_seconds() * 1000))
                 restored.found(journal, groups, max(group.term for group in manifest.groups) + above, above, cluster_id)
                 store.sync_now()
@@ -80,8 +86,8 @@ async def _install(store: StateStore, backup: Path | Bucket, group: GroupFile) -
     return store.group(group.group)
 
 
-def _adopt_directory(rows: GroupRows, cluster_id: str, file: str) -> int:
-    """Removes the rows that a restore does not keep, and stores the new identity. Returns the old cluster's feature level."""
+def _adopt_directory(rows: GroupRows, cluster_id: str, file: str) -> Directory:
+    """Removes the rows that a restore does not keep, and stores the new identity. Returns the old cluster's directory."""
     directory = Directory()
     try:
         directory.load(rows.scan(*DIRECTORY_ROWS))  # a row that does not decode is refused now, not only by `serve`
@@ -90,4 +96,4 @@ def _adopt_directory(rows: GroupRows, cluster_id: str, file: str) -> int:
     stale = [key for key, _ in rows.scan(*DIRECTORY_ROWS) if not is_restored(key)]
     identity = [] if directory.identity is None else [succeeds(directory.identity, cluster_id)]
     rows.commit(rows.applied_index, rows.applied_term, identity, stale, [])
-    return directory.level
+    return directory

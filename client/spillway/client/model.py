@@ -252,6 +252,15 @@ class ErasurePage:
 
 
 @dataclass(frozen=True, slots=True)
+class Colocation:
+    """Says where the queues of a destination lie."""
+
+    destination: str
+    source: str  # of the route with which they lie; "": in shards of their own
+    tenants_left: int  # that have stayed elsewhere
+
+
+@dataclass(frozen=True, slots=True)
 class RouteTarget:
     """Says who gets copies of a route's messages, and of which.
 

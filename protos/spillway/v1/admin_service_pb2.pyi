@@ -4943,3 +4943,93 @@ class DeleteRouteResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DeleteRouteResponse: _TypeAlias = DeleteRouteResponse  # noqa: Y015
+
+@_typing.final
+class ColocateRouteRequest(_message.Message):
+    """Request of ColocateRoute."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_FIELD_NUMBER: _builtins.int
+    DESTINATIONS_FIELD_NUMBER: _builtins.int
+    UNDO_FIELD_NUMBER: _builtins.int
+    VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    source: _builtins.str
+    """The route's source."""
+    undo: _builtins.bool
+    """Moves them back to shards of their own, where records that are sent straight to them enter."""
+    validate_only: _builtins.bool
+    """Only says where they lie."""
+    @_builtins.property
+    def destinations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Some of the destinations that it leads to; none means all."""
+
+    def __init__(
+        self,
+        *,
+        source: _builtins.str = ...,
+        destinations: _abc.Iterable[_builtins.str] | None = ...,
+        undo: _builtins.bool = ...,
+        validate_only: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destinations", b"destinations", "source", b"source", "undo", b"undo", "validate_only", b"validate_only"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ColocateRouteRequest: _TypeAlias = ColocateRouteRequest  # noqa: Y015
+
+@_typing.final
+class ColocateRouteResponse(_message.Message):
+    """Response of ColocateRoute."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COLOCATIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def colocations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Colocation]:
+        """One for each destination, as it is after the call."""
+
+    def __init__(
+        self,
+        *,
+        colocations: _abc.Iterable[Global___Colocation] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["colocations", b"colocations"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ColocateRouteResponse: _TypeAlias = ColocateRouteResponse  # noqa: Y015
+
+@_typing.final
+class Colocation(_message.Message):
+    """Says where the queues of a destination lie."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    TENANTS_LEFT_FIELD_NUMBER: _builtins.int
+    destination: _builtins.str
+    """Its name."""
+    source: _builtins.str
+    """The source of the route with which they lie; empty if they lie in shards of their own."""
+    tenants_left: _builtins.int
+    """How many tenants have stayed elsewhere."""
+    def __init__(
+        self,
+        *,
+        destination: _builtins.str = ...,
+        source: _builtins.str = ...,
+        tenants_left: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "source", b"source", "tenants_left", b"tenants_left"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Colocation: _TypeAlias = Colocation  # noqa: Y015

@@ -289,6 +289,11 @@ class AdminServiceStub:
                 request_serializer=spillway_dot_v1_dot_admin__service__pb2.DeleteRouteRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_admin__service__pb2.DeleteRouteResponse.FromString,
                 _registered_method=True)
+        self.ColocateRoute = channel.unary_unary(
+                '/spillway.v1.AdminService/ColocateRoute',
+                request_serializer=spillway_dot_v1_dot_admin__service__pb2.ColocateRouteRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_admin__service__pb2.ColocateRouteResponse.FromString,
+                _registered_method=True)
         self.ValidateDefinitions = channel.unary_unary(
                 '/spillway.v1.AdminService/ValidateDefinitions',
                 request_serializer=spillway_dot_v1_dot_admin__service__pb2.ValidateDefinitionsRequest.SerializeToString,
@@ -727,6 +732,16 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ColocateRoute(self, request, context):
+        """Moves the queues of a route's destinations to the shards of its messages, so that one commit
+        stores a message and its copies. New destinations lie there from the start. Messages for them
+        wait for up to 3 s, and keep their order. Tenants that still have messages or dead letters then
+        stay where they are until the next call. Since 0.6.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ValidateDefinitions(self, request, context):
         """Says what would happen if destinations and then routes were created or replaced, one after the
         other. Changes nothing. Since 0.5.
@@ -1030,6 +1045,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.DeleteRoute,
                     request_deserializer=spillway_dot_v1_dot_admin__service__pb2.DeleteRouteRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_admin__service__pb2.DeleteRouteResponse.SerializeToString,
+            ),
+            'ColocateRoute': grpc.unary_unary_rpc_method_handler(
+                    servicer.ColocateRoute,
+                    request_deserializer=spillway_dot_v1_dot_admin__service__pb2.ColocateRouteRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_admin__service__pb2.ColocateRouteResponse.SerializeToString,
             ),
             'ValidateDefinitions': grpc.unary_unary_rpc_method_handler(
                     servicer.ValidateDefinitions,
@@ -2393,6 +2413,33 @@ class AdminService:
             '/spillway.v1.AdminService/DeleteRoute',
             spillway_dot_v1_dot_admin__service__pb2.DeleteRouteRequest.SerializeToString,
             spillway_dot_v1_dot_admin__service__pb2.DeleteRouteResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ColocateRoute(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/ColocateRoute',
+            spillway_dot_v1_dot_admin__service__pb2.ColocateRouteRequest.SerializeToString,
+            spillway_dot_v1_dot_admin__service__pb2.ColocateRouteResponse.FromString,
             options,
             channel_credentials,
             insecure,

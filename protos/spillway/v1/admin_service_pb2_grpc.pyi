@@ -225,6 +225,12 @@ class AdminServiceStub:
     if tenants have settings on it. NOT_FOUND if the route does not exist; ABORTED if `etag` is
     given and differs.
     """
+    ColocateRoute: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.ColocateRouteRequest, _admin_service_pb2.ColocateRouteResponse]
+    """Moves the queues of a route's destinations to the shards of its messages, so that one commit
+    stores a message and its copies. New destinations lie there from the start. Messages for them
+    wait for up to 3 s, and keep their order. Tenants that still have messages or dead letters then
+    stay where they are until the next call. Since 0.6.
+    """
     ValidateDefinitions: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.ValidateDefinitionsRequest, _admin_service_pb2.ValidateDefinitionsResponse]
     """Says what would happen if destinations and then routes were created or replaced, one after the
     other. Changes nothing. Since 0.5.
@@ -441,6 +447,12 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Deletes a route. Copies of messages that it already accepted are still made. INVALID_ARGUMENT
     if tenants have settings on it. NOT_FOUND if the route does not exist; ABORTED if `etag` is
     given and differs.
+    """
+    ColocateRoute: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.ColocateRouteRequest, _admin_service_pb2.ColocateRouteResponse]  # type: ignore[assignment]
+    """Moves the queues of a route's destinations to the shards of its messages, so that one commit
+    stores a message and its copies. New destinations lie there from the start. Messages for them
+    wait for up to 3 s, and keep their order. Tenants that still have messages or dead letters then
+    stay where they are until the next call. Since 0.6.
     """
     ValidateDefinitions: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.ValidateDefinitionsRequest, _admin_service_pb2.ValidateDefinitionsResponse]  # type: ignore[assignment]
     """Says what would happen if destinations and then routes were created or replaced, one after the
@@ -949,6 +961,18 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Deletes a route. Copies of messages that it already accepted are still made. INVALID_ARGUMENT
         if tenants have settings on it. NOT_FOUND if the route does not exist; ABORTED if `etag` is
         given and differs.
+        """
+
+    @_abc_1.abstractmethod
+    def ColocateRoute(
+        self,
+        request: _admin_service_pb2.ColocateRouteRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_service_pb2.ColocateRouteResponse, _abc.Awaitable[_admin_service_pb2.ColocateRouteResponse]]:
+        """Moves the queues of a route's destinations to the shards of its messages, so that one commit
+        stores a message and its copies. New destinations lie there from the start. Messages for them
+        wait for up to 3 s, and keep their order. Tenants that still have messages or dead letters then
+        stay where they are until the next call. Since 0.6.
         """
 
     @_abc_1.abstractmethod

@@ -30,6 +30,7 @@ from spillway.broker.runtime.replica import shard as shard_module
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.auth.admission import Admission
 from spillway.broker.services.peer.erasure import ErasureService
+from spillway.broker.services.peer.moves import MoveService
 from spillway.broker.services.peer.process import ProcessService
 from spillway.broker.services.peer.reports import ShareService
 from spillway.broker.services.peer.tenant_settings import SettingsService
@@ -51,6 +52,7 @@ from spillway.contract import processes
 from spillway.peer.v1.erasure_service_pb2_grpc import add_ErasureServiceServicer_to_server
 from spillway.peer.v1.incident_service_pb2_grpc import add_IncidentServiceServicer_to_server
 from spillway.peer.v1.member_service_pb2_grpc import add_MemberServiceServicer_to_server
+from spillway.peer.v1.move_service_pb2_grpc import add_MoveServiceServicer_to_server
 from spillway.peer.v1.process_service_pb2_grpc import add_ProcessServiceServicer_to_server
 from spillway.peer.v1.settings_service_pb2_grpc import add_SettingsServiceServicer_to_server
 from spillway.peer.v1.share_service_pb2_grpc import add_ShareServiceServicer_to_server
@@ -355,6 +357,7 @@ class SimNode:
         admin_service(node, peer=True).add_to(peers)
         add_ClusterServiceServicer_to_server(cluster_service(node, peer=True), peers)
         add_SettingsServiceServicer_to_server(SettingsService(node.settings, node.subscribed, node.meta), peers)
+        add_MoveServiceServicer_to_server(MoveService(node.move_steps, node.meta), peers)
         add_ErasureServiceServicer_to_server(ErasureService(node.erasure_steps, node.erasure_feed, node.meta), peers)
         add_ShareServiceServicer_to_server(ShareService(node.reports), peers)
         add_ProcessServiceServicer_to_server(ProcessService(node.siblings), peers)

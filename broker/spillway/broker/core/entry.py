@@ -3,8 +3,8 @@
 One entry carries many operations, so that they share its cost. Messages are parallel lists, because an object for each would cost more than
 applying it. The other operations are structs that are written as arrays: their fields have names here, and take no room in the log.
 
-Operations are applied in this order: enqueues, settlements, expiries, gates, trims, heads, purges, redrives, grants. So a settlement wins
-against the expiry of its lease, and a grant sees what the other operations left.
+Operations are applied in this order: releases, enqueues, settlements, expiries, gates, trims, heads, purges, redrives, grants. So a
+settlement wins against the expiry of its lease, and a grant sees what the other operations left.
 
 If you change a shape here, raise VERSION in the same commit, and keep decoding the old shape.
 """
@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Annotated, Final
 
 import msgspec
-from spillway.broker.core.bounds import Count, Time, Unsigned, version_of
+from spillway.broker.core.bounds import Count, Number, Time, Unsigned, version_of
 from spillway.broker.core.erasure import Step
 from spillway.broker.core.errors import CorruptEntry, newer
 
@@ -142,8 +142,26 @@ class Keep(Operation):
     bytes_max: Unsigned  # in this shard
 
 
+class Fan(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
+    """Says where a record goes in place of the queue that it names. Targets are as in `outbox.Promise`."""
+
+    here: tuple[str, ...]  # get a copy in this shard, with the record's sequence and those after it
+    away: tuple[str, ...]  # get theirs through the outbox
+    skipped: tuple[str, ...]  # get none, which is counted
+    holding: bytes  # the source in whose holding queue the copies of `here` wait; empty: they do not
+    routed: bool  # the record names a route's source, not a destination
+
+
+class Placed(Operation):
+    """Follows the moves of destinations."""
+
+    revision: Number  # of `directory.colocation`, which later leaders must know
+    sequence: Number  # later entries have greater sequences and tokens
+    time_ms: Time  # and no earlier time
+
+
 class Notes(Operation):
-    """Holds the operations that change no queue. Fields with a default are of feature level 5 or 6, and are not written while empty."""
+    """Holds the later kinds of operations. Fields with a default are of feature level 5 or 6, and are not written while empty."""
 
     settings: list[PutSettings]
     attempts: list[Attempted]
@@ -152,6 +170,10 @@ class Notes(Operation):
     health: list[PutSettings] = []  # of HealthRows
     logins: list[SwapLogin] = []
     told: list[tuple[bytes, Time]] = []  # level 6: skip notices that are no longer owed, as (subject, hour)
+    fans: list[Fan] = []
+    fanned: dict[int, list[int]] = {}  # by enqueue, for each of its records: an index into `fans`, or -1
+    releases: list[tuple[bytes, Number]] = []  # (holding queue, the last sequence that becomes copies)
+    placed: Placed | None = None
 
 
 class Enqueue(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):

@@ -30,7 +30,8 @@ LEVELS = {
                       "are shared between tenants; the limit of a tenant is divided by its own demand; nodes forward requests in "
                       "parcels; erasure; dedup windows of routes; subscriptions, etags and further endpoints of tenants; their hourly "
                       "counts and health; refresh tokens and signed JWTs; skipped messages"),
-    6: Level("0.6.0", "one storage account for each tenant; refused batches whose other messages are stored"),
+    6: Level("0.6.0", "one storage account for each tenant; refused batches whose other messages are stored; colocated destinations, "
+                      "holding queues and shared bodies"),
 }
 LEVEL_MIN, LEVEL_MAX = 1, 6  # at which this version can work
 # The level from which on something may be written:
@@ -50,6 +51,7 @@ LANES = 4
 KEPT_SHARES = 5  # entries of shards of version 4, and the rows of kept messages by tenant
 COUNTS = KEPT_SHARES  # the same entries are counted for each tenant by the hour
 ACCOUNTS = 6  # entries of shards of version 5, and the rows of storage accounts
+COLOCATION = 6  # the meta group's command 19 and its rows; fans, releases and placements in entries of shards
 HEALTH = 5  # rows about tenants that fail, GetHealth, and tenants that a policy disables
 TENANT_LIMITS = 5  # reports of the demand of single tenants
 SINGLE_LETTERS = 4  # older leaders would purge or redrive all dead letters instead of one

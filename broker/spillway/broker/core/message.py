@@ -19,6 +19,7 @@ class Message(msgspec.Struct, frozen=True, gc=False):
     deliver_ms: int  # not before; 0: at once
     body: bytes  # serialized spillway.v1.Message
     expire_ms: int = 0  # not after; 0: no limit
+    event: int = 0  # the sequence of the first of the copies that share its body; 0: it has its own
 
 
 class Gap(NamedTuple):

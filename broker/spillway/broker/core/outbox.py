@@ -4,17 +4,25 @@ Such a message is stored once, in the outbox of its queue's shard, with the targ
 outbox: Kleppmann, Designing Data-Intensive Applications, chapter 11). The shard's leader copies from there, in the shard's order, and
 answers the producer only then. So a crash between two copies loses none. Copies are numbered by their source sequence, which tells the
 target's shard which of them it has already.
+
+Copies for colocated targets need no outbox. If they are elastic work, the message waits in the same form in a holding queue, of which
+there is one for each (source, tenant, key, lane).
 """
 from __future__ import annotations
 
-from typing import NamedTuple
+from functools import lru_cache
+from typing import Final, NamedTuple
 
 import msgspec
 from spillway.broker.core.bounds import Time, decoded
 from spillway.broker.core.errors import CorruptEntry
+from spillway.contract.hashing import PART, digest_of
 
-DESTINATION = b"\2"  # of the outbox; producers cannot name it
-OUTBOX = b"\2\0\0"  # name of the queue, of which each shard has its own
+DESTINATION: Final = b"\2"  # of the outbox and, with a source behind it, of holding queues; producers cannot name it
+OUTBOX: Final = b"\2\0\0"  # name of the queue, of which each shard has its own
+UNORDERED: Final = "\1"  # ends a colocated target whose copy gets a queue of its own
+PASSED_ON: Final = "\0"  # ends the only target of a record that was sent straight to a colocated destination
+PASSED_ORDINAL: Final = 1023  # of its copy
 
 
 class CopyTo(NamedTuple):
@@ -46,8 +54,34 @@ _decode = msgspec.msgpack.Decoder(Promise).decode
 def place_of(target: str) -> tuple[str, str]:
     """Returns the destination of a target, and what follows the tenant's name there. A target is a destination or, for a further endpoint
     of the tenant, `destination NUL suffix`."""
-    destination, _, suffix = target.partition("\0")
+    destination, _, suffix = target.removesuffix(UNORDERED).partition("\0")
     return destination, suffix
+
+
+def without_endpoint(tenant: bytes) -> bytes:
+    """Returns `acme` for `acme#2`. Where queues lie depends on this, so it asks no policy, and must never change."""
+    if 35 not in tenant:  # "#"; a number is found much faster
+        return tenant
+    owner, _, number = tenant.rpartition(b"#")
+    return owner if number.isdigit() and len(number) <= 2 else tenant
+
+
+def holding_of(source: bytes, queue: bytes) -> bytes:
+    """Returns the holding queue in which messages wait for a queue that lies with a source, or for those of the source's own name."""
+    _, tenant, key = queue.removesuffix(PART).split(b"\0")
+    return b"\0".join([DESTINATION + source, without_endpoint(tenant), key])
+
+
+def is_holding(name: bytes) -> bool:
+    """Returns whether a destination, subject or queue is one of held messages."""
+    return len(name) > 1 and name[0] == 2 and name[1] != 0
+
+
+@lru_cache(maxsize=4096)
+def parts_of_target(target: str) -> tuple[bytes, bytes, bytes]:
+    """Returns what stands before the tenant, between tenant and key, and behind the key in the name of a copy's queue."""
+    destination, suffix = place_of(target)
+    return destination.encode() + b"\0", suffix.encode() + b"\0", PART if target.endswith(UNORDERED) else b""
 
 
 def encode_promise(promise: Promise) -> bytes:
@@ -65,6 +99,16 @@ def decode_promise(body: bytes) -> Promise:
         raise CorruptEntry(f"a promise is for {promise.rest!r}, which is no tenant and key")
     decoded("a promise's tenant and key", promise.rest)
     return promise
+
+
+def trace_of(copier: str, number: int) -> bytes:
+    """Returns the dedup id by which a record that was passed on is found from its receipt."""
+    return digest_of(copier.encode(), b"%d" % number)
+
+
+def copier_of(shard: int) -> str:
+    """Returns the name of a shard's copier."""
+    return f"\2{shard}"
 
 
 def copy_number(sequence: int, ordinal: int) -> int:

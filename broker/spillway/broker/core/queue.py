@@ -25,12 +25,14 @@ class Counters:
     """Counts what one destination has and had in a shard; see rows.StatsRow."""
 
     __slots__ = ("acked", "acked_ms", "cold", "dead", "dead_lettered", "deduplicated", "dirty", "discarded", "enqueued", "expired",
-                 "leased", "leases", "messages", "meter", "name", "overflowed", "overflowed_ms", "purged", "queues", "redriven", "retried",
-                 "shared_ms", "size", "ttl_expired")
+                 "held", "leased", "leases", "messages", "meter", "name", "overflowed", "overflowed_ms", "purged", "queues", "redriven",
+                 "retried", "shared_ms", "shares", "size", "ttl_expired")
 
     def __init__(self, name: bytes) -> None:
         self.name = name
         self.queues = self.messages = self.leased = self.dead = 0
+        self.held = 0  # of `messages`: copies that are still in holding queues
+        self.shares = False  # it has had copies that were made in this shard, so rows may share their bodies
         self.cold = 0  # queues that are only in the store
         self.leases = 0  # live ones. Neither this nor `leased` (messages) is stored: both are counted when leases are loaded
         self.enqueued = self.acked = self.dead_lettered = self.retried = self.expired = 0

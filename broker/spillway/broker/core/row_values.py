@@ -96,6 +96,14 @@ class GateRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     step: Count  # how many times in a row it closed
 
 
+class PlacedRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """What a shard knows of the moves of destinations."""
+
+    version: _Version
+    revision: Number  # see entry.Placed
+    ahead: Number  # is added to the index of an entry, for its sequences and tokens
+
+
 class ClockRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """The shard's clock: the latest time of all its entries. So it never goes back."""
 

@@ -2,6 +2,10 @@
 
     q <queue>               a queue
     m <queue> NUL <seq>     a message; sorted by destination, tenant, key, sequence
+    Bb <seq>                a body that messages share
+    Bu <seq>                how many message rows use it
+    Bd <dest>               a destination whose messages may share bodies: how many of them are held
+    P                       what the shard knows of moves
     l <token>               a live lease: its queue
     d <dest> NUL <tenant> NUL <seq>   a dead letter
     p <producer>            an idempotent producer: its last number
@@ -68,6 +72,7 @@ from spillway.broker.core.row_values import KeptRow as KeptRow
 from spillway.broker.core.row_values import KeptSharesRow as KeptSharesRow
 from spillway.broker.core.row_values import KeptSpanRow as KeptSpanRow
 from spillway.broker.core.row_values import KeptTenantRow as KeptTenantRow
+from spillway.broker.core.row_values import PlacedRow as PlacedRow
 from spillway.broker.core.row_values import ProducerRow as ProducerRow
 from spillway.broker.core.row_values import QueueRow as QueueRow
 from spillway.broker.core.row_values import StatsRow as StatsRow
@@ -76,6 +81,10 @@ from spillway.broker.core.tenant_settings import UNSET, TenantSettings
 
 QUEUE: Final = b"q"
 MESSAGE: Final[bytes] = b"m"
+BODY: Final = b"Bb"
+BODY_USERS: Final = b"Bu"
+SHARING: Final = b"Bd"
+PLACED: Final = b"P"
 LEASE: Final = b"l"
 DEAD: Final[bytes] = b"d"
 PRODUCER: Final = b"p"
@@ -123,6 +132,7 @@ _SEQUENCE = struct.Struct(">Q")
 _MESSAGE = struct.Struct("<BQQ")  # version, enqueue ms, deliver not before ms; then the body
 _MESSAGE_VERSION: Final = 1
 _MESSAGE_2 = struct.Struct("<BQQQ")  # as _MESSAGE, and deliver not after ms
+_MESSAGE_3 = struct.Struct("<BQQQQ")  # as _MESSAGE_2, and the shared body; then a message with only the id, for searches
 _SETTINGS_VERSION: Final = 2
 _SETTINGS_1: Final = 8  # fields of version 1
 _PAIR = struct.Struct(">QQ")
@@ -139,7 +149,7 @@ _decoders: dict[type, Callable[[bytes], Any]] = {
     kind: msgspec.msgpack.Decoder(kind).decode for kind in (
         QueueRow, StatsRow, TenantRow, ProducerRow, CopierRow, GateRow, ClockRow, DeadRow, TenantSettings, AttemptsRow, KeptRow,
         KeptOrderRow, KeptSpanRow, KeptTenantRow, KeptSharesRow, CountsDayRow, CountsJournalRow, HealthRow, Record, Mark, Marked,
-        Forgotten, AccountRow)}
+        Forgotten, AccountRow, PlacedRow)}
 
 _decode_queue: Final = msgspec.msgpack.Decoder(QueueRow).decode
 
@@ -246,19 +256,29 @@ def encode_message(message: Message) -> bytes:
     return _pack_message(_MESSAGE_VERSION, message.enqueue_ms, message.deliver_ms) + message.body
 
 
+def encode_sharing(message: Message, stub: bytes) -> bytes:
+    """Does the same for a message whose body has a row of its own."""
+    return _MESSAGE_3.pack(3, message.enqueue_ms, message.deliver_ms, message.expire_ms, message.event) + stub
+
+
 def body_offset(value: bytes) -> int:
     """Returns where the body begins in the value of a message's row."""
-    return _MESSAGE_BYTES if value[0] == _MESSAGE_VERSION else _MESSAGE_2.size
+    return _MESSAGE_BYTES if value[0] == _MESSAGE_VERSION else _MESSAGE_2.size if value[0] == 2 else _MESSAGE_3.size
 
 
 def decode_message(key: bytes, value: bytes) -> Message:
-    """Returns the message of a row. Raises CorruptEntry."""
+    """Returns the message of a row. One with an `event` lacks its body; see `shard.routed.bodies`. Raises CorruptEntry."""
     sequence = sequence_of(key)
-    version = enqueue_ms = deliver_ms = expire_ms = 0
+    version = enqueue_ms = deliver_ms = expire_ms = event = 0
     try:
         version, enqueue_ms, deliver_ms = _unpack_message(value)
         if version == _MESSAGE_VERSION:
             body = value[_MESSAGE_BYTES:]
+        elif version == 3:
+            version, enqueue_ms, deliver_ms, expire_ms, event = _MESSAGE_3.unpack_from(value)
+            body = value[_MESSAGE_3.size:]
+            if not event or expire_ms > TIME_MS_MAX:
+                version = 0
         else:
             version, enqueue_ms, deliver_ms, expire_ms = _unpack_message_2(value)
             body = value[_MESSAGE_2.size:]
@@ -268,8 +288,8 @@ def decode_message(key: bytes, value: bytes) -> Message:
         version = 0
     if not version or sequence > NUMBER_MAX or enqueue_ms > TIME_MS_MAX or deliver_ms > TIME_MS_MAX:
         raise CorruptEntry(f"message row {key!r} of {len(value)} bytes has version {value[:1]!r}, or a number or time out of bounds; "
-                           "this node reads versions 1 and 2")
-    return Message(sequence, enqueue_ms, deliver_ms, body, expire_ms)
+                           "this node reads versions 1 to 3")
+    return Message(sequence, enqueue_ms, deliver_ms, body, expire_ms, event)
 
 
 def dedup_row(sequence: int, until_ms: int) -> bytes:

@@ -10,8 +10,10 @@ from collections.abc import Generator
 
 from spillway.broker.core import rows
 from spillway.broker.core.message import Message, count_before
+from spillway.broker.core.outbox import PASSED_ORDINAL, decode_promise, holding_of
 from spillway.broker.core.queue import Counters, Queue
 from spillway.broker.core.shard import Shard
+from spillway.broker.core.shard.fans import names_of_copies
 from spillway.contract.hashing import BULK, PART
 
 ROWS_IN_A_ROW = 4  # of one queue that are read before the rest is skipped: to skip costs as much as to read some
@@ -116,7 +118,22 @@ def message_in(state: Shard, name: bytes, sequence: int) -> Message | None:
     if not queue.cold or sequence < queue.first_cold or (queue.tail and sequence > queue.tail[0].sequence):
         return None
     value = state.view.get(row)
-    return None if value is None else rows.decode_message(row, value)
+    return None if value is None else state.read(row, value)
+
+
+def held_copy(state: Shard, queue: bytes, sequence: int) -> Message | None:
+    """Returns a copy for a queue, or for its bulk lane, that is still in a holding queue. Its message there has the nearest sequence."""
+    for name in [holding_of(one.name[1:], queue + lane) for one in state.holdings if one.messages for lane in (b"", BULK)]:
+        if (holding := state.open(name)) is None:
+            continue
+        stored = state.view.scan(rows.message_key(name, max(0, sequence - PASSED_ORDINAL)), rows.message_key(name, sequence + 1))
+        before = [rows.sequence_of(key) for key, _ in stored] + [one.sequence for one in holding.front + holding.tail]
+        if (held := message_in(state, name, max([one for one in before if one <= sequence], default=0))) is not None:
+            promise = decode_promise(held.body)
+            target = promise.targets[sequence - held.sequence:][:1]
+            if target and names_of_copies(target, promise.rest)[0].partition(PART)[0] == queue:
+                return Message(sequence, held.enqueue_ms, promise.deliver, promise.body, promise.expire)
+    return None
 
 
 def count_ahead(state: Shard, queue: Queue, sequence: int) -> Generator[int]:

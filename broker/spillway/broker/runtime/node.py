@@ -31,6 +31,9 @@ from spillway.broker.runtime.jobs.erasure.scrubber import Scrubber
 from spillway.broker.runtime.jobs.erasure.steps import Steps
 from spillway.broker.runtime.jobs.history import HistoryUpkeep
 from spillway.broker.runtime.jobs.id_indexes import IdIndexes
+from spillway.broker.runtime.jobs.moves.driver import Mover
+from spillway.broker.runtime.jobs.moves.steps import MoveSteps
+from spillway.broker.runtime.jobs.releasing import Releasing
 from spillway.broker.runtime.jobs.upkeep import Upkeep
 from spillway.broker.runtime.leasing.granting import Granting
 from spillway.broker.runtime.leasing.on_demand import OnDemand
@@ -99,7 +102,9 @@ class Node:
         admission = Admission(clock, config.admission)
         self.context = context = Context(config, clock, chance, meta.policy, host.wake, host.fatal, admission,
                                          SpareTime(lambda: self.context.clock.monotonic(), admission),
-                                         idle_timer=IdleTimer(lambda: host.idle), tenancy=meta.tenancy, feature=meta.feature)
+                                         idle_timer=IdleTimer(lambda: host.idle), tenancy=meta.tenancy, feature=meta.feature,
+                                         colocation=meta.directory.colocation)
+        self._placed = context.colocation.revision
         news = asyncio.Event()  # set when other nodes should hear something soon
         self.scheduler = scheduler = Scheduler(context.policy)
         scheduler.funds, admission.funded = admission.funds, self._demanded
@@ -114,8 +119,9 @@ class Node:
         self.reroute = Reroute(context, shards, leaders, links, members)
         unscheduled: list[ShardRuntime] = []
         self.linger = linger = Linger(clock, admission)
+        self.releasing = Releasing(context, shards, scheduler)
         self._shared = Surroundings(context, scheduler, self.timers, shards.deliveries, shards.history, gates, self.checkpoints,
-                                    self.topology, self.reroute, linger, meta.ttl_destinations, unscheduled)
+                                    self.topology, self.reroute, linger, self.releasing, meta.ttl_destinations, unscheduled)
 
         # Leases, budgets, and what nodes tell each other of them
         self.settings = scheduler.settings = TenantCache(context, shards, scheduler, gates, leaders, links)
@@ -145,6 +151,8 @@ class Node:
         self.erasure_steps = Steps(context, meta, shards, gates, leaders, links, self.subscribed)
         self.erasures = Driver(context, shards, self.erasure_steps)
         self.erasure_feed = Feed(context, host, shards, members, leaders, links)
+        self.move_steps = MoveSteps(context, shards, leaders, links)
+        self.mover = Mover(context, meta, self.move_steps)
         self.scrubber = Scrubber(context, store, host, shards, self.checkpoints, self.disk)
         self.history_upkeep = HistoryUpkeep(context, meta, shards, members)
         self.id_indexes = IdIndexes(context, shards)
@@ -194,6 +202,11 @@ class Node:
 
     def _meta_changed(self) -> None:
         self.granting.meta_changed = True
+        if self._placed != self.context.colocation.revision:
+            self._placed = self.context.colocation.revision
+            for shard in self.shards.led():
+                shard.follow_moves()
+                self._host.wake(shard.number)
         self.shards.take_turn()
 
     async def inform(self) -> None:
@@ -208,7 +221,7 @@ class Node:
         self.freshness.start()
         for one in (self.upkeep.tick(), self.upkeep.run(), self.backlog_sizes.watch_ages(self.context.idle_timer), self.reports.run(),
                     self.balance.run(), self.settings.run(), self.subscribed.run(), self.freshness.run(), self.erasures.run(),
-                    self.scrubber.run(), self.history_upkeep.run(), self.id_indexes.run()):
+                    self.scrubber.run(), self.history_upkeep.run(), self.id_indexes.run(), self.mover.run()):
             self._go(one)
 
     def _go(self, work: Coroutine[Any, Any, None]) -> None:
@@ -219,6 +232,7 @@ class Node:
     async def stop(self) -> None:
         """Saves everything. Call it when the host has stopped."""
         await cancel_all(self._tasks)
+        await self.releasing.stop()
         for shard in self.shards.values():
             shard.ages.clear()
             self.checkpoints.save(shard)

@@ -49,6 +49,7 @@ from spillway.client.errors import (
     is_unknown_call,
 )
 from spillway.client.model import (
+    Colocation,
     DeadLetter,
     Destination,
     DestinationOrder,
@@ -477,6 +478,14 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
         RouteNotFound; also if an earlier attempt of this call removed it but the response was lost."""
         request = pb.DeleteRouteRequest(source=source, etag=etag)
         await self._call_of_route(lambda stub, seconds: stub.DeleteRoute(request, timeout=seconds), timeout)
+
+    async def colocate_route(self, source: str, destinations: Sequence[str] = (), *, undo: bool = False, dry_run: bool = False,
+                             timeout: float = TIMEOUT_SECONDS) -> list[Colocation]:
+        """Moves the queues of a route's destinations, or of some, to the shards of its messages; with `undo`, back. Returns where they lie
+        then: tenants with messages or dead letters stay until the next call. Raises RouteNotFound."""
+        request = pb.ColocateRouteRequest(source=source, destinations=destinations, undo=undo, validate_only=dry_run)
+        response = await self._call_of_route(lambda stub, seconds: stub.ColocateRoute(request, timeout=seconds), timeout)
+        return [Colocation(one.destination, one.source, one.tenants_left) for one in response.colocations]
 
     # Tokens
 

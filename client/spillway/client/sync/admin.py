@@ -18,6 +18,7 @@ from spillway.client.model import (
     Attempt,
     BackupProgress,
     ClusterStatus,
+    Colocation,
     DeadLetter,
     DeadLetterSummary,
     DeliveryCount,
@@ -256,6 +257,12 @@ class Admin:
         """Removes a route. Messages that it has accepted are still copied. Raises Conflict if `etag` is given and outdated. Raises
         RouteNotFound; also if an earlier attempt of this call removed it but the response was lost."""
         self._loop.run(self._admin.delete_route(source, etag=etag, timeout=timeout))
+
+    def colocate_route(self, source: str, destinations: Sequence[str] = (), *, undo: bool = False, dry_run: bool = False,
+                       timeout: float = TIMEOUT_SECONDS) -> list[Colocation]:
+        """Moves the queues of a route's destinations, or of some, to the shards of its messages; with `undo`, back. Returns where they lie
+        then: tenants with messages or dead letters stay until the next call. Raises RouteNotFound."""
+        return self._loop.run(self._admin.colocate_route(source, destinations, undo=undo, dry_run=dry_run, timeout=timeout))
 
     def create_token(self, name: str, scopes: Sequence[TokenScope], *, ttl: float | None = None, streams_max: int = 0,
                      messages_per_second: int = 0, bytes_in_flight_max: int = 0, timeout: float = TIMEOUT_SECONDS) -> tuple[Token, str]:

@@ -35,6 +35,7 @@ class ProduceRequestView(_message.Message):
     COPY_EPOCH_FIELD_NUMBER: _builtins.int
     COPY_PREVIOUS_FIELD_NUMBER: _builtins.int
     CHOICES_FIELD_NUMBER: _builtins.int
+    COPY_SHARD_FIELD_NUMBER: _builtins.int
     producer_id: _builtins.str
     """As in spillway.v1."""
     copy_epoch: _builtins.int
@@ -45,6 +46,8 @@ class ProduceRequestView(_message.Message):
     """The `copy_sequence` before the first record, in the same epoch; 0 if that record is the first.
     Copies that do not follow the last ones are refused, so that none is left out.
     """
+    copy_shard: _builtins.int
+    """The shard that copies are for. Nodes before 0.6 leave it out; then their names say it."""
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProduceRecordView]:
         """As in spillway.v1."""
@@ -63,10 +66,11 @@ class ProduceRequestView(_message.Message):
         copy_epoch: _builtins.int = ...,
         copy_previous: _builtins.int = ...,
         choices: _abc.Iterable[Global___RouteChoice] | None = ...,
+        copy_shard: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["choices", b"choices", "copy_epoch", b"copy_epoch", "copy_previous", b"copy_previous", "producer_id", b"producer_id", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["choices", b"choices", "copy_epoch", b"copy_epoch", "copy_previous", b"copy_previous", "copy_shard", b"copy_shard", "producer_id", b"producer_id", "records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -225,6 +229,7 @@ class Copies(_message.Message):
     NUMBERS_FIELD_NUMBER: _builtins.int
     DELIVER_UNIX_MS_FIELD_NUMBER: _builtins.int
     EXPIRE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    SHARDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For each piece: how many copies it has."""
@@ -261,6 +266,10 @@ class Copies(_message.Message):
     def expire_unix_ms(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
         """For the same copies: as in ProduceRecordView."""
 
+    @_builtins.property
+    def shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For each piece: as `copy_shard` of ProduceRequestView."""
+
     def __init__(
         self,
         *,
@@ -273,10 +282,11 @@ class Copies(_message.Message):
         numbers: _abc.Iterable[_builtins.int] | None = ...,
         deliver_unix_ms: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         expire_unix_ms: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        shards: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copiers", b"copiers", "counts", b"counts", "deliver_unix_ms", b"deliver_unix_ms", "epochs", b"epochs", "expire_unix_ms", b"expire_unix_ms", "messages", b"messages", "numbers", b"numbers", "previous", b"previous", "queues", b"queues"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copiers", b"copiers", "counts", b"counts", "deliver_unix_ms", b"deliver_unix_ms", "epochs", b"epochs", "expire_unix_ms", b"expire_unix_ms", "messages", b"messages", "numbers", b"numbers", "previous", b"previous", "queues", b"queues", "shards", b"shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -304,6 +314,7 @@ class ProduceRecordView(_message.Message):
     DEDUP_DIGEST_FIELD_NUMBER: _builtins.int
     DEDUP_UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
     CHOICE_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """As in spillway.v1."""
     tenant: _builtins.str
@@ -332,6 +343,8 @@ class ProduceRecordView(_message.Message):
     """Until when the digest is remembered, in ms since 1970."""
     choice: _builtins.int
     """Position of the record's choice in the request's `choices`, from 1. 0: evaluate the filters."""
+    held: _builtins.bool
+    """The record is elastic, and has not paid for its copies. They wait in a holding queue."""
     @_builtins.property
     def delay(self) -> _duration_pb2.Duration:
         """As in spillway.v1."""
@@ -363,10 +376,11 @@ class ProduceRecordView(_message.Message):
         dedup_digest: _builtins.bytes = ...,
         dedup_until_unix_ms: _builtins.int = ...,
         choice: _builtins.int = ...,
+        held: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["delay", b"delay", "deliver_at", b"deliver_at", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["choice", b"choice", "copy_sequence", b"copy_sequence", "dedup_digest", b"dedup_digest", "dedup_id", b"dedup_id", "dedup_until_unix_ms", b"dedup_until_unix_ms", "delay", b"delay", "deliver_at", b"deliver_at", "deliver_unix_ms", b"deliver_unix_ms", "destination", b"destination", "expire_unix_ms", b"expire_unix_ms", "key", b"key", "lane", b"lane", "message", b"message", "producer_sequence", b"producer_sequence", "tenant", b"tenant", "ttl", b"ttl"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["choice", b"choice", "copy_sequence", b"copy_sequence", "dedup_digest", b"dedup_digest", "dedup_id", b"dedup_id", "dedup_until_unix_ms", b"dedup_until_unix_ms", "delay", b"delay", "deliver_at", b"deliver_at", "deliver_unix_ms", b"deliver_unix_ms", "destination", b"destination", "expire_unix_ms", b"expire_unix_ms", "held", b"held", "key", b"key", "lane", b"lane", "message", b"message", "producer_sequence", b"producer_sequence", "tenant", b"tenant", "ttl", b"ttl"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

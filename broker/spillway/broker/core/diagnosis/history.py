@@ -15,7 +15,7 @@ MINUTE_MS: Final = 60_000
 HOUR_MS: Final = 3_600_000
 TENANT_STEP_MS: Final = 300_000
 EVERYTHING: Final = b""  # the subject of the sum of all destinations
-_OUTBOXES: Final = b"\2"  # the destination that a message has before a route copies it
+_OUTBOXES: Final = b"\2"  # begins the destination that a message has before a route copies it
 
 CELLS_MAX = 65_536  # destinations that are counted in a step, and as many tenants
 CELL_BYTES = 200  # with its name and its entry in a dictionary
@@ -141,7 +141,7 @@ class History:
 
     def accept(self, destination: bytes, subject: bytes) -> None:
         """Counts a message that was stored for a tenant (`destination NUL tenant`)."""
-        if destination != _OUTBOXES:
+        if not destination.startswith(_OUTBOXES):
             born_ms = self._born_ms(destination)
             self.everything.cell(EVERYTHING, 0).accepted += 1
             self.destinations.cell(destination, born_ms).accepted += 1

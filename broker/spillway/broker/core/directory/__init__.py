@@ -20,6 +20,7 @@ from spillway.broker.core.directory.commands import (
     DropRoute,
     DropToken,
     ExpireLinks,
+    Move,
     PlaceShards,
     PutDestination,
     PutLink,
@@ -37,6 +38,7 @@ from spillway.broker.core.directory.records import (
     DRAINS,
     GONE,
     STAYS,
+    Colocated,
     Destination,
     DestinationV1,
     DestinationV2,
@@ -57,8 +59,9 @@ from spillway.broker.core.directory.records import (
 __all__ = [
     "CYCLE", "DESTINATIONS_MAX", "DRAINS", "ETAG", "EXISTS", "FULL", "GONE", "HOLDS_MAX", "MISSING", "NODES_MAX", "OK",
     "ROUTES_MAX", "STAYS", "TAKEN", "UNKNOWN_TARGET",
-    "Change", "Command", "Destination", "DestinationV1", "DestinationV2", "Directory", "DropDestination", "DropMember", "DropRoute",
-    "DropToken", "ExpireLinks", "Hold", "Home", "HttpTarget", "HttpTargetV2", "Identity", "Level", "Member", "PlaceShards",
+    "Change", "Colocated", "Command", "Destination", "DestinationV1", "DestinationV2", "Directory", "DropDestination", "DropMember",
+    "DropRoute", "DropToken", "ExpireLinks", "Hold", "Home", "HttpTarget", "HttpTargetV2", "Identity", "Level", "Member", "Move",
+    "PlaceShards",
     "PutDestination", "PutLink", "PutMember", "PutRoute", "PutToken", "PutV1", "PutV2", "Raise", "Route", "SetHold", "Target",
     "destination", "encode_command", "is_restored", "succeeds",
 ]

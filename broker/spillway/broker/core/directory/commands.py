@@ -9,7 +9,17 @@ from __future__ import annotations
 import msgspec
 from spillway.broker.core.access import ADMIN, Link, Token, TokenV2
 from spillway.broker.core.bounds import Count, Name, Time, check_subject
-from spillway.broker.core.directory.records import Destination, DestinationV1, DestinationV2, Home, Member, Record, Route, RouteV1
+from spillway.broker.core.directory.records import (
+    Colocated,
+    Destination,
+    DestinationV1,
+    DestinationV2,
+    Home,
+    Member,
+    Record,
+    Route,
+    RouteV1,
+)
 from spillway.broker.core.errors import RUN_NEWER, CorruptEntry
 
 OK, EXISTS, MISSING, ETAG, FULL, TAKEN, UNKNOWN_TARGET, CYCLE = range(8)  # outcomes of a change
@@ -153,9 +163,17 @@ class ExpireLinks(Proposed, tag=18):
     now_ms: Time
 
 
+class Move(Proposed, tag=19):
+    """Takes a step of a move: says which destinations are closed from now on, and where some lie."""
+
+    after: int  # only if this is the revision of the last step
+    closed: tuple[bytes, ...]
+    moved: tuple[Colocated, ...]
+
+
 Command = (PutV1 | PutV2 | PutDestination | DropDestination | PutRouteV1 | PutRoute | DropRoute | SetHold | PutMember | DropMember
-           | PlaceShards | Raise | PutToken | PutTokenV2 | DropToken | PutLink | ExpireLinks)
-_KINDS = range(1, 19)  # that are read
+           | PlaceShards | Raise | PutToken | PutTokenV2 | DropToken | PutLink | ExpireLinks | Move)
+_KINDS = range(1, 20)  # that are read
 
 
 class Change(msgspec.Struct):

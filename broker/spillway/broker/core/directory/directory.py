@@ -6,6 +6,7 @@ from collections.abc import Container, Iterator, Sequence
 
 from msgspec.structs import replace
 from spillway.broker.core.access import TOKENS_MAX, TOKENS_V1_MAX, Grants, Link, Token, TokenV2
+from spillway.broker.core.directory.colocation import Colocation
 from spillway.broker.core.directory.commands import (
     CYCLE,
     ETAG,
@@ -22,6 +23,7 @@ from spillway.broker.core.directory.commands import (
     DropRoute,
     DropToken,
     ExpireLinks,
+    Move,
     PlaceShards,
     PutDestination,
     PutLink,
@@ -34,12 +36,14 @@ from spillway.broker.core.directory.commands import (
 )
 from spillway.broker.core.directory.links import Links
 from spillway.broker.core.directory.records import (
+    Colocated,
     Destination,
     Hold,
     Home,
     Identity,
     Level,
     Member,
+    Moving,
     Record,
     Route,
     decode_record,
@@ -87,12 +91,14 @@ class Directory:
         """The same for routes."""
         self.nodes_revision = 0
         """The same for members and homes."""
+        self.colocation = Colocation()
         self._clear()
 
     def _clear(self) -> None:
         self.destinations: dict[str, Destination] = {}
         self._names: list[str] = []
         self.routes: dict[str, Route] = {}
+        self.colocation.clear()
         self.holds: dict[bytes, Hold] = {}
         self.members: dict[str, Member] = {}
         self.homes: dict[int, Home] = {}
@@ -156,6 +162,10 @@ class Directory:
                 self.destinations[record.name] = record
             case Route():
                 self.routes[record.source] = record
+            case Colocated():
+                self.colocation.records[record.destination] = record
+            case Moving():
+                self.colocation.follow(record)
             case Hold():
                 self.holds[record.subject] = record
             case Member():
@@ -194,6 +204,8 @@ class Directory:
                 self._put_route(command, index, change, rows)
             case DropRoute():
                 self._drop_route(command, change, rows)
+            case Move():
+                self._move(command, index, change, rows)
             case SetHold():
                 self._set_hold(command, change, rows)
             case PutMember():
@@ -238,7 +250,7 @@ class Directory:
     def _drop_destination(self, c: DropDestination, change: Change, rows: _Rows) -> None:
         old = self.destinations.get(c.name)
         change.outcome = _may_put(old, False, True, c.etag)
-        if change.outcome == OK and (source := self._route_to(c.name)) is not None:
+        if change.outcome == OK and (source := self.route_to(c.name)) is not None:
             change.outcome, change.why = TAKEN, source
         if old is None or change.outcome != OK:
             change.record = old
@@ -254,9 +266,9 @@ class Directory:
 
     def may_drop(self, name: str, etag: int) -> bool:
         """Returns whether a DropDestination would succeed now."""
-        return _may_put(self.destinations.get(name), False, True, etag) == OK and self._route_to(name) is None
+        return _may_put(self.destinations.get(name), False, True, etag) == OK and self.route_to(name) is None
 
-    def _route_to(self, name: str) -> str | None:
+    def route_to(self, name: str) -> str | None:
         """Returns the source of a route that has this destination or source as a target, or None."""
         return next((r.source for r in self.routes.values() if any(t.destination == name for t in r.targets)), None)
 
@@ -313,10 +325,15 @@ class Directory:
                     seen.add(target.destination)
                     front.append(self.routes[target.destination])
 
+    def ends_of(self, source: str) -> list[str]:
+        """Returns the destinations that a route leads to, also by way of other routes."""
+        reached = dict.fromkeys(target.destination for route in self.routes_from(self.routes[source]) for target in route.targets)
+        return [name for name in reached if name not in self.routes]
+
     def _drop_route(self, c: DropRoute, change: Change, rows: _Rows) -> None:
         old = self.routes.get(c.source)
         change.outcome = _may_put(old, False, True, c.etag)
-        if change.outcome == OK and (user := self._route_to(c.source)) is not None:
+        if change.outcome == OK and (user := self.route_to(c.source)) is not None:
             change.outcome, change.why = TAKEN, user
         if old is None or change.outcome != OK:
             change.record = old
@@ -325,6 +342,21 @@ class Directory:
         del self.routes[c.source]
         self.routes_revision += 1
         rows.delete(old)
+
+    def _move(self, c: Move, index: int, change: Change, rows: _Rows) -> None:
+        if c.after != self.colocation.revision:
+            change.outcome = ETAG
+            return
+        for one in c.moved:
+            if one.source or one.stayed or one.moved_ms:
+                self._add(record := replace(one, revision=index))
+                rows.put(record)
+            else:
+                self.colocation.records.pop(one.destination, None)
+                rows.delete(one)
+        change.record = Moving(index, c.closed)
+        self._add(change.record)
+        rows.put(change.record)
 
     # Operators' gates and tokens
 

@@ -159,6 +159,23 @@ class Route(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
         return RouteV1(self.source, self.revision, tuple(TargetV1(t.destination, t.filter, t.skip_over_budget) for t in self.targets))
 
 
+class Colocated(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag=1):
+    """Where the queues of a destination lie; see `colocation`. It outlasts the destination, as messages may race with the deletion."""
+
+    destination: bytes
+    revision: Number
+    source: bytes  # b"": where their records enter
+    stayed: dict[bytes, bytes] = {}  # tenants that had messages or dead letters during a move -> their source
+    moved_ms: tuple[Time, ...] = ()  # the moves since its first message
+
+
+class Moving(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag=1):
+    """The last step of a move."""
+
+    revision: Number
+    closed: tuple[bytes, ...]  # the destinations that take no messages until the next step
+
+
 class Hold(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag=1):
     """A gate that an operator closed. It may be paused and parked at once."""
 
@@ -211,13 +228,13 @@ class Identity(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
         return self.former[-1] if self.former else self.cluster_id
 
 
-Record = Destination | Route | Hold | Member | Home | Level | Identity | Token | Link
+Record = Destination | Route | Hold | Member | Home | Level | Identity | Token | Link | Colocated | Moving
 
 # Rows
 
 _KIND = b"\x01"  # begins the keys of all rows but destinations'. Their key is their name, which has no control characters
 _ROUTE, _HOLD, _MEMBER, _HOME, _TOKEN = b"\x01r", b"\x01h", b"\x01n", b"\x01s", b"\x01t"
-_LEVEL, _IDENTITY, _LINK = b"\x01l", b"\x01i", b"\x01k"
+_LEVEL, _IDENTITY, _LINK, _COLOCATED, _MOVING = b"\x01l", b"\x01i", b"\x01k", b"\x01c", b"\x01m"
 _DESTINATION_NEWEST, _ROUTE_NEWEST, _TOKEN_NEWEST = 3, 2, 2  # the newest shapes that are read
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -226,7 +243,8 @@ _DECODERS: dict[bytes, Callable[[bytes], Record | RouteV1]] = {
     _ROUTE: msgspec.msgpack.Decoder(RouteV1 | Route).decode, _HOLD: msgspec.msgpack.Decoder(Hold).decode,
     _MEMBER: msgspec.msgpack.Decoder(Member).decode, _HOME: msgspec.msgpack.Decoder(Home).decode,
     _TOKEN: msgspec.msgpack.Decoder(Token | TokenV2).decode, _LEVEL: msgspec.msgpack.Decoder(Level).decode,
-    _IDENTITY: msgspec.msgpack.Decoder(Identity).decode, _LINK: msgspec.msgpack.Decoder(Link).decode}
+    _IDENTITY: msgspec.msgpack.Decoder(Identity).decode, _LINK: msgspec.msgpack.Decoder(Link).decode,
+    _COLOCATED: msgspec.msgpack.Decoder(Colocated).decode, _MOVING: msgspec.msgpack.Decoder(Moving).decode}
 
 
 def key_of(record: Record) -> bytes:
@@ -246,6 +264,10 @@ def key_of(record: Record) -> bytes:
             return _TOKEN + record.token_id.encode()
         case Link():
             return _LINK + record.token_id.encode()
+        case Colocated():
+            return _COLOCATED + record.destination
+        case Moving():
+            return _MOVING
         case Level():
             return _LEVEL
         case Identity():

@@ -44,6 +44,10 @@ class NameQueue:
         """Returns whether no name is of the live lane."""
         return False
 
+    def in_lane(self, bulk: bool) -> int:
+        """Returns how many names are of one lane."""
+        return 0 if bulk else len(self)
+
     def append(self, name: bytes) -> None:
         """Adds a name at the end."""
         if not self._count and len(self._loose) < LOOSE_MAX:
@@ -152,6 +156,10 @@ class Lanes(NameQueue):
     def only_bulk(self) -> bool:
         """See NameQueue."""
         return not self._live
+
+    def in_lane(self, bulk: bool) -> int:
+        """See NameQueue."""
+        return len(self._bulk if bulk else self._live)
 
     def append(self, name: bytes) -> None:
         """Adds a name at the end of its lane."""

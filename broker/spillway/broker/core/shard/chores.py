@@ -1,11 +1,14 @@
 """What removes messages from queues without a lease: their time to live, filters, the outbox's copier, and operators."""
 from __future__ import annotations
 
+from spillway.broker.core.bounds import TIME_MS_MAX
 from spillway.broker.core.entry import DEAD, DONE, FILTERED, GONE, RELEASE, SHED_DEAD, SHED_GONE, Head, Trim
 from spillway.broker.core.shard.dead_letters import DeadLetters
 from spillway.broker.core.shard.effects import DISCARDED, Effects
 from spillway.broker.core.shard.leases import Leases
 from spillway.broker.core.shard.queues import Queues
+
+PURGING_MS = 30_000
 
 
 class Chores:
@@ -59,11 +62,18 @@ class Chores:
         return True
 
     def purge(self, name: bytes, effects: Effects) -> int:
-        """Removes all messages of a queue, and ends its lease. Returns how many there were."""
+        """Removes all messages of a queue, and ends its lease. Returns how many there were. Where bodies are shared, each row has to be
+        read. So a long queue loses only a part, and rests until the next purge."""
         queue = self._queues.open(name)
         if queue is None:
             return 0
         if queue.token:
             self._leases.end(queue, RELEASE, effects)
-        queue.counters.purged += queue.count
-        return self._queues.remove_all(queue)
+        if queue.counters.shares:
+            count = self._queues.remove_many(queue, effects)
+            queue.not_before, queue.attempts, queue.gap = min(TIME_MS_MAX, effects.now_ms + PURGING_MS), 0, None
+            self._queues.head_changed(queue, effects)
+        else:
+            count = self._queues.remove_all(queue)
+        queue.counters.purged += count
+        return count

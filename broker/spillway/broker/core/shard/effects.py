@@ -27,7 +27,7 @@ class Effects:
     """What one entry did. The leader may act on it at once, as an entry is applied only after it is committed."""
 
     __slots__ = ("acked", "base", "counted", "delayed", "duplicates", "enqueued", "gates", "granted", "heads", "history", "index", "now_ms",
-                 "purged", "ready", "redriven", "released", "settled", "skipped", "trimmed")
+                 "overflows", "purged", "ready", "redriven", "released", "removed_bytes", "sequences", "settled", "skipped", "trimmed")
 
     def __init__(self, history: History | None = None) -> None:
         self.history = history  # counts what the entry does, in the process that proposed it
@@ -35,6 +35,8 @@ class Effects:
         self.now_ms = 0  # the shard's clock while it was applied
         self.base = 0  # sequence of the entry's first message
         self.enqueued: list[int] = []  # per Enqueue: messages skipped as duplicates, or -1 out of sequence
+        self.sequences: dict[int, list[int]] = {}  # by Enqueue with fans: of its records, and the one after them
+        self.overflows: list[tuple[bytes, int]] = []  # as in Entry, of fans
         self.settled: list[int] = []  # per Settle: SettleStatus
         self.acked: dict[bytes, int] = {}  # `destination NUL tenant` -> messages that were acknowledged
         self.skipped: list[tuple[int, int]] = []  # (token, how many messages of that lease were skipped)
@@ -48,4 +50,5 @@ class Effects:
         self.trimmed: list[bool] = []  # per Trim: whether it was done
         self.heads: list[bool] = []  # per Head: whether it was done; not while the queue is leased, or once its head is another
         self.purged: list[int] = []  # per purge: messages removed
+        self.removed_bytes = 0  # that purges have read
         self.redriven: list[bool] = []  # per redrive: whether the dead letter is back; not while its queue is leased

@@ -2,16 +2,19 @@
 from __future__ import annotations
 
 from spillway.broker.core.bounds import check_queue, check_subject, check_time
-from spillway.broker.core.entry import Enqueue, Option
+from spillway.broker.core.entry import Enqueue, Fan, Option
 from spillway.broker.core.erasure import DROPPED
+from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.message import Message
+from spillway.broker.core.outbox import DESTINATION
 from spillway.broker.core.producers import Producers
 from spillway.broker.core.shard.accounts import ID_SAMPLE
-from spillway.broker.core.shard.copiers import Copiers
 from spillway.broker.core.shard.dedup import DedupIds
 from spillway.broker.core.shard.effects import Effects
 from spillway.broker.core.shard.erasures import Erasures
+from spillway.broker.core.shard.fans import Fans
 from spillway.broker.core.shard.queues import Queues
+from spillway.broker.core.shard.routed.copiers import Copiers
 from spillway.broker.core.shard.usage import Usage
 from spillway.broker.core.subjects import destination_of
 
@@ -22,7 +25,8 @@ class Intake:
     """Appends the new messages of batches to their queues."""
 
     def __init__(self, queues: Queues, usage: Usage, producers: Producers, copiers: Copiers, dedup_ids: DedupIds,
-                 erasures: Erasures) -> None:
+                 erasures: Erasures, fans: Fans) -> None:
+        self._fans = fans
         self._queues = queues
         self._usage = usage
         self._producers = producers
@@ -40,12 +44,27 @@ class Intake:
             return end
         if options:
             for i in range(skip, len(names)):
-                self._enqueue_one(names[i], bodies[i], base + i, options.get(i, _NO_OPTION), effects)
+                self._enqueue_one(names[i], bodies[i], base + i, options.get(i, _NO_OPTION), None, effects)
         elif skip:
             self._queues.append_all(names[skip:], bodies[skip:], base + skip, effects)
         else:
             self._queues.append_all(names, bodies, base, effects)
         return end
+
+    def fan_out(self, batch: Enqueue, fans: list[Fan], chosen: list[int], base: int, effects: Effects) -> int:
+        """Does the same for a batch in which records have fans."""
+        if len(chosen) != len(batch.queues) or max(chosen, default=-1) >= len(fans):
+            raise CorruptEntry("the fans of an enqueue do not fit its records")
+        names, bodies, options = batch.queues, batch.bodies, batch.options or {}
+        sequences = effects.sequences[len(effects.enqueued)] = [base]
+        effects.enqueued.append(skip := self._known(batch, base))
+        for i, number in enumerate(chosen):
+            fan = None if number < 0 else fans[number]
+            if 0 <= skip <= i:
+                self._enqueue_one(names[i], bodies[i], base, options.get(i, _NO_OPTION), fan, effects)
+            base += 1 if fan is None else max(1, len(fan.here))
+            sequences.append(base)
+        return base
 
     def _known(self, batch: Enqueue, base: int) -> int:
         """Returns how many messages of a batch were stored before; -1 if an earlier one is missing."""
@@ -62,8 +81,8 @@ class Intake:
             self._producers.remember(producer, max(last, batch.first + count - 1), base)
         return min(last + 1 - batch.first, count)
 
-    def _enqueue_one(self, name: bytes, body: bytes, sequence: int, option: Option, effects: Effects) -> None:
-        """Appends a message of a batch in which some have a delay, a time to live or a dedup id, or are dropped."""
+    def _enqueue_one(self, name: bytes, body: bytes, sequence: int, option: Option, fan: Fan | None, effects: Effects) -> None:
+        """Appends a message of a batch in which some have a fan, a delay, a time to live or a dedup id, or are dropped."""
         if not body and name.startswith(DROPPED):
             check_subject(b"\0" + name)
             counters = self._usage.of(name[1:])
@@ -74,12 +93,16 @@ class Intake:
         for time_ms in (option.deliver_ms, option.expire_ms, option.remember_ms):
             check_time(time_ms)
         if option.digest:
-            floor = self._erasures.floor(destination_of(name)) if self._erasures.forgotten else 0
+            owner = DESTINATION + name[name.find(b"\0"):] if fan is not None and fan.routed else name
+            floor = self._erasures.floor(destination_of(owner)) if self._erasures.forgotten else 0
             first = self._dedup_ids.claim(option.digest, sequence, option.remember_ms, effects.now_ms, floor)
             if first:
                 effects.duplicates[sequence] = first
-                self._usage.of(destination_of(name)).deduplicated += 1
+                self._usage.of(destination_of(owner)).deduplicated += 1
                 return
             if not sequence % ID_SAMPLE:
-                self._usage.accounts.add_ids(name, body, option.remember_ms)
-        self._queues.append(name, Message(sequence, effects.now_ms, option.deliver_ms, body, option.expire_ms), effects)
+                self._usage.accounts.add_ids(owner, body if fan is None else b"", option.remember_ms)
+        if fan is None:
+            self._queues.append(name, Message(sequence, effects.now_ms, option.deliver_ms, body, option.expire_ms), effects)
+        else:
+            self._fans.store(fan, name, body, sequence, option, effects)

@@ -12,6 +12,7 @@ from spillway.broker.core.message import BY_SEQUENCE, Message, count_before
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.shard.accounts import NAME_BYTES
 from spillway.broker.core.shard.effects import Effects
+from spillway.broker.core.shard.routed.bodies import Bodies
 from spillway.broker.core.shard.usage import Usage
 from spillway.broker.core.view import Checkpoint, View
 from spillway.contract.hashing import PART
@@ -22,6 +23,7 @@ SURPLUS_BYTES_MAX = 64 << 10  # of a leased queue behind its lease, likewise
 SURPLUS_MESSAGES_MAX = 64
 LOADED_MIN = 16  # messages that are read at once
 SHORT = 16  # messages of a queue whose rows are deleted one by one; each range would slow down later reads
+REMOVED_BYTES_MAX = 1 << 20  # of the format, as is QUEUE_BYTES
 ABSENT_MAX = 2048
 FEW = 1024  # queues in memory that are copied at each checkpoint
 ALL = (1 << 64) - 1  # Queue.persisted: every message has a row; the next enqueue lowers it
@@ -33,11 +35,13 @@ class Queues:
     def __init__(self, usage: Usage) -> None:
         self._usage = usage
         self.memory: dict[bytes, Queue] = {}
+        self.bodies = Bodies()
 
     def load(self, view: View) -> None:
         """Starts with the queues of the last checkpoint. Each is read when it is needed."""
         self.memory.clear()
         self._view = view
+        self.bodies.load(view)
         self.unsaved_bytes = 0  # of message bodies without a row
         self.vanished: set[bytes] = set()  # queues whose rows the next checkpoint deletes
         self._absent: set[bytes] = set()  # known to have no row: a leader asks before it proposes, and again when it applies
@@ -200,6 +204,10 @@ class Queues:
 
     def append(self, name: bytes, message: Message, effects: Effects) -> None:
         """Appends one message, which may have a time of its own."""
+        self._usage.accept(self.insert(name, message, effects).tenant, effects)
+
+    def insert(self, name: bytes, message: Message, effects: Effects) -> Queue:
+        """Does the same without counting it as a new one."""
         if name.endswith(PART):
             name += b"%x" % message.sequence
         queue = self.open(name)
@@ -213,11 +221,9 @@ class Queues:
                 queue.persisted = message.sequence - 1
             (queue.tail if queue.cold else queue.front).append(message)
             self.touch(queue)
-        queue.counters.enqueued += 1
-        if effects.history is not None:
-            effects.history.accept(queue.counters.name, queue.tenant.subject)
         self._usage.add(queue, 1, len(message.body))
-        self.unsaved_bytes += len(message.body)
+        self.unsaved_bytes += _memory(message)
+        return queue
 
     def put_back(self, name: bytes, messages: list[Message], effects: Effects) -> Queue:
         """Inserts messages that were in the queue before, in order of sequence as all messages are."""
@@ -263,8 +269,10 @@ class Queues:
             sequence, length = message.sequence, len(message.body)
             size += length
             if sequence > persisted:
-                self.unsaved_bytes -= length
+                self.unsaved_bytes -= _memory(message)
                 continue
+            if message.event:
+                self.bodies.remove(message.event)
             self._deletes.append(rows.message_key(queue.key, sequence))
             if revived and sequence in revived:
                 revived.remove(sequence)
@@ -287,13 +295,25 @@ class Queues:
         if queue.front or queue.count != 1 or sequence != queue.floor or not sequence:
             return False
         self._deletes.append(rows.message_key(queue.key, sequence))
+        if queue.counters.shares:
+            self.bodies.remove_unread(self._deletes[-1])
         self._usage.add(queue, -1, -queue.size)
         queue.cold = queue.head_ms = 0
         queue.floor = sequence + 1
         return True
 
+    def remove_many(self, queue: Queue, effects: Effects) -> int:
+        """Removes as many of the first messages as one entry may read. Returns how many."""
+        count = 0
+        while queue.count and effects.removed_bytes < REMOVED_BYTES_MAX:
+            self.ensure(queue, 1, SURPLUS_BYTES_MAX)
+            effects.removed_bytes += QUEUE_BYTES + len(queue.front[0].body)
+            self.remove_head(queue, 1)
+            count += 1
+        return count
+
     def remove_all(self, queue: Queue) -> int:
-        """Removes all messages of a queue without a lease, and the queue. Returns how many there were."""
+        """Removes all messages of a queue without a lease or shared bodies, and the queue. Returns how many there were."""
         name, count, persisted = queue.key, queue.count, queue.persisted
         revived = self._revived.pop(name, ())
         self.unsaved_bytes -= sum(len(m.body) for m in (*queue.front, *queue.tail) if m.sequence > persisted or m.sequence in revived)
@@ -315,16 +335,16 @@ class Queues:
         if queue.cold == 1 and not front and messages:  # the floor is mostly the head's sequence, and a read costs less than a seek
             key = rows.message_key(queue.key, queue.floor)
             if (row := self._view.get(key)) is not None:
-                front.append(rows.decode_message(key, row))
+                front.append(self.bodies.read(key, row))
                 queue.cold = 0
         if queue.cold and len(front) < messages:
             start = rows.message_key(queue.key, queue.first_cold)
             want = min(queue.cold, max(messages - len(front), LOADED_MIN))
             found = size = 0
             for key, value in self._view.scan(start, rows.message_end(queue.key), want):
-                front.append(rows.decode_message(key, value))
+                front.append(self.bodies.read(key, value))
                 found += 1
-                size += len(value)
+                size += max(len(value), len(front[-1].body))
                 if size > size_max:
                     break
             if found < want and size <= size_max:
@@ -339,7 +359,7 @@ class Queues:
         found = list(queue.front)
         if queue.cold:
             start = rows.message_key(queue.key, queue.first_cold)
-            found += [rows.decode_message(k, v) for k, v in self._view.scan(start, rows.message_end(queue.key), queue.cold)]
+            found += [self.bodies.read(k, v) for k, v in self._view.scan(start, rows.message_end(queue.key), queue.cold)]
         return found + queue.tail
 
     def save(self, checkpoint: Checkpoint) -> None:
@@ -349,6 +369,7 @@ class Queues:
         checkpoint.ranges += self._ranges
         for queue in self._changed.values():
             self._save_queue(queue, checkpoint)
+        self.bodies.save(checkpoint)
         self._changed = {}
         self.vanished = set()
         self._absent = set()
@@ -364,7 +385,10 @@ class Queues:
         revived = self._revived.get(name, ()) if self._revived else ()
         for message in queue.front + queue.tail:
             if message.sequence > persisted or message.sequence in revived:
-                puts.append((rows.message_key(name, message.sequence), rows.encode_message(message)))
+                if message.event:
+                    self.bodies.add(rows.message_key(name, message.sequence), message)
+                else:
+                    puts.append((rows.message_key(name, message.sequence), rows.encode_message(message)))
         queue.persisted = ALL
 
         if queue.token != queue.lease_row:
@@ -410,3 +434,8 @@ class Queues:
             left = dict(self.memory)  # a dictionary that only loses entries never gives back its memory
             self.memory.clear()
             self.memory.update(left)
+
+
+def _memory(message: Message) -> int:
+    """Returns about how many bytes a message keeps in memory."""
+    return len(message.body) >> 2 if message.event else len(message.body)

@@ -20,13 +20,13 @@ from spillway.broker.core.queue import Queue
 from spillway.broker.core.shard.accounts import ROWS_BYTES
 from spillway.broker.core.shard.attempts import Attempts
 from spillway.broker.core.shard.chores import Chores
-from spillway.broker.core.shard.copiers import Copiers
 from spillway.broker.core.shard.counts import Counts
 from spillway.broker.core.shard.dead_letters import DeadLetters
 from spillway.broker.core.shard.dedup import DedupIds
 from spillway.broker.core.shard.effects import DEAD_LETTERED, DISCARDED, FAILED, Effects
 from spillway.broker.core.shard.eraser import Eraser
 from spillway.broker.core.shard.erasures import Erasures
+from spillway.broker.core.shard.fans import Fans
 from spillway.broker.core.shard.gates import Gates
 from spillway.broker.core.shard.heads import Heads
 from spillway.broker.core.shard.health import Skips, StoredHealth
@@ -36,11 +36,12 @@ from spillway.broker.core.shard.leases import Leases
 from spillway.broker.core.shard.logins import StoredLogins
 from spillway.broker.core.shard.overlay import Overlay
 from spillway.broker.core.shard.queues import Queues
+from spillway.broker.core.shard.routed.copiers import Copiers
 from spillway.broker.core.shard.tenant_settings import StoredSettings
 from spillway.broker.core.shard.usage import Usage
 from spillway.broker.core.view import Checkpoint, View
 
-SEQUENCE_SHIFT = 20  # sequence = log index << 20 | position: an entry holds fewer than 2^20 messages
+SEQUENCE_SHIFT = 20  # sequence = (log index + Shard.ahead) << 20 | position: an entry holds fewer than 2^20 messages
 
 
 class Shard:
@@ -49,6 +50,8 @@ class Shard:
     def __init__(self, view: View) -> None:
         self.view = view
         self.now_ms = 0
+        self.placed = 0  # see entry.Placed
+        self.ahead = 0  # of the log's index, so that the sequences of a queue go on growing in another shard
         self.failures = Failures()
         self.producers = Producers()
         self.copiers = Copiers()
@@ -68,7 +71,8 @@ class Shard:
         self._queues = Queues(self._usage)
         self._dead_letters = DeadLetters(self._queues, self._usage)
         self._leases = Leases(self._queues, self._dead_letters, self.gates, self.failures, self.kept)
-        self._intake = Intake(self._queues, self._usage, self.producers, self.copiers, self._dedup_ids, self.erasures)
+        self._fans = Fans(self._queues, self._usage)
+        self._intake = Intake(self._queues, self._usage, self.producers, self.copiers, self._dedup_ids, self.erasures, self._fans)
         self._chores = Chores(self._queues, self._leases, self._dead_letters)
         self._heads = Heads(self._queues)
         self._eraser = Eraser(self.erasures, self._queues, self._chores, self._dead_letters, self.kept, self.attempts, self.failures,
@@ -79,6 +83,7 @@ class Shard:
         self.counters, self.accounts = self._usage.counters, self._usage.accounts
         self.tenant, self.top_tenants, self.waiting = self._usage.tenant, self._usage.top_tenants, self._usage.waiting
         self.messages_of, self.tenants_after = self._usage.messages_of, self._usage.tenants_after
+        self.holdings, self.read = self._usage.holdings, self._queues.bodies.read
         self.ensure, self.messages = self._queues.ensure, self._queues.messages
         self.settled, self.settled_before = self._leases.settled, self._leases.settled_before
         self.dead_letter, self.dead_letters = self._dead_letters.get, self._dead_letters.page
@@ -95,6 +100,9 @@ class Shard:
         rows."""
         clock = self.view.get(rows.CLOCK)
         self.now_ms = 0 if clock is None else rows.decode_row(rows.ClockRow, clock).now_ms
+        value = self.view.get(rows.PLACED)
+        placed = rows.PlacedRow(rows.VERSION, 0, 0) if value is None else rows.decode_row(rows.PlacedRow, value)
+        self.placed, self.ahead = placed.revision, placed.ahead
         self.failures.clear()
         self.counts.load(self.view)
         for part in (self._usage, self.producers, self.copiers, self.gates, self._dedup_ids, self._dead_letters, self._heads, self.erasures,
@@ -104,6 +112,12 @@ class Shard:
     def open(self, name: bytes) -> Queue | None:
         """Returns a queue, or None if it is empty. Loads it if it is not in memory."""
         return self._queues.open(name)
+
+    def is_purging(self, name: bytes) -> bool:
+        """Returns whether the purge that was just applied has left a part of a queue."""
+        counters = self.counters.get(name[:name.find(b"\0")])
+        queue = self.open(name) if counters is not None and counters.shares else None
+        return queue is not None and queue.not_before > 0 and not queue.attempts
 
     def held(self, subject: bytes) -> tuple[int, int, int]:
         """Returns the bytes of a destination or tenant: of the bodies in its backlog, of their keys and rows, and of its dead letters."""
@@ -120,6 +134,10 @@ class Shard:
 
     # Entries
 
+    def base(self, index: int) -> int:
+        """Returns the first sequence of an entry that is not applied yet."""
+        return (index + self.ahead) << SEQUENCE_SHIFT
+
     def first_with(self, destination: bytes, digest: bytes, now: int) -> int:
         """Returns the sequence of the destination's message that has a dedup id, or 0."""
         return self._dedup_ids.first_with(digest, now, self.erasures.floor(destination))
@@ -133,7 +151,7 @@ class Shard:
             effects = Effects()
         effects.index = index
         effects.now_ms = self.now_ms = max(self.now_ms, entry.now_ms)
-        effects.base = sequence = index << SEQUENCE_SHIFT
+        effects.base = sequence = self.base(index)
         if not self.accounts.since and entry.version >= VERSION_OF_ACCOUNTS:
             self.accounts.begin(index)
         if self.accounts.lapse_ms <= self.now_ms:
@@ -141,9 +159,14 @@ class Shard:
         notes = entry.notes if isinstance(entry, HeadsEntry) else None
         if notes is not None:
             self.kept.begin(notes.keeps, entry.version >= VERSION_OF_SHARES)
+            for name, last in notes.releases:
+                self._fans.release(name, last, effects)
 
-        for batch in entry.enqueues:
-            sequence = self._intake.enqueue(batch, sequence, effects)
+        for i, batch in enumerate(entry.enqueues):
+            if notes is not None and i in notes.fanned:
+                sequence = self._intake.fan_out(batch, notes.fans, notes.fanned[i], sequence, effects)
+            else:
+                sequence = self._intake.enqueue(batch, sequence, effects)
         for settle in entry.settles:
             effects.settled.append(self._leases.settle(settle, effects))
         for expire in entry.expires:
@@ -164,7 +187,7 @@ class Shard:
         for key in entry.dead_purges:
             rows.check_dead(key)
             self._dead_letters.purge(key)
-        for name, copies in entry.overflows:
+        for name, copies in entry.overflows + effects.overflows:
             check_subject(name)
             counters = self._usage.of(name.partition(b"\0")[0])
             counters.overflowed += copies
@@ -203,6 +226,11 @@ class Shard:
         for keep in notes.keeps:
             self.kept.trim(keep, self.now_ms)
         self.kept.keeping.clear()
+        if (placed := notes.placed) is not None:
+            if placed.sequence >> 62:
+                raise CorruptEntry(f"the sequence {placed.sequence} is out of bounds")
+            self.placed, self.now_ms = max(self.placed, placed.revision), max(self.now_ms, placed.time_ms)
+            self.ahead = max(self.ahead, (placed.sequence >> SEQUENCE_SHIFT) - index)
 
     # Checkpoint
 
@@ -236,6 +264,8 @@ class Shard:
         self._indexes.save(made)
         self.erasures.save(made)
         made.puts.append((rows.CLOCK, rows.encode_row(rows.ClockRow(rows.VERSION, self.now_ms))))
+        if self.placed or self.ahead:
+            made.puts.append((rows.PLACED, rows.encode_row(rows.PlacedRow(rows.VERSION, self.placed, self.ahead))))
         return made
 
     # Proof
@@ -266,6 +296,9 @@ class Shard:
                     total = zlib.crc32(key + value, total)
 
         total = zlib.crc32(b"".join([key + value for key, value in self.accounts.rows.scan(rows.ACCOUNTS)]), total)
+        if self.placed:
+            sharing = sorted([(c.name, c.held) for c in self.counters.values() if c.shares])
+            total = zlib.crc32(repr((self.placed, self.ahead, sharing)).encode(), total)
         total = zlib.crc32(repr(self.health.all()).encode(), total)
         for subject, slots in sorted(self.counts.kept(self.now_ms).items()):
             total = zlib.crc32(repr((subject, sorted(slots.items()))).encode(), total)

@@ -7,9 +7,10 @@ from collections.abc import Iterable
 from spillway.broker.core import rows
 from spillway.broker.core.bounds import check_subject, decoded
 from spillway.broker.core.errors import CorruptEntry
-from spillway.broker.core.outbox import OUTBOX
+from spillway.broker.core.outbox import DESTINATION, is_holding
 from spillway.broker.core.queue import Counters, Queue, Tenant
 from spillway.broker.core.shard.accounts import NAME_BYTES, Accounts
+from spillway.broker.core.shard.effects import Effects
 from spillway.broker.core.subjects import destination_of
 from spillway.broker.core.view import Checkpoint, View
 
@@ -21,6 +22,7 @@ class Usage:
 
     def __init__(self) -> None:
         self.counters: dict[bytes, Counters] = {}
+        self.holdings: list[Counters] = []  # those of holding queues, one for each source
         self.accounts = Accounts()
 
     def load(self, view: View) -> None:
@@ -32,7 +34,8 @@ class Usage:
         self.changed_counters: list[Counters] = []
         self.changed_tenants: list[Tenant] = []
         self.messages = 0  # of all counters
-        self.cold_queues = 0  # queues that are only in the store; if this is 0, all tenants are in memory, too
+        self.cold_queues = 0  # queues that are only in the store; if this and `held` are 0, all tenants are in memory, too
+        self.held = 0  # of all counters
         for key, value in view.scan(rows.STATS, rows.prefix_end(rows.STATS)):
             row = rows.decode_row(rows.StatsRow, value)
             decoded("a destination", key[1:])
@@ -47,6 +50,12 @@ class Usage:
                 self._measure(c)
             else:
                 c.size = row.size
+        self.holdings[:] = [c for c in self.counters.values() if is_holding(c.name)]
+        for key, value in view.scan(rows.SHARING, rows.prefix_end(rows.SHARING)):
+            if (sharing := self.counters.get(key[2:])) is None:
+                raise CorruptEntry(f"the row {key!r} is of no destination")
+            sharing.shares, sharing.held = True, rows.sequence_of(value)
+            self.held += sharing.held
 
     def _measure(self, counters: Counters) -> None:
         """Adds up the messages of a destination and its tenants. Early versions did not write down their sizes."""
@@ -73,6 +82,8 @@ class Usage:
             checkpoint.puts.append((rows.STATS + c.name, rows.encode_row(rows.StatsRow(
                 rows.VERSION, c.queues, c.messages, c.dead, c.enqueued, c.acked, c.dead_lettered, c.retried, c.expired,
                 c.size, c.ttl_expired, c.purged, c.redriven, c.discarded, c.deduplicated, c.overflowed))))
+            if c.shares:
+                checkpoint.puts.append((rows.SHARING + c.name, max(0, c.held).to_bytes(8, "big")))
         for tenant in self.changed_tenants:
             tenant.dirty = False
             if tenant.messages:
@@ -101,6 +112,8 @@ class Usage:
         counters = self.counters.get(destination)
         if counters is None:
             counters = self.counters[destination] = Counters(destination)
+            if is_holding(destination):
+                self.holdings.append(counters)
         self.touch(counters)
         return counters
 
@@ -121,7 +134,7 @@ class Usage:
         tenant = self.tenants.get(subject)
         if tenant is None:
             tenant = self.tenants[subject] = Tenant(subject, self.of(destination_of(subject)))
-            if tenant.counters.cold and (value := self._view.get(rows.TENANT + subject)) is not None:
+            if (tenant.counters.cold or tenant.counters.held) and (value := self._view.get(rows.TENANT + subject)) is not None:
                 row = rows.decode_row(rows.TenantRow, value)
                 tenant.messages, tenant.size, tenant.stored = row.messages, row.size, True
         return tenant
@@ -131,7 +144,23 @@ class Usage:
         queue.size += size
         if len(queue.key) > NAME_BYTES:
             self.accounts.add_keys(queue.key, messages)
-        tenant, counters = queue.tenant, queue.counters
+        self._add(queue.tenant, messages, size)
+
+    def hold(self, tenant: Tenant, messages: int, size: int) -> None:
+        """Does the same for copies in holding queues."""
+        self.held += messages
+        tenant.counters.held += messages
+        tenant.counters.shares = True
+        self._add(tenant, messages, size)
+
+    def accept(self, tenant: Tenant, effects: Effects) -> None:
+        """Counts a message that was just added or held as a new one."""
+        tenant.counters.enqueued += 1
+        if effects.history is not None:
+            effects.history.accept(tenant.counters.name, tenant.subject)
+
+    def _add(self, tenant: Tenant, messages: int, size: int) -> None:
+        counters = tenant.counters
         self.messages += messages
         counters.messages += messages
         counters.size += size
@@ -155,8 +184,8 @@ class Usage:
 
     def waiting(self) -> int:
         """Returns how many messages all destinations have together. Those in the outbox have no destination yet."""
-        outbox = self.counters.get(destination_of(OUTBOX))
-        return self.messages - (0 if outbox is None else outbox.messages)
+        outbox = self.counters.get(DESTINATION)
+        return self.messages - (0 if outbox is None else outbox.messages) - sum([one.messages for one in self.holdings])
 
     def may_be_cold(self, queue: bytes) -> bool:
         """Returns whether to look in the store for a queue that is not in memory. So only a destination with a backlog pays for that."""
@@ -170,7 +199,7 @@ class Usage:
         tenant = self.tenants.get(subject)
         if tenant is not None:
             return tenant.messages, tenant.size
-        if not self.cold_queues or (value := self._view.get(rows.TENANT + subject)) is None:
+        if not (self.cold_queues or self.held) or (value := self._view.get(rows.TENANT + subject)) is None:
             return 0, 0
         row = rows.decode_row(rows.TenantRow, value)
         return row.messages, row.size
@@ -179,7 +208,7 @@ class Usage:
         """Returns how many messages wait or are leased, for those of many tenants that have some."""
         known = self.tenants
         found = {subject: known[subject].messages for subject in subjects if subject in known and known[subject].messages}
-        if self.cold_queues:
+        if self.cold_queues or self.held:
             cold = [subject for subject in subjects if subject not in known]
             for subject, value in zip(cold, self._view.get_many([rows.TENANT + subject for subject in cold]), strict=True):
                 if value is not None:

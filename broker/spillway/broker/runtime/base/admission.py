@@ -17,6 +17,7 @@ from spillway.broker.core.admission.lines import Lines, Waiter
 from spillway.cluster.clock import Clock
 
 IMPORTS = b"\0imports"  # after a tenant: the account of its bulk lane, replays and redrives, behind which its live work must not wait
+HELD = b"\0held"  # after either: that of the copies which come from its holding queues
 BURSTS = b"\0bursts"  # the account of large requests in which no tenant has much
 BACKLOGS, SCANS, ERASURES, NOTICES, EXPIRY, CHECKS, HISTORY = (
     JOB + name for name in (b"backlogs", b"scans", b"erasures", b"notices", b"expiry", b"checks", b"history"))
@@ -143,7 +144,11 @@ class Admission:
 
     def shrink(self, waiter: Waiter, price: float) -> None:
         """Lowers the price of a slice that has just entered. It may have been cut before a quiet tenant came."""
-        if price < waiter.price and waiter in self._entered:
+        self.reprice(waiter, min(price, waiter.price))
+
+    def reprice(self, waiter: Waiter, price: float) -> None:
+        """Corrects the price of a slice that has just entered."""
+        if waiter in self._entered:
             less, waiter.price = waiter.price - price, price
             self._in_window -= less
             self.elastic -= less

@@ -2,11 +2,11 @@
 from __future__ import annotations
 
 from asyncio import AbstractEventLoop, Future
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
 from spillway.broker.core.access import Grants
-from spillway.broker.core.entry import Option
+from spillway.broker.core.entry import Fan, Option
 from spillway.broker.core.outbox import Choice
 from spillway.contract.text import brief
 from spillway.v1.queue_service_pb2 import Settlement
@@ -15,6 +15,7 @@ RECORD_BYTES: Final = 48  # roughly what a message takes in memory and log besid
 REPETITION: Final = 1  # in the place of a sequence: the producer's number was stored before
 # (index in the request, spillway.v1.ErrorCode, field, description)
 Error = tuple[int, int, str, str]
+Targets = tuple[tuple[str, ...], tuple[str, ...]]  # of a message to a route: those that get a copy, and those that are skipped
 
 
 class Call:
@@ -66,8 +67,8 @@ class Release(Call):
 class RecordBatch:
     """Holds the messages of one call for one shard, in order. They come from one producer, and its sequence has no gap in them."""
 
-    __slots__ = ("bodies", "call", "choices", "copies", "epoch", "first", "give_up", "names", "options", "originals", "positions",
-                 "producer", "promised", "size")
+    __slots__ = ("bodies", "call", "choices", "copies", "epoch", "fans", "first", "give_up", "held", "names", "options", "originals",
+                 "positions", "producer", "promised", "size")
 
     def __init__(self, call: Call, producer: str, first: int) -> None:
         self.call = call
@@ -77,9 +78,9 @@ class RecordBatch:
         self.bodies: list[bytes] = []
         self.positions: list[int] = []  # in the call
         self.options: dict[int, Option] | None = None  # by position in the batch
-        # Messages to a route's source, by position in the batch: (queue, body) as they came. For them, `names` and `bodies` have what goes
-        # into the outbox of the shard that this node leads.
-        self.promised: dict[int, tuple[bytes, bytes]] | None = None
+        self.promised: dict[int, Targets] | None = None  # by position in the batch: of messages to routes, if this node leads the shard
+        self.held: set[int] | None = None  # positions in the batch of those that have paid only for a holding queue
+        self.fans: list[Fan | None] | None = None  # for each message, once the batch is staged; see `replica.fanning`
         self.choices: dict[int, Choice] | None = None  # by position in the batch: what the routes' filters chose, for the shard's leader
         self.copies: list[int] | None = None  # numbers of the messages if they are a route's copies; `first` is then the one before them
         self.originals: list[bytes] | None = None  # if they are a replay's copies: the rows of the kept messages
@@ -103,6 +104,8 @@ class RecordBatch:
         if other.promised:
             self.promised = self.promised or {}
             self.promised.update({count + i: one for i, one in other.promised.items()})
+        if other.held:
+            self.held = (self.held or set()) | {count + i for i in other.held}
         if other.choices:
             self.choices = self.choices or {}
             self.choices.update({count + i: one for i, one in other.choices.items()})
@@ -139,3 +142,16 @@ class Reroutes(Protocol):
 
     def copy(self, source: int, shard: int, piece: RecordBatch) -> None:
         """Brings copies of a route from the shard `source` to the shard of a target."""
+
+
+class Releases(Protocol):
+    """Empties holding queues. `jobs.releasing` implements it."""
+
+    def add(self, shard: int, name: bytes) -> None:
+        """Takes a holding queue that is new, or has messages left after a release."""
+
+    def expect(self, name: bytes, targets: Iterable[str]) -> None:
+        """Notes that a holding queue has got a message for some targets."""
+
+    def remove_shard(self, shard: int) -> None:
+        """Forgets a shard that this process no longer leads."""

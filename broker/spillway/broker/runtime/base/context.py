@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from spillway.broker.config import NodeConfig
+from spillway.broker.core.directory.colocation import Colocation
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.tenant_settings import NO_SETTINGS, Tenancy
 from spillway.broker.runtime.base.admission import Admission
@@ -14,7 +15,6 @@ from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.runtime.base.tracing import Tracing
 from spillway.broker.telemetry.meters import Meters
 from spillway.cluster.clock import Clock
-from spillway.contract.hashing import shard_of
 
 
 class Instruments:
@@ -52,6 +52,7 @@ class Context:
     """Returns how the tenants of a destination differ."""
     feature: Callable[[int], bool] = lambda level: True
     """Returns whether the cluster is at a feature level."""
+    colocation: Colocation = field(default_factory=Colocation)
 
     def now_ms(self) -> int:
         """Returns milliseconds since 1970: the time that goes into log entries."""
@@ -59,7 +60,7 @@ class Context:
 
     def shard_of(self, queue: bytes) -> int:
         """Returns the shard of a queue."""
-        return shard_of(queue, self.config.shards)
+        return self.colocation.shard_of(queue, self.config.shards)
 
     def task_done(self, task: asyncio.Task[None]) -> None:
         """Ends the node if a task ended with an error. Add it as the task's callback."""

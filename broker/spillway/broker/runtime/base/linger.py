@@ -12,6 +12,7 @@ from typing import Final
 
 from spillway.broker.core.admission.controller import REST_LONG, STEP_SECONDS
 from spillway.broker.runtime.base.admission import Admission
+from spillway.broker.runtime.base.riders import Riders
 from spillway.cluster.clock import Clock
 
 REST_SECONDS_MIN: Final = 0.003  # timers are not much finer
@@ -37,6 +38,7 @@ class Linger:
         """Messages and leases of this step that never wait."""
         self.operations = 0
         """Copies and leases on demand of this step."""
+        self.riders = Riders()
         self._admission = admission
         self._stepped_at = clock.monotonic()
         self._rate = 0.0

@@ -11,6 +11,7 @@ from spillway.broker.core import directory as d
 from spillway.broker.core import features
 from spillway.broker.core.access import ADMIN, Link, Token, TokenV2
 from spillway.broker.core.directory import Change, Command, Destination, Directory, Home, Member, Route
+from spillway.broker.core.directory.records import Moving
 from spillway.broker.core.policy import Policy, level_of
 from spillway.broker.core.redaction import named
 from spillway.broker.core.tenant_settings import UNIFORM, URLS, Tenancy
@@ -140,6 +141,14 @@ class MetaRuntime:
         _check(change.outcome, f"a route of {source!r}", "source", "etag", etag)
         if change.outcome == d.TAKEN:
             raise RequestError("source", f"is a target of the route of {named(change.why)}; change that one first")
+
+    async def move(self, after: int, closed: Sequence[bytes], moved: Sequence[d.Colocated] = ()) -> int:
+        """Takes a step of a move, and returns its revision; see directory.Move. Raises Unavailable."""
+        self.require(features.COLOCATION)
+        change = await self._change(lambda number: d.Move(self.node_id, number, after, tuple(closed), tuple(moved)))
+        if not isinstance(change.record, Moving):
+            raise Unavailable("another move came in between; retry")
+        return change.record.revision
 
     async def hold(self, subject: bytes, pause: str | None = None, paused: bool = False, park_until: int | None = None,
                    park_why: str = "") -> None:

@@ -20,6 +20,7 @@ from spillway.broker.core import entry as e
 from spillway.broker.core import outcomes
 from spillway.broker.core.meter import OUTCOMES
 from spillway.broker.core.shard import SettleStatus
+from spillway.broker.core.shard.fans import names_of_copies, rest_of
 from spillway.contract.hashing import PART
 from spillway.contract.telemetry import names
 from spillway.contract.telemetry.context import find, ids_of, sampled
@@ -104,12 +105,17 @@ class Tracing:
             if k < skipped or (traceparent is None and not self._threshold):
                 continue
             sequence = call.results[position]
-            promised = batch.promised.get(k) if batch.promised else None
-            name, body = promised if promised is not None else (batch.names[k], batch.bodies[k])
+            name, body = batch.names[k], batch.bodies[k]
             context = ids_of(traceparent) if traceparent is not None else self._own(shard, sequence, body)
             if context is not None and self._allowed(1):
                 self._make("append", context, traceparent is None, name, shard, begin, now,
                            _SEQUENCE.number(sequence) + _BODY_SIZE.number(len(body)))
+            fan = batch.fans[k] if batch.fans else None
+            for i, copy in enumerate(names_of_copies(fan.here, rest_of(name)) if fan is not None and fan.routed else ()):
+                own = traceparent is None and i > 0  # the first copy has the record's sequence, and so its trace
+                if (of_copy := self._own(shard, sequence + i, body) if own else context) is not None and self._allowed(1):
+                    self._make("append", of_copy, own, copy, shard, begin, now,
+                               _SEQUENCE.number(sequence + i) + _BODY_SIZE.number(len(body)))
 
     def delivered(self, shard: int, leases: TracedLeases, queue: Queue, messages: list[Message]) -> None:
         """Makes the wait spans of a run that went to a consumer, and remembers its lease in the shard's `leases`."""

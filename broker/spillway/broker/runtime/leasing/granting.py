@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 
-from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.scheduler import Pick, Scheduler
 from spillway.broker.core.scheduler.demands import LEASE_BYTES
@@ -25,7 +24,6 @@ from spillway.broker.runtime.leasing.sifting import Sifting
 from spillway.broker.runtime.replica.gates import GATE, Gates
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.runtime.replica.shards import Shards
-from spillway.contract.hashing import shard_of
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
 
 PICKS_PER_TURN_MAX = 512  # leases granted in one turn: a turn stays a few milliseconds
@@ -54,6 +52,7 @@ class Granting:
         self._rested = False  # a rest has ended since the last turn
         self._untold = False  # the last turn announced nothing
         self._shard_count = context.config.shards
+        self._colocation = context.colocation
         self._policy_of = context.policy
         self._pacing = Pacing()
         self._runs = Runs(timers)
@@ -164,7 +163,7 @@ class Granting:
 
     def _shard_of(self, queue: bytes) -> ShardRuntime | None:
         """Returns the shard of a queue if this node leads it, and notes that it may have something to propose."""
-        number = shard_of(queue, self._shard_count)
+        number = self._colocation.shard_of(queue, self._shard_count)
         shard = self._proposing.get(number)
         if shard is None and (shard := self._shards.leading(number)) is not None:
             self._proposing[number] = shard
@@ -175,7 +174,7 @@ class Granting:
         counts at once, as it may have entered at full speed before a quiet tenant came."""
         if self._scheduler.funds.limited and self._context.admission.accounts.leases_much(pick.tenant.name):
             return True
-        shard = self._shards.leading(shard_of(pick.queue, self._shard_count))
+        shard = self._shards.leading(self._colocation.shard_of(pick.queue, self._shard_count))
         if shard is None:
             return False
         queue = shard.state.queues.get(pick.queue) if pick.queue in shard.arrivals else shard.state.open(pick.queue)
@@ -240,16 +239,14 @@ class Granting:
         while unscheduled and budget:
             shard = unscheduled[0]
             source = shard.rebuild
-            if source is None:
+            if source is None or self._colocation.revision < shard.state.placed:
                 unscheduled.pop(0)
                 continue
             for name, not_before in source:
-                if name == OUTBOX:
-                    shard.copier.wake()
-                elif not_before > now:
+                if not_before > now:
                     self._timers.add(not_before, shard.number, name)
                 else:
-                    self._scheduler.add(name)
+                    shard.schedule(name)
                 budget -= 1
                 if not budget:
                     break

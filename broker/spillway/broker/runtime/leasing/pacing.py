@@ -31,13 +31,13 @@ class Pacing:
             inbox = shard.inbox
             if left > least:
                 before = inbox.size
-                shard.staged = inbox.take(left)
+                shard.stage(inbox.take(left))
                 left -= before - inbox.size
                 self._pieces += 1
                 self._served[shard.number] = self._pieces
             else:
-                shard.staged = inbox.take_light(TURN_BYTES // len(shards))
-                again = again or not shard.staged
+                shard.stage(inbox.take_light(TURN_BYTES // len(shards)))
+            again = again or not shard.staged
         return again
 
     def _in_turn(self, shards: list[ShardRuntime]) -> list[ShardRuntime]:

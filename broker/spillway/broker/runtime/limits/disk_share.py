@@ -14,7 +14,7 @@ import logging
 from collections.abc import Callable
 from heapq import nlargest
 
-from spillway.broker.core.outbox import DESTINATION
+from spillway.broker.core.outbox import DESTINATION, is_holding
 from spillway.broker.core.redaction import named, only_for
 from spillway.broker.core.shard import Shard
 from spillway.broker.core.shard.accounts import ROWS_BYTES
@@ -114,7 +114,7 @@ class DiskShare:
         names = [one.name for one in state.counters.values() if one.size + one.messages * ROWS_BYTES > third]
         names += [name for name, one in state.accounts.totals.items() if one.keys + one.dead + one.ids > third]
         names += [name for name in state.kept.destinations() if state.kept.size(name) > third]
-        return [name for name in names if _held(state, name, 1, 1) > size]
+        return [name for name in names if _held(state, name, 1, 1) > size and not is_holding(name)]  # its copies count
 
     def backlog(self, subject: bytes, redriven: bool) -> int:
         """Returns about how many bytes of bodies a destination or a tenant has waiting on this node."""

@@ -57,7 +57,8 @@ class CopyRequest:
             numbers += piece.copies or []
         return Copies(counts=[len(piece.names) for piece in pieces], copiers=[piece.producer for piece in pieces],
                       epochs=[piece.epoch for piece in pieces], previous=[piece.first for piece in pieces], queues=names, messages=bodies,
-                      numbers=numbers, deliver_unix_ms=deliver, expire_unix_ms=expire).SerializeToString()
+                      numbers=numbers, deliver_unix_ms=deliver, expire_unix_ms=expire,
+                      shards=[shard for shard, _ in self._pieces]).SerializeToString()
 
     def answered(self, data: bytes) -> None:
         """See links.Work."""

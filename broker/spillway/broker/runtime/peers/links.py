@@ -23,6 +23,7 @@ from spillway.peer.v1.forward_service_pb2 import Parcel
 from spillway.peer.v1.incident_service_pb2_grpc import IncidentServiceStub
 from spillway.peer.v1.member_service_pb2 import JoinRequest, JoinResponse
 from spillway.peer.v1.member_service_pb2_grpc import MemberServiceStub
+from spillway.peer.v1.move_service_pb2_grpc import MoveServiceStub
 from spillway.peer.v1.process_service_pb2_grpc import ProcessServiceStub
 from spillway.peer.v1.settings_service_pb2_grpc import SettingsServiceStub
 from spillway.peer.v1.share_service_pb2_grpc import ShareServiceStub
@@ -247,6 +248,7 @@ class PeerLink:
         self.channel = _channel(node_of(self.node_id), self.address, self._tls)
         self.admin = AdminServiceStub(self.channel)
         self.settings = SettingsServiceStub(self.channel)
+        self.moves = MoveServiceStub(self.channel)
         self.erasure = ErasureServiceStub(self.channel)
         self.share = ShareServiceStub(self.channel)
         self.cluster = ClusterServiceStub(self.channel)

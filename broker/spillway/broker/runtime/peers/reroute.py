@@ -16,7 +16,6 @@ from typing import Any
 
 from spillway.broker.core.entry import SKIP, Option
 from spillway.broker.core.features import PARCELS
-from spillway.broker.core.outbox import decode_promise
 from spillway.broker.runtime.base.calls import Call, RecordBatch, Release
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.peers.answers import NOT_LEADER, check_answer, parsed
@@ -41,6 +40,7 @@ from spillway.v1.queue_service_pb2 import (
 )
 
 CHOICES_BYTES_MAX = 256 << 10  # of the filters' choices in one request; for further messages the receiver runs the filters again
+COPIES_STREAM = -1 << 33  # of their own, as they must not wait behind records during a move
 RELEASES_MAX = 1024  # leases given back in one request
 _NO_OPTION = Option(0, 0, b"", 0)
 
@@ -140,20 +140,20 @@ class Reroute:
                 if batch.copies is None:
                     self._take_in(records)
                 else:
-                    self._shards[shard].enqueue(0, batch)
+                    self._shards[shard].enqueue(COPIES_STREAM, batch)
                     self._context.wake(shard)
             elif leader not in self._members.processes:
                 records.unsent()
             else:
                 link = self._links.to(leader)
-                (link.produce if batch.copies is None else link.copies).send(_encode(batch), records)
+                (link.produce if batch.copies is None else link.copies).send(_encode(shard, batch), records)
 
         self._with_leader(shard, act)
 
     def _take_in(self, records: _Records) -> None:
         """Takes a batch in as if it came from another node. This node leads the shard only since a moment ago, so what a leader decides
         (routes, budgets) has not been decided for the batch."""
-        taken = self.take_in(0, _encode(records.batch))
+        taken = self.take_in(0, _encode(records.shard, records.batch))
 
         async def answer() -> None:
             call = taken if isinstance(taken, Call) else await taken
@@ -301,27 +301,26 @@ class _Acks:
         self.call.release()
 
 
-def _encode(batch: RecordBatch) -> bytes:
+def _encode(shard: int, batch: RecordBatch) -> bytes:
     """Returns a batch as a request to another node."""
     request = ProduceRequestView(producer_id=batch.producer)
-    copies, options, promised = batch.copies, batch.options, batch.promised
+    copies, options = batch.copies, batch.options
     told: dict[bytes, int] = {}  # choices -> their number
     room, last, number = CHOICES_BYTES_MAX, None, 0
     if copies is not None:
+        request.copy_shard = shard
         request.copy_epoch = batch.epoch
         request.copy_previous = batch.first
 
     for i, (name, body) in enumerate(zip(batch.names, batch.bodies, strict=True)):
         option = options.get(i, _NO_OPTION) if options else _NO_OPTION
         deliver, expire = option.deliver_ms, option.expire_ms
-        if promised and i in promised:
-            promise = decode_promise(body)
-            deliver, expire = promise.deliver, promise.expire
-            name, body = promised[i]
         names = name.partition(PART)[0].decode().split("\0")
         record = ProduceRecordView(destination=names[0], tenant=names[1], key=names[2], message=body)
         if BULK in name:
             record.lane = LANE_BULK
+        if batch.held and i in batch.held:
+            record.held = True
 
         if copies is not None:
             record.copy_sequence = copies[i]

@@ -10,10 +10,11 @@ from collections.abc import Callable
 from typing import Final
 
 from spillway.broker.core.entry import ACK, SKIP, Settle
-from spillway.broker.core.outbox import OUTBOX
+from spillway.broker.core.outbox import DESTINATION, OUTBOX
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.producers import id_of
 from spillway.broker.core.shard import Shard
+from spillway.broker.core.shard.fans import names_of_copies, rest_of
 from spillway.broker.runtime.base.calls import RecordBatch
 from spillway.contract.hashing import PART
 
@@ -44,30 +45,39 @@ class Arrival:
 def foresee(state: Shard, batches: list[RecordBatch]) -> dict[bytes, Arrival]:
     """Returns the queues that these batches will create if they are applied next, by name.
 
-    Leaves out a queue whose first message may be a repetition, or that gets one with a delay, a time to live or a dedup id. Also leaves out
-    the queues of unordered destinations, whose names depend on the entry's place in the log."""
+    Leaves out a queue whose first message may be a repetition, or that gets one with a delay or a time to live. Also leaves out the queues
+    of unordered destinations, whose names depend on the entry's place in the log."""
     arrivals: dict[bytes, Arrival] = {}
     unsure: set[bytes] = {OUTBOX}  # queues whose further messages cannot be foreseen
-    for batch in batches:
-        if batch.options:
-            unsure.update([batch.names[i] for i in batch.options])
-
+    digests: set[bytes] = set()
     numbers: dict[str, tuple[str, int]] = {}
     chains: dict[str, tuple[int, int]] = {}
     for batch in batches:
-        if not (_is_new(state, batch, numbers) if batch.copies is None else _are_new(state, batch, batch.copies, chains)):
-            unsure.update(batch.names)
-            continue
-
+        new = _is_new(state, batch, numbers) if batch.copies is None else _are_new(state, batch, batch.copies, chains)
         for i, name in enumerate(batch.names):
-            if name in state.queues or name in unsure:
-                continue
-            arrival = arrivals.get(name)
-            if arrival is not None:
-                arrival.sizes.append(len(batch.bodies[i]))
-            elif not name.endswith(PART) and state.open(name) is None:
-                arrivals[name] = Arrival([len(batch.bodies[i])])
+            fan = batch.fans[i] if batch.fans else None
+            sure = new and (fan is None or (not fan.holding and bool(fan.here)))
+            if batch.options and (option := batch.options.get(i)) is not None:
+                sure = sure and not option.deliver_ms and not option.expire_ms and not (option.digest and (
+                    option.digest in digests or state.first_with(DESTINATION, option.digest, state.now_ms)))
+                digests.add(option.digest)
+            if fan is None:
+                _add(state, arrivals, unsure, name, len(batch.bodies[i]), sure)
+            elif not fan.holding:
+                for copy in names_of_copies(fan.here, rest_of(name)):
+                    _add(state, arrivals, unsure, copy, len(batch.bodies[i]), sure)
     return arrivals
+
+
+def _add(state: Shard, arrivals: dict[bytes, Arrival], unsure: set[bytes], name: bytes, size: int, sure: bool) -> None:
+    if not sure:
+        unsure.add(name)
+    elif name not in state.queues and name not in unsure:
+        arrival = arrivals.get(name)
+        if arrival is not None:
+            arrival.sizes.append(size)
+        elif not name.endswith(PART) and state.open(name) is None:
+            arrivals[name] = Arrival([size])
 
 
 def successors(state: Shard, settles: list[Settle], policy_of: Callable[[bytes], Policy]) -> dict[bytes, Arrival]:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from spillway.broker.core import rows
 from spillway.broker.core.entry import Attempted, Enqueue, Entry, Notes, Option
 from spillway.broker.core.erasure import DROPPED, Mark, Step
+from spillway.broker.core.outbox import DESTINATION
 from spillway.broker.core.policy import Policy, owner_of
 from spillway.broker.core.shard import Shard
 from spillway.broker.core.subjects import destination_of
@@ -54,7 +55,7 @@ class Erasing:
         """Takes blocked messages and redrives out of an entry. All keep their places, so that their results can be told."""
         for enqueue, batch in zip(entry.enqueues, batches, strict=True):
             if dropped := self._dropped(batch):
-                _drop(enqueue, dropped)
+                _drop(enqueue, dropped, batch)
         for i, key in enumerate(entry.redrives):
             if (letter := self._state.dead_letter(key)) is not None and self.blocks(letter.queue):
                 entry.redrives[i] = rows.DEAD
@@ -64,10 +65,10 @@ class Erasing:
         return any(mark.blocks for mark in self._marks_on(queue))
 
     def _dropped(self, batch: RecordBatch) -> list[int]:
-        promised, originals = batch.promised, batch.originals
+        originals = batch.originals
         dropped = []
         for i, name in enumerate(batch.names):
-            marks = self._marks_on(promised[i][0] if promised and i in promised else name)
+            marks = self._marks_on(name)
             # A replay may have read its message before an erasure that has ended since.
             if marks and (any(mark.blocks for mark in marks) or (originals and not self._state.kept.has(originals[i]))):
                 dropped.append(i)
@@ -101,8 +102,9 @@ class Erasing:
         return left if left.succeeded or left.failed else None
 
 
-def _drop(enqueue: Enqueue, positions: list[int]) -> None:
+def _drop(enqueue: Enqueue, positions: list[int], batch: RecordBatch) -> None:
     """The batch keeps its own lists, as it may have to go to another leader."""
     enqueue.queues, enqueue.bodies, enqueue.options = list(enqueue.queues), list(enqueue.bodies), dict(enqueue.options or {})
     for i in positions:
-        enqueue.queues[i], enqueue.bodies[i], enqueue.options[i] = DROPPED + destination_of(enqueue.queues[i]), b"", _NO_OPTION
+        counted = DESTINATION if batch.promised and i in batch.promised else destination_of(batch.names[i])
+        enqueue.queues[i], enqueue.bodies[i], enqueue.options[i] = DROPPED + counted, b"", _NO_OPTION

@@ -15,6 +15,7 @@ from zlib import crc32
 
 from google.protobuf.message import DecodeError
 from spillway.broker.core import outbox, rows
+from spillway.broker.core.shard.routed.bodies import id_field
 from spillway.broker.core.view import Checkpoint, View
 from spillway.v1.history_pb2 import Attempt
 from spillway.v1.message_pb2 import Message
@@ -30,13 +31,9 @@ _DEAD: Final = rows.DEAD[0]
 _KEPT: Final = rows.KEPT[0]
 _ATTEMPTS: Final = rows.ATTEMPTS[0]
 _FIRST_KEYS: Final = {_ATTEMPTS: rows.ATTEMPTS, _DEAD: rows.DEAD, _KEPT: rows.KEPT,
-                      _MESSAGE: rows.prefix_end(rows.MESSAGE + outbox.DESTINATION)}
+                      _MESSAGE: rows.prefix_end(rows.MESSAGE + outbox.OUTBOX)}
 _ID_BYTES: Final = 3
 _TENANT_BYTES: Final = 2
-_ID: Final = 0x0A  # the first byte of each field in message.proto
-_HEADER: Final = 0x12
-_PAYLOAD: Final = 0x1A
-_FIELDS_MAX: Final = 64
 _pack: Final = struct.Struct("<I").pack
 
 
@@ -200,6 +197,8 @@ def _hashes_of_row(key: bytes, value: bytes) -> list[bytes]:
     """Returns a hash for each message or attempt in a row."""
     kind = key[0]
     if kind == _MESSAGE:
+        if key[1] == outbox.DESTINATION[0]:
+            return [_hash(_id_in(outbox.decode_promise(value[rows.body_offset(value):]).body, 0), key)]
         return [_hash(_id_in(value, rows.body_offset(value)), key)]
     if kind == _ATTEMPTS:
         row = rows.decode_row(rows.AttemptsRow, value)
@@ -223,23 +222,8 @@ def _digest(text: bytes, size: int) -> bytes:
 
 def _id_in(data: bytes, start: int) -> bytes:
     """Returns the id of the message that begins at `start`. Leaves only unusual ones to the parser, which copies the payload."""
-    found, at = b"", start
-    for _ in range(_FIELDS_MAX):
-        if at == len(data):
-            return found
-        tag, size, shift, byte = data[at] if at < len(data) else 0, 0, 0, 0x80
-        if tag not in (_ID, _HEADER, _PAYLOAD):
-            break
-        while byte & 0x80 and shift < 35 and (at := at + 1) < len(data):
-            byte = data[at]
-            size |= (byte & 0x7F) << shift
-            shift += 7
-        if byte & 0x80:
-            break
-        at += 1 + size
-        if tag == _ID:
-            found = data[at - size:at]
-    return _parsed(Message, data[start:], "id")
+    _, begin, end = id_field(data, start)
+    return _parsed(Message, data[start:], "id") if begin < 0 else data[begin:end]
 
 
 def _parsed(kind: Any, data: bytes, field: str) -> bytes:

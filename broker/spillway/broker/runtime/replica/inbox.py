@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict, deque
+from collections.abc import Callable
 from typing import Final
 
 from spillway.broker.runtime.base.calls import RecordBatch
@@ -24,20 +25,37 @@ class Inbox:
 
     def __init__(self) -> None:
         self._lines: OrderedDict[int, _Line] = OrderedDict()  # by stream; the first one is next
+        self._stopped: dict[int, _Line] = {}
         self.size = 0
-        """Bytes of all batches."""
+        """Bytes of all batches that are not stopped."""
 
     def __bool__(self) -> bool:
         return bool(self._lines)
 
     def add(self, stream: int, batch: RecordBatch) -> None:
         """Adds a batch behind the others of its stream."""
+        if self._stopped and (stopped := self._stopped.get(stream)) is not None:
+            stopped.batches.append(batch)
+            stopped.size += batch.size
+            return
         line = self._lines.get(stream)
         if line is None:
             line = self._lines[stream] = _Line()
         line.batches.append(batch)
         line.size += batch.size
         self.size += batch.size
+
+    def stop(self, waits: Callable[[RecordBatch], bool]) -> None:
+        """Sets the streams aside that have a batch which `waits`."""
+        for stream in [stream for stream, line in self._lines.items() if any(map(waits, line.batches))]:
+            self._stopped[stream] = self._lines.pop(stream)
+            self.size -= self._stopped[stream].size
+
+    def resume(self) -> None:
+        """Undoes `stop`."""
+        self.size += sum([line.size for line in self._stopped.values()])
+        self._lines.update(self._stopped)
+        self._stopped = {}
 
     def take(self, budget: int) -> list[RecordBatch]:
         """Takes a batch of each stream in turn, as long as they fit into `budget` bytes. The first one always does."""
@@ -73,4 +91,4 @@ class Inbox:
 
     def batches(self) -> list[RecordBatch]:
         """Returns all that waits."""
-        return [batch for line in self._lines.values() for batch in line.batches]
+        return [batch for line in [*self._lines.values(), *self._stopped.values()] for batch in line.batches]

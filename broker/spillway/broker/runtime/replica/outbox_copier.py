@@ -14,13 +14,13 @@ from collections.abc import Callable
 from spillway.broker.core import features
 from spillway.broker.core.entry import Option
 from spillway.broker.core.message import Message, count_before
-from spillway.broker.core.outbox import OUTBOX, copy_number, decode_promise, place_of
+from spillway.broker.core.outbox import OUTBOX, PASSED_ON, PASSED_ORDINAL, copier_of, copy_number, decode_promise, place_of
 from spillway.broker.core.redaction import told
 from spillway.broker.core.shard import Shard
 from spillway.broker.runtime.base.calls import Call, RecordBatch, Reroutes
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.replica.chores import Chores
-from spillway.contract.hashing import PART, shard_of
+from spillway.contract.hashing import PART
 from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE
 
 log = logging.getLogger(__name__)
@@ -92,6 +92,12 @@ class Copier:
             self._task = asyncio.get_running_loop().create_task(self._run())
             self._task.add_done_callback(self._context.task_done)
 
+    async def drain(self, end: int, check: Callable[[], None]) -> None:
+        """Waits until the outbox has no message below a sequence. `check` may raise to give up."""
+        while (outbox := self._state.open(OUTBOX)) is not None and self._state.head_sequence(outbox) < end:
+            await asyncio.sleep(RETRY_SECONDS)
+            check()
+
     def trimmed(self) -> None:
         """Notes that the proposed removal is applied, and proposes the next one."""
         self._trimming = 0
@@ -144,7 +150,7 @@ class Copier:
         pieces: dict[int, RecordBatch] = {}
         closed: list[tuple[int, RecordBatch]] = []
         chain = dict(self._chain)
-        producer = f"\2{self._number}"
+        producer = copier_of(self._number)
         done, partial = self._done, self._partial
         size = copies = 0
         shard_count = context.config.shards
@@ -159,7 +165,7 @@ class Copier:
                     target, _, suffix = target.partition(b"\0")
                     rest = rest.replace(b"\0", suffix + b"\0")
                 name = target + b"\0" + rest
-                shard = shard_of(name, shard_count)
+                shard = context.colocation.shard_of(name, shard_count)
                 if not context.policy(target).ordered:
                     name += PART
 
@@ -175,7 +181,7 @@ class Copier:
                     piece.options = piece.options or {}
                     piece.options[len(piece.names)] = Option(promise.deliver, promise.expire, b"", 0)
 
-                number = chain[shard] = copy_number(message.sequence, partial)
+                number = chain[shard] = copy_number(message.sequence, PASSED_ORDINAL if targets[partial].endswith(PASSED_ON) else partial)
                 piece.copies.append(number)
                 piece.names.append(name)
                 piece.bodies.append(promise.body)

@@ -15,6 +15,7 @@ from spillway.broker.core.message import count_before
 from spillway.broker.core.outcomes import OUTCOMES
 from spillway.broker.core.policy import backoff_ms, dead_reason
 from spillway.broker.core.queue import Queue
+from spillway.broker.core.scheduler import Pick
 from spillway.broker.core.shard import Shard
 from spillway.broker.core.subjects import destination_of
 from spillway.broker.core.tenant_settings import URLS
@@ -41,8 +42,10 @@ class Settling:
     """Collects the settlements of one shard until an entry takes them."""
 
     def __init__(self, state: Shard, leases: Leases, context: Context, gates: Gates, traced: TracedLeases,
-                 led_since_ms: Callable[[], int]) -> None:
-        """`traced`: leases of sampled messages. `led_since_ms`: returns since when this node leads the shard."""
+                 led_since_ms: Callable[[], int], ride: Callable[[], None]) -> None:
+        """`traced`: leases of sampled messages. `led_since_ms`: returns since when this node leads the shard. `ride`: sets `due`
+        a little later."""
+        self._ride = ride
         self._state = state
         self._leases = leases
         self._context = context
@@ -55,6 +58,7 @@ class Settling:
         """Forgets what waits."""
         self._settles: list[Settle] = []
         self._asked: list[Asked] = []
+        self.due = False  # a settlement is worth an entry; the others ride along
         self.urgent = False  # a settlement cannot wait for a round: it keeps queues from a lease, or its lease is not on demand
 
     def __bool__(self) -> bool:
@@ -78,7 +82,7 @@ class Settling:
             taken += 1
         settles, asked = self._settles[:taken], self._asked[:taken]
         self._settles, self._asked = self._settles[taken:], self._asked[taken:]
-        self.urgent = bool(self._settles)
+        self.urgent = self.due = bool(self._settles)
         return settles, asked
 
     def add(self, call: Call, index: int, token: int, sequence: int, outcome: int, delay_ms: int, reason: str) -> None:
@@ -124,6 +128,10 @@ class Settling:
             self.urgent = pick is None or not pick.subscription.on_demand or (
                 outcome != e.ACK and OUTCOMES[outcome].closes is not None and pick.tenant.destination.gate == OPEN
                 and (outcome == e.DOWN or (pick.tenant.gate == OPEN and bool(pick.tenant.ready))))
+        if not self.due:
+            self.due = self.urgent or outcome != e.ACK or pick is None or _is_awaited(pick, queue)
+            if not self.due:
+                self._ride()
         call.waiting += 1
         self._settles.append(Settle(token, position, sequence, outcome, argument, reason))
         self._asked.append((call, index))
@@ -142,7 +150,7 @@ class Settling:
                 meters.stale += 1
         else:
             # Another node may lead the shard by now, and have granted this lease. Only the log tells.
-            self.urgent = True
+            self.urgent = self.due = True
             call.waiting += 1
             until = self._context.now_ms() + delay_ms if delay_ms >= 0 else 0
             self._settles.append(Settle(token, BEYOND, sequence, outcome, until, reason))
@@ -198,6 +206,13 @@ class Settling:
             self._state.ensure(queue, 1)
             # If this node is deposed before the log has it, the next leader gets it, like any settlement.
             self.add(Release(1, asyncio.get_running_loop()), 0, token, queue.front[0].sequence, e.RELEASE, -1, "")
+
+
+def _is_awaited(pick: Pick, queue: Queue) -> bool:
+    """Returns whether another lease may depend on the end of this one."""
+    tenant = pick.tenant
+    return (queue.count > queue.lease_size - queue.lease_acked or pick.probe or pick.failing or tenant.limited
+            or tenant.destination.limited or tenant.destination.ready > 0)
 
 
 def pass_on(shard: int, settles: list[Settle], asked: list[Asked], reroute: Reroutes, now: int) -> None:

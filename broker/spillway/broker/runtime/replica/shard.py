@@ -18,15 +18,16 @@ from spillway.broker.core.diagnosis.history import History
 from spillway.broker.core.diagnosis.last_deliveries import Deliveries
 from spillway.broker.core.entry import Enqueue, Entry, HeadsEntry, decode_entry, encode_entry
 from spillway.broker.core.erasure import Remove
-from spillway.broker.core.outbox import OUTBOX
+from spillway.broker.core.outbox import OUTBOX, holding_of
 from spillway.broker.core.outcomes import OUTCOMES
 from spillway.broker.core.producers import id_of
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.scheduler import Pick, Scheduler
 from spillway.broker.core.shard import Effects, SettleStatus, Shard
+from spillway.broker.core.shard.fans import names_of_copies, rest_of
 from spillway.broker.core.subjects import tenant_subject_of
 from spillway.broker.errors import Unavailable
-from spillway.broker.runtime.base.calls import REPETITION, Call, RecordBatch, Reroutes, joined
+from spillway.broker.runtime.base.calls import REPETITION, Call, RecordBatch, Releases, Reroutes, joined
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.lease_buffers import LeaseBuffer
 from spillway.broker.runtime.base.lease_frames import extend_run, run_parts
@@ -40,7 +41,9 @@ from spillway.broker.runtime.replica.bundle import Bundle
 from spillway.broker.runtime.replica.checkpoints import Checkpoints
 from spillway.broker.runtime.replica.chores import Chores, Flight
 from spillway.broker.runtime.replica.erasing import Erasing
+from spillway.broker.runtime.replica.fanning import Fanning
 from spillway.broker.runtime.replica.gates import Gates
+from spillway.broker.runtime.replica.holding import Holding
 from spillway.broker.runtime.replica.id_index import IdIndex
 from spillway.broker.runtime.replica.inbox import Inbox
 from spillway.broker.runtime.replica.leases import Leases
@@ -92,6 +95,7 @@ class Surroundings:
     topology: Topology
     reroute: Reroutes
     linger: Linger
+    releases: Releases
     ttl_destinations: Callable[[], Iterable[bytes]]
     unscheduled: list[ShardRuntime]
     """Shards that this node has come to lead, and whose queues the scheduler does not know yet."""
@@ -146,16 +150,20 @@ class ShardRuntime:
         self._context = context = shared.context
         self._instruments = context.instruments
         self._linger = shared.linger
+        self._colocation = context.colocation
+        self._informed = False  # it leads, and knows where its queues belong; before that it proposes nothing
         self.stuck = Stuck(lambda: self.state.failures, context.now_ms)
         self.ages = Ages(self.state, self.leads, context.now_ms, context.searches, context.age_search)
         self.ids = IdIndex(rows)
         self.chores = Chores(self.state, self.leads, context.policy, shared.ttl_destinations)
         self.side_rows = SideRows(self.state, context)
         self.erasing = Erasing(self.state, context.policy)
+        self.fanning = Fanning(number, self.state, context, self.erasing.blocks)
+        self.holding = Holding(self.state, context, self.chores, self.leads, self.wake, self.next_sequence)
         self.copier = Copier(number, self.state, self.chores, context, shared.reroute, self.wake)
         self.leases = Leases(self.state, context)
         self.picks = self.leases.picks
-        self.settling = Settling(self.state, self.leases, context, shared.gates, self.traced, lambda: self.led_since_ms)
+        self.settling = Settling(self.state, self.leases, context, shared.gates, self.traced, lambda: self.led_since_ms, self._ride)
         self.release_lease = self.settling.release
 
         self._samples: deque[tuple[int, dict[bytes, int]]] = deque(maxlen=SAMPLES)
@@ -172,12 +180,17 @@ class ShardRuntime:
         self.arrivals: dict[bytes, Arrival] = {}  # queues that the scheduler knows already, until their entry is applied
         self._gate_changes: list[e.GateChange] = []
         self._grants: list[Granted] = []
+        self._floor = 0, 0  # see `barrier`
         self.settling.clear()
         self.leases.expired = []
 
     def leads(self) -> bool:
         """Returns whether this node leads the shard."""
         return self.leading
+
+    def next_sequence(self) -> int:
+        """Returns a number above all sequences and tokens that are applied."""
+        return self.state.base(self.applied + 1)
 
     @property
     def gates(self) -> Mapping[bytes, tuple[int, int]]:
@@ -208,8 +221,42 @@ class ShardRuntime:
 
     def wake(self) -> None:
         """Asks for a turn, unless all that waits can wait for the next round."""
-        if not self.lingers:
+        if not self.lingers and (self.inbox or self.waiting):
             self._context.wake(self.number)
+
+    def _ride(self) -> None:
+        self._linger.riders.add(self.number, self._end_ride)
+
+    def _end_ride(self) -> None:
+        self.settling.due = bool(self.settling)
+        self.wake()
+
+    def stage(self, batches: list[RecordBatch]) -> None:
+        """Takes batches from the inbox for the next entry."""
+        for batch in batches:
+            if self.fanning.is_astray(batch):
+                self._fail(batch, "a destination is being moved; retry")
+            else:
+                self.staged.append(batch)
+        self._linger.operations += self.fanning.decide(self.staged)
+
+    def follow_moves(self) -> None:
+        """Goes on after a change of colocation, or of the leader."""
+        self.inbox.resume()
+        if self._informed or self._colocation.revision < self.state.placed:
+            return
+        self._informed = True
+        self._shared.unscheduled.append(self)
+        self.copier.start(self.term)
+
+    def schedule(self, name: bytes, first: bool = False) -> None:
+        """Hands a queue that is ready to whoever empties it."""
+        if name[0] != OUTBOX[0]:
+            self._shared.scheduler.add(name, first)
+        elif name == OUTBOX:
+            self.copier.wake()
+        else:
+            self._shared.releases.add(self.number, name)
 
     def foresee(self) -> None:
         """Tells the scheduler now of the queues that the staged messages will create, so that their entry can lease them."""
@@ -247,20 +294,24 @@ class ShardRuntime:
         """Proposes to open a gate that failures closed."""
         self._gate_changes.append(e.GateChange(subject, 0, 0))
 
-    async def barrier(self) -> None:
+    async def barrier(self, sequence: int = 0, time_ms: int = 0) -> None:
         """Returns when an entry that is proposed after the call is applied here: everything that any leader acknowledged before the
-        call is in the state then. Raises Unavailable if this node does not lead, or not for long enough."""
+        call is in the state then. Later entries come after `sequence` and `time_ms`. Raises Unavailable if this node does not lead, or
+        not for long enough."""
         if not self.leading:
             raise Unavailable(f"this node does not lead shard {self.number}")
         passed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._barriers.append(passed)
+        self._floor = max(self._floor[0], sequence), max(self._floor[1], time_ms)
         self._context.wake(self.number)
         await passed
 
     @property
     def filling(self) -> bool:
         """Whether messages wait, and the next entry can take them now."""
-        return self.leading and bool(self.inbox) and not self.staged and not self._in_flight and not self.lingers
+        if self._colocation.closed:
+            self.inbox.stop(self.fanning.waits)
+        return self._informed and bool(self.inbox) and not self.staged and not self._in_flight and not self.lingers
 
     @property
     def lingers(self) -> bool:
@@ -272,8 +323,8 @@ class ShardRuntime:
     @property
     def waiting(self) -> bool:
         """Whether anything is ready for the next entry."""
-        return bool(self.staged or self.settling or self._grants or self.leases.expired or self._gate_changes or self._barriers
-                    or self.chores.waiting or self.side_rows.waiting or self.erasing.waiting)
+        return bool(self.staged or self.settling.due or self._grants or self.leases.expired or self._gate_changes or self._barriers
+                    or self.chores.waiting or self.side_rows.waiting or self.erasing.waiting or self.holding.waiting)
 
     # GroupMachine
 
@@ -283,7 +334,7 @@ class ShardRuntime:
 
     def collect(self) -> bytes | None:
         """See GroupMachine. One entry in flight: a second one would only make both smaller."""
-        if self._in_flight or not self.waiting or self.lingers:
+        if self._in_flight or not self.waiting or self.lingers or not self._informed:
             return None
 
         self.due = self.due and bool(self.inbox)
@@ -293,9 +344,7 @@ class ShardRuntime:
         grants, picks, consumers = self._take_grants()
         enqueues = [Enqueue(b.producer, b.first, b.names, b.bodies, None, b.options, b.copies, b.epoch) for b in batches]
         expired = self.leases.expired
-        notes = self.side_rows.take(settles, self._barriers)
-        if notes is not None or self.erasing.waiting:
-            notes = self.erasing.add_to(notes, self._barriers)
+        notes = self.fanning.add_to(self._notes(settles), enqueues, batches)
 
         kind, version = (HeadsEntry, e.VERSION_OF_HEADS) if self.chores.heads_wait or notes is not None else (Entry, e.VERSION)
         if self._context.feature(features.COUNTS):
@@ -311,6 +360,18 @@ class ShardRuntime:
             self.erasing.screen(made, batches)
         self._proposed_at = self._context.clock.monotonic()
         return encode_entry(made)
+
+    def _notes(self, settles: list[e.Settle]) -> e.Notes | None:
+        notes = self.side_rows.take(settles, self._barriers)
+        if notes is not None or self.erasing.waiting:
+            notes = self.erasing.add_to(notes, self._barriers)
+        if self.holding.waiting:
+            self._linger.operations += sum([release.copies for release, _ in self.holding.waiting])
+            notes = self.holding.add_to(notes, self._barriers)
+        if self._colocation.revision > self.state.placed or self._floor[0]:
+            notes = notes or e.Notes([], [], [])
+            notes.placed, self._floor = e.Placed(self._colocation.revision, self._floor[0], self._floor[1]), (0, 0)
+        return notes
 
     def _take_grants(self) -> tuple[list[e.Grant], list[Pick], list[str]]:
         grants: list[e.Grant] = []
@@ -425,13 +486,12 @@ class ShardRuntime:
         for subject, (until, step) in self.state.gates.items():
             self._shared.gates.close(subject, until, step)
         self.rebuild = self.state.ready_queues(self.stuck.failed)
-        self._shared.unscheduled.append(self)
         self.ids.open()
 
         self.led_since_ms, self.led_since = context.now_ms(), context.clock.monotonic()
         self._samples.clear()
         self.sample(self.led_since_ms)
-        self.copier.start(self.term)
+        self.follow_moves()
         if self._instruments.meters is not None:
             self._instruments.meters.took_over(self.number, self.state)
 
@@ -441,7 +501,7 @@ class ShardRuntime:
         if self._instruments.meters is not None:
             self._instruments.meters.resigned(self.number, self.state)
         self.traced.clear()  # another node will see how they end
-        self.rebuild = None
+        self.rebuild, self._informed = None, False
         self.proved_at = NEVER
 
         unknown: set[Call] = set()
@@ -457,7 +517,7 @@ class ShardRuntime:
             for pick in proposed.picks:
                 self._return_credit(pick)
         self._in_flight.clear()
-        for passed in (*self._barriers_in_flight, *self._barriers, *self.side_rows.clear(), *self.erasing.clear()):
+        for passed in (*self._barriers_in_flight, *self._barriers, *self.side_rows.clear(), *self.erasing.clear(), *self.holding.clear()):
             if not passed.done():
                 passed.set_exception(Unavailable(f"shard {self.number}: the leader changed"))
         self._barriers, self._barriers_in_flight = [], []
@@ -486,6 +546,7 @@ class ShardRuntime:
         self.ages.clear()
         self.ids.close()
         self.copier.stop()
+        shared.releases.remove_shard(self.number)
         for queue in self.state.queues.values():
             queue.granting = False
         shared.scheduler.remove_shard({self.number}, context.shard_of)
@@ -510,27 +571,44 @@ class ShardRuntime:
 
     def _answer_producers(self, effects: Effects, batches: list[RecordBatch]) -> None:
         sequence = effects.base
-        for batch, skipped in zip(batches, effects.enqueued, strict=True):
-            call = batch.call
+        for number, batch in enumerate(batches):
+            call, skipped = batch.call, effects.enqueued[number]
+            sequences = effects.sequences.get(number) or list(range(sequence, sequence + len(batch.positions) + 1))
             if skipped < 0:
                 for position in batch.positions:
                     call.fail(position, ERROR_CODE_OUT_OF_SEQUENCE, f"records[{position}].producer_sequence",
                               f"shard {self.number}: an earlier record of producer {id_of(batch.producer)!r} is missing, or several "
                               "producers have this id")
             else:
-                self._tell_sequences(effects, batch, skipped, sequence)
-            sequence += len(batch.positions)
-            if batch.promised and skipped >= 0:
+                self._tell_sequences(effects, batch, skipped, sequences)
+            sequence = sequences[-1]
+            # The first of a repetition may have had other targets.
+            if batch.fans and skipped >= 0 and (self._follow_fans(batch, batch.fans) or (
+                    batch.promised and (skipped or effects.duplicates) and self.state.open(OUTBOX) is not None)):
                 self.copier.wait(sequence, batch)
             else:
                 call.release()
 
-    def _tell_sequences(self, effects: Effects, batch: RecordBatch, skipped: int, sequence: int) -> None:
-        """Notes the sequences of stored records, from `sequence` on. The first `skipped` were stored before."""
+    def _follow_fans(self, batch: RecordBatch, fans: list[e.Fan | None]) -> bool:
+        """Returns whether some of a stored batch went into the outbox."""
+        away = not self._context.feature(features.COLOCATION)
+        for i, fan in enumerate(fans):
+            if fan is None:
+                continue
+            away = away or bool(fan.away)
+            if fan.holding:
+                self._shared.releases.expect(holding_of(fan.holding, batch.names[i]), fan.here)
+            elif batch.options and (option := batch.options.get(i)) is not None and option.expire_ms:
+                for name in names_of_copies(fan.here, rest_of(batch.names[i])):
+                    self.chores.note(name)
+        return away
+
+    def _tell_sequences(self, effects: Effects, batch: RecordBatch, skipped: int, sequences: list[int]) -> None:
+        """Notes the sequences of stored records. The first `skipped` were stored before."""
         call = batch.call
         results = call.results
         for i, position in enumerate(batch.positions):
-            results[position] = sequence + i
+            results[position] = sequences[i]
         if skipped:
             if self._instruments.meters is not None:
                 self._instruments.meters.duplicates += skipped
@@ -538,7 +616,7 @@ class ShardRuntime:
                 results[position] = REPETITION
         if batch.options:
             for i, option in batch.options.items():
-                if option.digest and (first := effects.duplicates.get(sequence + i)):
+                if option.digest and (first := effects.duplicates.get(sequences[i])):
                     results[batch.positions[i]] = first
                     call.duplicates.append(batch.positions[i])
                 elif option.expire_ms:
@@ -647,13 +725,10 @@ class ShardRuntime:
     def _schedule_ready(self, ready: list[bytes], parked: set[bytes]) -> None:
         """Tells the scheduler of queues that have become ready, unless they were foreseen. Those that have `parked` their tenant or
         destination keep their turn: probes try others, and these come first when the gate opens."""
-        scheduler = self._shared.scheduler
         arrivals, self.arrivals = self.arrivals, {}
         for name in ready:
-            if name == OUTBOX:
-                self.copier.wake()
-            elif name not in arrivals:
-                scheduler.add(name, name in parked)
+            if name not in arrivals:
+                self.schedule(name, name in parked)
         for granted in self._grants:  # some were picked while their messages were in flight
             if granted.pick.queue in arrivals and (queue := self.state.queues.get(granted.pick.queue)) is not None:
                 queue.granting = True

@@ -12,7 +12,7 @@ from spillway.broker.services.rpc.failures import failure_proto
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
 from spillway.broker.services.rpc.subjects import parts_of, prefixes_of, subject_of_request
-from spillway.contract.hashing import BULK, queue_key, shard_of
+from spillway.contract.hashing import BULK, queue_key
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.message_pb2 import Message
 
@@ -35,12 +35,13 @@ class Messages:
         if request.limit > PEEK_MAX:
             raise RequestError("limit", f"is {request.limit}; at most {PEEK_MAX}")
         name = queue_key(request.destination, request.tenant, request.key)
-        shard = shard_of(name, self._shards.count)
+        shard = self._shards.shard_of(name)
         leader = await self._shards.find(shard)
         if leader != self._shards.own:
             answer: pb.PeekMessagesResponse = await self._shards.at(leader, "PeekMessages", request, timeout=CALL_SECONDS)
             return answer
-        return _peek(self._shards.shards[shard], name, request.limit or PEEK_DEFAULT)
+        await self._shards.show_held([runtime := self._shards.shards[shard]], (request.destination, request.tenant, request.key))
+        return _peek(runtime, name, request.limit or PEEK_DEFAULT)
 
     async def PurgeMessages(self, request: pb.PurgeMessagesRequest, context: Any) -> pb.PurgeMessagesResponse:
         """See admin_service.proto."""
@@ -62,6 +63,7 @@ class Messages:
         return total
 
     async def _purge(self, shard: ShardRuntime, request: pb.PurgeMessagesRequest, total: pb.PurgeMessagesResponse) -> None:
+        await self._shards.show_held([shard], subject_of_request(request), None)
         size = SCAN_PAGE if request.validate_only else PAGE
         for prefix, exact in prefixes_of(request):
             start = b""
@@ -72,19 +74,28 @@ class Messages:
                     names = [name for name in shard.state.queue_names(prefix, start, size) if not exact or name == prefix]
                     counts = [queue.count for name in names if request.validate_only and (queue := shard.state.open(name)) is not None]
                 if not request.validate_only:
-                    waiting = [shard.chores.purge(name) for name in names]
-                    self._shards.wake(shard.number)
-                    counts = await asyncio.gather(*waiting)
+                    counts = await self._purge_queues(shard, names)
                 total.messages += sum(counts)
                 total.queues += sum(count > 0 for count in counts)
                 if exact or len(names) < size:
                     break
                 start = names[-1] + b"\0"
 
+    async def _purge_queues(self, shard: ShardRuntime, names: list[bytes]) -> list[int]:
+        """Returns how many messages each had. A long one with shared bodies takes several entries."""
+        counts = dict.fromkeys(names, 0)
+        while names:
+            waiting = [shard.chores.purge(name) for name in names]
+            self._shards.wake(shard.number)
+            for name, count in zip(names, await asyncio.gather(*waiting), strict=True):
+                counts[name] += count
+            names = [name for name in names if shard.state.is_purging(name)]
+        return list(counts.values())
+
 
 def _peek(shard: ShardRuntime, name: bytes, limit: int) -> pb.PeekMessagesResponse:
     state = shard.state
-    response = pb.PeekMessagesResponse()
+    response = pb.PeekMessagesResponse(count=shard.holding.count(name))
     size = 0
     for part in parts_of(shard, name, PEEK_PARTS_MAX):
         left = limit - len(response.messages)

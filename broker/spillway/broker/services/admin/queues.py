@@ -13,7 +13,7 @@ from spillway.broker.services.admin.messages import PEEK_PARTS_MAX
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import no_token, page_size, token, token_bytes
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
-from spillway.broker.services.rpc.subjects import parts_of
+from spillway.broker.services.rpc.subjects import parts_of, subject_of_request
 from spillway.broker.services.rpc.visible_tenants import Seen, seen_in
 from spillway.contract.hashing import PART, queue_key
 from spillway.v1 import admin_service_pb2 as pb
@@ -39,7 +39,8 @@ class Queues:
         after = _place_of_token(request.page_token)
         seen = seen_in(request.destination, context, self._shards.peer)
         found: list[pb.WaitingQueue] = []
-        for runtime in await self._with_messages(request):
+        await self._shards.show_held(led := await self._with_messages(request), subject_of_request(request))
+        for runtime in led:
             found += await self._listed(runtime, request, seen, after, size + 1)  # one more tells whether there are others
         elsewhere, more = await self._shards.list_elsewhere("ListQueues", request, response, LIST_SECONDS, seen)
         found += elsewhere

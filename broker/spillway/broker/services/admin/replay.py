@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+from copy import deepcopy
+from itertools import product
 from typing import Any
 
 import grpc
@@ -61,10 +63,15 @@ class Replay:
         async def once() -> None:
             total.Clear()
             refused: Exception | None = None
-            for node, numbers in (await self._shards.plan(context)).items():
+            refused_in = request
+            plan = await self._shards.plan(context)
+            for span, (node, numbers) in product(self._spans(request), plan.items()):
+                if refused is not None and span is not refused_in:  # later messages must not overtake
+                    break
+                refused_in = span
                 for number in numbers:
                     try:
-                        _add(total, await (self._replay(number, request) if node == self._shards.own else self._ask(node, number, request)))
+                        _add(total, await (self._replay(number, span) if node == self._shards.own else self._ask(node, number, span)))
                     except (TooMuch, grpc.aio.AioRpcError) as error:
                         if not is_exhausted(error):
                             raise
@@ -75,6 +82,16 @@ class Replay:
         await self._shards.insist(once)
         note(messages=total.messages)
         return total
+
+    def _spans(self, request: pb.ReplayMessagesRequest) -> list[pb.ReplayMessagesRequest]:
+        """Cuts a request where the destination was moved, as a key's messages before and after that are kept in different shards."""
+        spans = [deepcopy(request)]
+        for moved_ms in () if self._shards.peer else self._context.colocation.moves_of(request.destination.encode()):
+            if _ms(spans[-1].start_time) < moved_ms < _ms(request.end_time):
+                spans.append(deepcopy(request))
+                spans[-2].end_time.FromMilliseconds(moved_ms)
+                spans[-1].start_time.FromMilliseconds(moved_ms)
+        return spans
 
     async def _check(self, request: pb.ReplayMessagesRequest) -> None:
         await self._leader.check_subject(*subject_of_request(request))

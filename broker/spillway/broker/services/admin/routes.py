@@ -11,6 +11,7 @@ from spillway.broker.core import features
 from spillway.broker.core.access import ADMIN, READ
 from spillway.broker.core.filters import FilterError, compile_filter
 from spillway.broker.errors import NotFound, PermissionDenied, RequestError
+from spillway.broker.runtime.jobs.moves.driver import Mover
 from spillway.broker.services.admin.convert.differences import differences
 from spillway.broker.services.auth.access import visible
 from spillway.broker.services.auth.audit import note
@@ -31,9 +32,10 @@ ROUTE_BYTES_MAX = 384 << 10  # a route stays well below what one entry of the lo
 class Routes:
     """Handles the calls about routes."""
 
-    def __init__(self, leader: MetaLeader, has_tenants: Callable[[str], Awaitable[bool]]) -> None:
+    def __init__(self, leader: MetaLeader, has_tenants: Callable[[str], Awaitable[bool]], mover: Mover) -> None:
         """`has_tenants`: returns whether any tenant has settings on a route."""
         self._leader = leader
+        self._mover = mover
         self._has_tenants = has_tenants
         self._meta = leader.meta
 
@@ -48,6 +50,7 @@ class Routes:
         check_copies(self._meta.directory, wanted)
         stored = await self._meta.put_route(wanted, create=True, replace=False, etag=0)
         note(changed=differences(pb.Route(), route_proto(stored)))
+        await self._mover.place_new()
         self._leader.made(context)
         return pb.CreateRouteResponse(route=route_proto(stored))
 
@@ -67,6 +70,7 @@ class Routes:
         check_copies(self._meta.directory, wanted)
         stored = await self._meta.put_route(wanted, create=request.allow_missing, replace=True, etag=etag)
         note(changed=differences(before, route_proto(stored)))
+        await self._mover.place_new()
         self._leader.made(context)
         return pb.UpdateRouteResponse(route=route_proto(stored))
 
@@ -133,6 +137,26 @@ class Routes:
         await self._meta.drop_route(request.source, etag)
         self._leader.made(context)
         return pb.DeleteRouteResponse()
+
+    async def ColocateRoute(self, request: pb.ColocateRouteRequest, context: Any) -> pb.ColocateRouteResponse:
+        """See admin_service.proto."""
+        check_destination("source", request.source)
+        self._meta.require(features.COLOCATION)
+        if (stub := await self._leader.stub()) is not None:
+            moved: pb.ColocateRouteResponse = await self._leader.make(stub.ColocateRoute(request, timeout=2 * CALL_SECONDS))
+            return moved
+        await self._route(request.source)
+        ends = self._meta.directory.ends_of(request.source)
+        if others := sorted(set(request.destinations).difference(ends)):
+            raise RequestError("destinations", f"the route does not lead to {others[0][:300]!r}; see spillway route show")
+        wishes = dict.fromkeys(request.destinations or ends, "" if request.undo else request.source)
+        if not request.validate_only:
+            await self._mover.move(wishes)
+            self._leader.made(context)
+        records = [self._meta.directory.colocation.records.get(name.encode()) or d.Colocated(name.encode(), 0, b"") for name in wishes]
+        return pb.ColocateRouteResponse(colocations=[
+            pb.Colocation(destination=one.destination.decode(), source=one.source.decode(), tenants_left=len(one.stayed))
+            for one in records])
 
 
 def check_copies(directory: d.Directory, route: d.Route) -> None:

@@ -153,6 +153,7 @@ _SERVICES = {
         "CreateRoute": Rule(_route),
         "UpdateRoute": Rule(_route),
         "DeleteRoute": Rule(_source),
+        "ColocateRoute": EVERYTHING,  # other routes to the same destinations wait, too
         "GetRoute": Rule(_source, READ, reads=True),
         "ListRoutes": _ANY_READER,
         # Tokens

@@ -22,7 +22,7 @@ from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.redaction import tell_all
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
 from spillway.broker.services.rpc.subjects import parts_of
-from spillway.contract.hashing import queue_key, shard_of
+from spillway.contract.hashing import queue_key
 from spillway.contract.text import printable
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.cluster_service_pb2 import Problem
@@ -81,7 +81,7 @@ class Explain:
 
     async def _queue(self, request: pb.ExplainRequest) -> pb.ExplainResponse:
         name = queue_key(request.destination, request.tenant, request.key)
-        shard = shard_of(name, self._shards.count)
+        shard = self._shards.shard_of(name)
         leader = self._shards.in_touch(shard)
         if leader is None:
             return _response(request, Cause(
@@ -91,14 +91,14 @@ class Explain:
             self._shards.check_own(shard, leader)
             answer: pb.ExplainResponse = await self._shards.at(leader, "Explain", request, timeout=CALL_SECONDS)
             return answer
-        runtime = self._shards.shards[shard]
+        await self._shards.show_held([runtime := self._shards.shards[shard]], (request.destination, request.tenant, request.key))
         return self.explained_here(request, runtime, [
             q for part in parts_of(runtime, name, PARTS_MAX) if (q := runtime.state.open(part)) is not None])
 
     def explained_here(self, request: pb.ExplainRequest, runtime: ShardRuntime, queues: list[Queue]) -> pb.ExplainResponse:
         """Explains a queue of a shard that this node leads. `queues` has the queue itself, or those of its parts that matter."""
         now = self._now_ms()
-        messages = sum(q.count for q in queues)
+        messages = sum(q.count for q in queues) + runtime.holding.count(queue_key(request.destination, request.tenant, request.key))
         subject = f"{request.destination}\0{request.tenant}".encode()
         failed = any(q.attempts for q in queues)
         cause = self._causes.closed_gate(subject)
@@ -163,6 +163,9 @@ class Explain:
             own.queues_stuck = sum(r.stuck.count(subject) for r in leading)
         elif (entry := self._causes.at_entry(tenant)) is not None:
             own.problems.add(what=entry.why, remedy=entry.remedy)
+        if any(runtime.holding.has(request.destination.encode(), None if tenant is None else tenant.encode()) for runtime in leading):
+            own.problems.add(what="some messages of a burst or an import are still in holding queues",
+                             remedy="nothing: they are counted, and enter their queues as those drain")
         return own
 
 

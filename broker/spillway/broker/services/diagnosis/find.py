@@ -7,19 +7,29 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Generator, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any
 
 from spillway.broker.core.access import ANY
 from spillway.broker.core.directory import Directory
 from spillway.broker.core.message import Message as QueuedMessage
-from spillway.broker.core.outbox import OUTBOX, Promise, decode_promise, place_of
+from spillway.broker.core.outbox import (
+    DESTINATION,
+    OUTBOX,
+    PASSED_ORDINAL,
+    Promise,
+    copier_of,
+    copy_number,
+    decode_promise,
+    place_of,
+    trace_of,
+)
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.redaction import SOME
 from spillway.broker.core.search import Search, message_in, names_of, ways_out
-from spillway.broker.core.shard import SEQUENCE_SHIFT
 from spillway.broker.errors import NotFound, RequestError, Unavailable
 from spillway.broker.runtime.base.spare_time import SpareTime
+from spillway.broker.runtime.jobs.moves.steps import MoveSteps
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.diagnosis import found
 from spillway.broker.services.diagnosis.explain import Explain
@@ -27,21 +37,24 @@ from spillway.broker.services.diagnosis.find_text import AskedNode, words
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.redaction import sees, tell_all
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
+from spillway.broker.services.rpc.subjects import subject_of_request
 from spillway.contract.hashing import queue_key, shard_of
+from spillway.peer.v1.move_service_pb2 import MOVE_STEP_TRACE, TakeMoveStepRequest
 from spillway.v1 import admin_service_pb2 as pb
 
 REPEATED = 1  # the sequence that ProduceResponse has for a repeated message; clients turn it into 0
 SEARCH_SECONDS = 8.0  # for the search through queues. It gets a third of the time, which is enough for hundreds of thousands.
 COUNT_SECONDS = 1.0  # for counting the messages ahead of the one that was found
 BARRIER_SECONDS = 3.0  # for a majority to answer
-LEADER_SECONDS = 15.0  # for the leader's answer: more than all of the above
+LEADER_SECONDS = 17.0  # for the leader's answer: more than all of the above
 
 
 class Find:
     """Handles the call."""
 
     def __init__(self, leader: MetaLeader, shards: ShardLeaders, explain: Explain, spare_time: SpareTime,
-                 now_ms: Callable[[], int]) -> None:
+                 now_ms: Callable[[], int], moves: MoveSteps) -> None:
+        self._moves = moves
         self._leader = leader
         self._meta = leader.meta
         self._shards = shards
@@ -55,6 +68,8 @@ class Find:
         if self._shards.peer:
             return await self._found(request)
         asked = self._asked_node(request)
+        if asked.colocated and request.sequence > REPEATED and await self._trace(request):
+            asked = asked._replace(own_shard=0, colocated=False)
         if request.sequence <= REPEATED:
             answer = pb.FindMessageResponse(fate=pb.MESSAGE_FATE_REPETITION)
         elif request.shard > asked.shards or asked.own_shard not in (0, request.shard):
@@ -86,8 +101,22 @@ class Find:
     def _asked_node(self, request: pb.FindMessageRequest) -> AskedNode:
         shards = self._shards.count
         own_shard = shard_of(queue_key(request.destination, request.tenant, request.key), shards) if request.HasField("key") else 0
-        known = self._meta.get(request.destination)
-        return AskedNode(shards, own_shard, known is not None and known.http is not None, whole=sees(request.destination, ANY))
+        known, colocation, name = self._meta.get(request.destination), self._meta.directory.colocation, request.destination.encode()
+        home = self._shards.shard_of(queue_key(request.destination, request.tenant, request.key)) if own_shard else 0
+        if home == request.shard or colocation.moves_of(name):
+            own_shard = 0
+        return AskedNode(shards, own_shard, known is not None and known.http is not None, whole=sees(request.destination, ANY),
+                         colocated=name in colocation.records and home != request.shard)
+
+    async def _trace(self, request: pb.FindMessageRequest) -> bool:
+        """Replaces the receipt of a record that was passed on by the place of its message. Returns whether it did."""
+        trace = trace_of(copier_of(request.shard), copy_number(request.sequence, PASSED_ORDINAL))
+        with suppress(Unavailable):  # the answer then says that it may be elsewhere
+            found = await self._moves.everywhere(TakeMoveStepRequest(step=MOVE_STEP_TRACE, trace=trace))
+            if found.shard:
+                request.shard, request.sequence = found.shard, found.sequence
+                return True
+        return False
 
     def _source_of(self, destination: str) -> str:
         """Returns the source of a route that copies to a destination and that the caller may see, or ""."""
@@ -110,11 +139,17 @@ class Find:
         runtime = self._shards.shards[request.shard]
         if not await _has_come_to(runtime, request.sequence):
             return pb.FindMessageResponse(fate=pb.MESSAGE_FATE_NEVER_STORED)
-        if request.destination in self._meta.directory.routes:
-            return self._in_outbox(request, runtime)
-
         tenant = request.tenant.encode() if request.HasField("tenant") else None
         key = request.key.encode() if request.HasField("key") else None
+        if request.destination in self._meta.directory.routes:
+            held = Search(runtime.state, request.sequence, DESTINATION + request.destination.encode(), tenant, key)
+            if runtime.state.holdings and not await self._in_spare_time(runtime, held.steps(), SEARCH_SECONDS):
+                return pb.FindMessageResponse(fate=pb.MESSAGE_FATE_NOT_FOUND_IN_TIME)
+            return self._routed(request, runtime, held.message or message_in(runtime.state, OUTBOX, request.sequence))
+
+        await self._shards.show_held([runtime], subject_of_request(request))
+        still_held = runtime.holding.has(request.destination.encode(), tenant) if key is None else runtime.holding.count(
+            queue_key(request.destination, request.tenant, request.key))
         search = Search(runtime.state, request.sequence, request.destination.encode(), tenant, key)
         if not await self._in_spare_time(runtime, search.steps(), SEARCH_SECONDS):
             return pb.FindMessageResponse(fate=pb.MESSAGE_FATE_NOT_FOUND_IN_TIME)
@@ -122,7 +157,7 @@ class Find:
             return found.dead_letter(search.letter)
         if search.queue is not None and search.message is not None:
             return await self._in_queue(runtime, search.queue, search.message)
-        return _gone(runtime, request.destination)
+        return pb.FindMessageResponse(fate=pb.MESSAGE_FATE_NOT_FOUND_IN_TIME) if still_held else _gone(runtime, request.destination)
 
     async def _in_queue(self, runtime: ShardRuntime, queue: Queue, message: QueuedMessage) -> pb.FindMessageResponse:
         """Describes a message that waits or is leased."""
@@ -151,15 +186,14 @@ class Find:
             await self._spare_time.finish(timed())
         return complete
 
-    def _in_outbox(self, request: pb.FindMessageRequest, runtime: ShardRuntime) -> pb.FindMessageResponse:
-        """Describes a message that was produced to the source of a route."""
-        message = message_in(runtime.state, OUTBOX, request.sequence)
+    def _routed(self, request: pb.FindMessageRequest, runtime: ShardRuntime, message: QueuedMessage | None) -> pb.FindMessageResponse:
+        """Describes a message that was produced to the source of a route, and is still in the outbox or held, or not."""
         if message is not None and _is_for(request, promise := decode_promise(message.body)):
             copied, left_out = ([place_of(target)[0] for target in targets] for targets in (promise.targets, promise.overflowed))
             return pb.FindMessageResponse(fate=pb.MESSAGE_FATE_COPYING, targets=dict.fromkeys(copied + left_out),
                                           targets_left_out=dict.fromkeys(left_out))
 
-        targets = ends_of(self._meta.directory, request.destination)
+        targets = self._meta.directory.ends_of(request.destination)
         counters = runtime.state.counters
         return pb.FindMessageResponse(
             fate=pb.MESSAGE_FATE_COPIED, targets=targets,
@@ -169,14 +203,14 @@ class Find:
 async def _has_come_to(runtime: ShardRuntime, sequence: int) -> bool:
     """Returns whether a shard's log has reached a sequence. A new leader may not have applied yet what was acknowledged before, so it asks
     a majority first. Raises Unavailable if that does not answer."""
-    if sequence >> SEQUENCE_SHIFT <= runtime.applied:
+    if sequence < runtime.next_sequence():
         return True
     try:
         async with asyncio.timeout(BARRIER_SECONDS):
             await runtime.barrier()
     except TimeoutError:
         raise Unavailable(f"shard {runtime.number}: a majority of its replicas does not respond") from None
-    return sequence >> SEQUENCE_SHIFT <= runtime.applied
+    return sequence < runtime.next_sequence()
 
 
 def _gone(runtime: ShardRuntime, destination: str) -> pb.FindMessageResponse:
@@ -194,12 +228,6 @@ def _is_for(request: pb.FindMessageRequest, promise: Promise) -> bool:
     return (not request.HasField("tenant") or request.tenant == tenant) and (not request.HasField("key") or request.key == key)
 
 
-def ends_of(directory: Directory, source: str) -> list[str]:
-    """Returns the destinations that a route leads to, also by way of other routes."""
-    reached = dict.fromkeys(target.destination for route in directory.routes_from(directory.routes[source]) for target in route.targets)
-    return [name for name in reached if name not in directory.routes]
-
-
 def _only_by_subscription(directory: Directory, source: str) -> frozenset[str]:
     """Returns the destinations that a route leads to, but not for all tenants."""
     if source not in directory.routes:  # this node has not heard of it yet
@@ -210,7 +238,7 @@ def _only_by_subscription(directory: Directory, source: str) -> frozenset[str]:
             new = {target.destination for target in route.targets if not target.by_subscription} - for_all
             for_all |= new
             front += new
-    return frozenset(ends_of(directory, source)) - for_all
+    return frozenset(directory.ends_of(source)) - for_all
 
 
 def _leave_out(answer: pb.FindMessageResponse, whole: bool) -> None:

@@ -37,6 +37,7 @@ class AskedNode(NamedTuple):
     whole: bool = True  # the caller may see what concerns all tenants of the destination
     source: str = ""  # of a route that copies to the destination
     by_subscription: frozenset[str] = frozenset()  # the destinations that the route of the request reaches only for subscribers
+    colocated: bool = False  # the record may have been passed on to another shard, and no trace of that is left
 
 
 def words(request: pb.FindMessageRequest, answer: pb.FindMessageResponse, asked: AskedNode) -> Words:
@@ -65,6 +66,9 @@ def words(request: pb.FindMessageRequest, answer: pb.FindMessageResponse, asked:
                         "look through them all.")
             remedy = f"give its tenant and key: spillway find {_queue_of(request, request.destination)} --receipt {receipt}"
 
+    if asked.colocated and answer.fate in (pb.MESSAGE_FATE_GONE, pb.MESSAGE_FATE_NEVER_STORED):
+        sentence += " But if it was sent over a day ago, or a shard has no leader, it may wait in another shard."
+        remedy += f"; look for the message itself: {_looks(request, request.destination)}"
     if request.duplicate:
         sentence = f"This message was not stored, as one with its dedup_id was there before. The receipt is for the earlier one. {sentence}"
     return sentence, remedy
@@ -77,7 +81,8 @@ def words_of_copy(copy: pb.FoundMessage) -> Words:
     if copy.fate == pb.MESSAGE_FATE_NO_QUORUM:
         return _no_quorum(copy.shard)
     if copy.fate == pb.MESSAGE_FATE_COPYING:
-        return (f"Message {receipt} is still being copied by a route. Its copy in {printable(copy.destination)} gets another sequence.",
+        return (f"Message {receipt} is still being copied by a route. Its copy in {printable(copy.destination)} may get another "
+                "sequence.",
                 _IF_IT_LASTS)
     if copy.fate == pb.MESSAGE_FATE_GONE:
         last = copy.attempts[0]
@@ -151,7 +156,7 @@ def _routed(receipt: str, request: pb.FindMessageRequest, answer: pb.FindMessage
         tenant = _typed(request.destination, request.tenant) if request.HasField("tenant") else f"{_typed(request.destination)} TENANT"
         remedies.insert(0, f"see the present subscriptions: spillway tenant show {tenant}")
     return (f"The route of '{source}' has copied message {receipt} to each target whose filter took it{to}.{without} Copies have the same "
-            "tenant, key and id, and another sequence.", "; ".join(remedies))
+            "tenant, key and id, and sequences of their own.", "; ".join(remedies))
 
 
 def _gone(receipt: str, request: pb.FindMessageRequest, answer: pb.FindMessageResponse, asked: AskedNode) -> Words:

@@ -7,13 +7,12 @@ from contextlib import closing
 from spillway.broker.core import outbox, rows
 from spillway.broker.core.access import ANY, READ, RESEND, Grants
 from spillway.broker.core.directory import Directory
-from spillway.broker.core.search import Search, message_in
+from spillway.broker.core.search import Search, held_copy, message_in
 from spillway.broker.core.shard.kept import REPLAYED
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.diagnosis import found
 from spillway.broker.services.diagnosis.explain import Explain
-from spillway.broker.services.diagnosis.find import ends_of
 from spillway.broker.services.diagnosis.find_text import AskedNode, words
 from spillway.broker.services.diagnosis.search_rows import Sweep, Wanted, promised
 from spillway.broker.services.diagnosis.search_token import DONE, Copy, Order, Progress, Report
@@ -30,7 +29,7 @@ USEFUL_TURNS = 3  # for each one that a page takes to prepare; else a busy proce
 
 def destinations_of(directory: Directory, name: str, grants: Grants | None) -> list[str]:
     """Returns the destinations that a request's `destination` stands for, as far as its caller may read something of them."""
-    names = ends_of(directory, name) if name in directory.routes else [name] if name else list(directory.destinations)
+    names = directory.ends_of(name) if name in directory.routes else [name] if name else list(directory.destinations)
     return names if grants is None or grants.everything[READ] else [one for one in names if grants.touches(one, READ)]
 
 
@@ -48,7 +47,8 @@ class Part:
         self._request = request
         self._order = order
         self._grants = grants
-        self._wanted = Wanted(request, destinations_of(directory, request.destination, grants), grants, context.policy, shards.count)
+        self._wanted = Wanted(request, destinations_of(directory, request.destination, grants), grants, context.policy, shards.count,
+                              context.colocation)
         self._begun = self._late = False
 
     async def run(self) -> None:
@@ -150,6 +150,9 @@ class Part:
         elif (kept := state.kept.get(rows.numbered_key(rows.KEPT, copy.subject, sequence))) is not None:
             answer, body = pb.FindMessageResponse(fate=pb.MESSAGE_FATE_DELIVERED), kept.body
             answer.enqueue_time.FromMilliseconds(kept.enqueue_ms)
+        elif (held := held_copy(state, queue_key(copy.destination, copy.tenant, copy.key), sequence)) is not None:
+            answer, body = pb.FindMessageResponse(fate=pb.MESSAGE_FATE_COPYING), held.body
+            answer.enqueue_time.FromMilliseconds(held.enqueue_ms)
         elif ((waiting := message_in(state, outbox.OUTBOX, sequence)) is not None
               and (copy.destination, copy.tenant, copy.key) in promised(promise := outbox.decode_promise(waiting.body))):
             answer, body = pb.FindMessageResponse(fate=pb.MESSAGE_FATE_COPYING), promise.body

@@ -17,13 +17,14 @@ from typing import NamedTuple
 from spillway.broker.core import outbox, rows
 from spillway.broker.core.access import ANY, READ, Grants, Pattern
 from spillway.broker.core.bounds import NUMBER_MAX
+from spillway.broker.core.directory.colocation import Colocation
 from spillway.broker.core.policy import Policy, endpoints_of, owner_of
 from spillway.broker.core.search import names_of
 from spillway.broker.core.shard import Shard
 from spillway.broker.runtime.replica.id_index import IdIndex
 from spillway.broker.services.diagnosis import search_token as stages
 from spillway.broker.services.diagnosis.search_token import Copy
-from spillway.contract.hashing import shard_of, shard_of_tenant
+from spillway.contract.hashing import shard_of_tenant
 from spillway.contract.limits import NAME_BYTES_MAX
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.history_pb2 import Attempt
@@ -52,7 +53,8 @@ class Wanted:
     """Says which messages a request means, as far as its caller may see them, and where they can be."""
 
     def __init__(self, request: pb.SearchMessagesRequest, destinations: Iterable[str], grants: Grants | None,
-                 policy: Callable[[bytes], Policy], shards: int) -> None:
+                 policy: Callable[[bytes], Policy], shards: int, colocation: Colocation) -> None:
+        self._colocation = colocation
         self.message_id = request.message_id
         self.tenant = request.tenant if request.HasField("tenant") else None
         self.key = request.key if request.HasField("key") else None
@@ -101,7 +103,7 @@ class Wanted:
                 subject = b"%b\0%b" % (name, tenants[0].encode())
                 span = Span(subject + b"\0", name, subject)
                 attempts[shard_of_tenant(subject, self.shards)].append(span)
-                messages[0 if self.key is None else shard_of(span.prefix + self.key.encode(), self.shards)].append(span)
+                messages[self._shard_of(span)].append(span)
             elif tenants or prefixes:
                 self._add(name, [name + b"\0" + one.encode() for one in tenants], [name + b"\0" + one.encode() for one in prefixes])
             elif self.tenant is None and self.covers(destination, ANY):
@@ -113,6 +115,17 @@ class Wanted:
                 yield
         if self._everything:  # no counter says which destinations have attempts, so this saves a seek for each
             self._attempts[0] = [Span(b"", b"")]
+
+    def _shard_of(self, span: Span) -> int:
+        """Returns the only shard that can have wanted messages of a tenant, or 0."""
+        if self.key is None or self._colocation.moves_of(span.destination):
+            return 0
+        return self._colocation.shard_of(span.prefix + self.key.encode(), self.shards)
+
+    def owners(self) -> set[str]:
+        """Returns under which tenants the wanted messages are held; none for all."""
+        named = self.tenant is not None or self.indexed
+        return {outbox.without_endpoint(one.encode()).decode() for one in self.tenants} if named else set()
 
     def spans(self, kind: bytes, shard: int) -> list[Span]:
         """Returns where a shard may have wanted rows of a kind, in the order of their keys."""
@@ -137,7 +150,7 @@ class Wanted:
             self._messages[0] += _spans(destination, subjects, prefixes + endpoints)
         else:
             for span in _spans(destination, subjects, []):
-                self._messages[shard_of(span.prefix + self.key.encode(), self.shards)].append(span)
+                self._messages[self._shard_of(span)].append(span)
 
 
 def _spans(destination: bytes, subjects: list[bytes], prefixes: list[bytes]) -> list[Span]:
@@ -185,8 +198,8 @@ class Sweep:
         if self._sequence or not self._wanted.indexed:  # the index knows no sequences
             self._ranges = [(begin, end)]
         else:
-            self._ranges = []
-            for found in self._ids.ranges(self._wanted.message_id, self._wanted.tenants, begin, end):
+            self._ranges, tenants = [], self._wanted.owners() if stage == stages.OUTBOX else self._wanted.tenants
+            for found in self._ids.ranges(self._wanted.message_id, tenants, begin, end):
                 self._ranges += found
                 yield b""
             spans = self._meeting(spans, [*self._ranges, *((key, key + b"\0") for key, _ in self._unsaved)])
@@ -219,7 +232,7 @@ class Sweep:
         counters = self._state.counters
         if stage == stages.OUTBOX:
             waiting = counters.get(outbox.DESTINATION)
-            return [Span(outbox.OUTBOX + b"\0", outbox.DESTINATION)] if waiting is not None and waiting.messages else []
+            return ([Span(outbox.OUTBOX + b"\0", outbox.DESTINATION)] if waiting is not None and waiting.messages else []) + self._held()
         if stage == stages.ATTEMPTS_AGAIN and self._saw_attempts:
             return []
         if stage == stages.KEPT and not (keeping := set(self._state.kept.destinations())):
@@ -237,6 +250,14 @@ class Sweep:
         self._dead_lettered = dead if anew else None
         return [span for span in spans if span.destination in dead and dead[span.destination] != before.get(span.destination)]
 
+    def _held(self) -> list[Span]:
+        counters, sources = self._state.counters, [one.name for one in self._state.holdings if one.messages]
+        if not sources or not any((c := counters.get(span.destination)) is not None and c.held
+                                  for span in self._wanted.spans(rows.MESSAGE, self._number)):
+            return []
+        subjects = [(name, name + b"\0" + owner.encode()) for owner in self._wanted.owners() for name in sources]
+        return sorted([Span(subject + b"\0", name, subject) for name, subject in subjects] or [Span(one + b"\0", one) for one in sources])
+
     def _in_use(self, spans: list[Span]) -> list[Span]:
         """Leaves out tenants that have no rows. To ask for many at once costs far less than to read the rows of each."""
         state, kind = self._state, self._kind
@@ -252,7 +273,7 @@ class Sweep:
         begin, end = kind + span.prefix, self._end_of(span)
         if kind == rows.MESSAGE and span.subject and wanted.key is not None:  # the queue and its parts
             begin, end = begin + wanted.key.encode() + b"\0", begin + wanted.key.encode() + b"\2"
-        needle, mixed, counts = wanted.needle, span.mixed, span.destination != outbox.DESTINATION
+        needle, mixed, counts = wanted.needle, span.mixed, not span.destination.startswith(outbox.DESTINATION)
 
         start, work = max(start, begin), 0
         while start < end:
@@ -271,7 +292,12 @@ class Sweep:
                     work = STEP_BYTES
                 if work >= STEP_BYTES:
                     work = 0
-                    yield key + b"\0"
+                    yield key + b"\0" if self._may_name(span, key, value) else b""
+
+    def _may_name(self, span: Span, key: bytes, value: bytes) -> bool:
+        """Holding queues may have messages that the caller must not know of."""
+        return not outbox.is_holding(span.destination) or any(
+            self._wanted.covers(*names) for names in promised(outbox.decode_promise(rows.decode_message(key, value).body)))
 
     def _rows(self, start: bytes, end: bytes) -> Iterable[Row]:
         stored = self._stored(start, end)
@@ -305,13 +331,14 @@ class Sweep:
         else:
             row = rows.decode_dead(value) if self._kind == rows.DEAD else rows.decode_row(rows.KeptRow, value)
             queue, body = row.queue, row.body
-        if queue == outbox.OUTBOX:
+        if queue.startswith(outbox.DESTINATION):
             promise = outbox.decode_promise(body)
             queues, body = promised(promise), promise.body
         else:
             queues = [names_of(queue)]
         if self._wanted.is_it(self._number, sequence := rows.sequence_of(key), body):
-            self._found.update((Copy(*names, self._number, sequence), None) for names in queues if self._wanted.covers(*names))
+            self._found.update((Copy(*names, self._number, sequence + i * outbox.is_holding(queue)), None)
+                               for i, names in enumerate(queues) if self._wanted.covers(*names))
 
     def _look_at_attempts(self, subject: bytes) -> bool:
         """Returns whether a tenant has attempts."""

@@ -20,6 +20,7 @@ from spillway.broker.services.rpc.unhurried import UNHURRIED, passed_on, take_ov
 from spillway.broker.services.rpc.visible_tenants import Seen
 
 CALL_SECONDS = 5.0
+SHOW_SECONDS = 2.0
 LONG_CALL_SECONDS = 3600.0  # a purge of a million queues takes its time
 SHARDS_METADATA = "spillway-shards"  # metadata of a call between nodes: the numbers of the shards that it is for, with commas
 RETRY_SECONDS, RETRY_SECONDS_MAX = 0.2, 20.0  # while leaders change
@@ -38,6 +39,7 @@ class ShardLeaders:
         self.count = context.config.shards
         self.shards = shards
         self.wake = context.wake
+        self.shard_of = context.shard_of
         self._searches = context.searches
         self.peer = peer
         self._leaders = leaders
@@ -47,6 +49,16 @@ class ShardLeaders:
     def page(self) -> AbstractAsyncContextManager[None]:
         """Gives a scan its turn; see `SpareTime.page`. A customer's yields to traffic."""
         return self._searches.page(patient=UNHURRIED.get())
+
+    async def show_held(self, led: list[ShardRuntime], subject: tuple[str, str | None, str | None],
+                        seconds: float | None = SHOW_SECONDS) -> None:
+        """Brings the held messages of a destination, tenant or key into their queues, for at most `seconds`. Raises Unavailable."""
+        destination, tenant, key = (None if name is None else name.encode() for name in subject)
+        if led := [one for one in led if one.state.holdings]:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    for runtime in led:
+                        await runtime.holding.flush(destination, tenant, key)
 
     # Who leads what
 

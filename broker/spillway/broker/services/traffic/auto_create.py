@@ -65,6 +65,8 @@ def without(batch: RecordBatch, refused: dict[bytes, tuple[int, str]]) -> list[R
         if batch.choices and k in batch.choices:
             left.choices = left.choices or {}
             left.choices[len(left.names)] = batch.choices[k]
+        if batch.held and k in batch.held:
+            left.held = (left.held or set()) | {len(left.names)}
         if batch.promised and k in batch.promised:
             left.promised = left.promised or {}
             left.promised[len(left.names)] = batch.promised[k]

@@ -41,6 +41,7 @@ class Fanout:
     def __init__(self, directory: Directory, source: str, applied_index: Callable[[], int]) -> None:
         """`applied_index` returns up to which entry of the meta group that revision is current."""
         self._source = source
+        self._colocation = directory.colocation
         self._applied_index = applied_index
         self._routes: dict[str, list[_Way]] = {}  # the targets for all tenants
         self._offered: dict[str, dict[str, _Way]] = {}  # the others, by source and name
@@ -101,6 +102,12 @@ class Fanout:
         """Returns how many copies a message of a tenant will probably make."""
         most = self._copies_max(subscriptions)
         return most if self.is_constant(subscriptions) else ceil(most * self._passing_of.get(tenant, self._passing))
+
+    def colocated_part(self, tenant: str, subscriptions: Subscriptions) -> float:
+        """Returns which part of a tenant's targets lie with the source."""
+        here = [self._colocation.lies_with(self._source.encode(), tenant.encode(), way.copy.destination)
+                for source in self._routes for way, _ in self._ways(source, subscriptions) if way.copy.destination not in self._routes]
+        return sum(here) / max(1, len(here))
 
     def note(self, tenant: str, copies: int, subscriptions: Subscriptions) -> None:
         """Notes how many copies a message has made that went through filters."""

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import ceil
 from typing import Final
 
 from spillway.broker.core.access import PRODUCE, Grants
@@ -10,6 +11,7 @@ from spillway.broker.core.policy import tenant_policy
 from spillway.broker.runtime.base.admission import BURSTS, IMPORTS
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.peers.subscription_cache import Reading, SubscriptionCache
+from spillway.broker.services.traffic.fanout import Fanout, Subscriptions
 from spillway.broker.services.traffic.fast_parse import Plain
 from spillway.broker.services.traffic.rules import Rules
 from spillway.contract.limits import NAME_BYTES_MAX
@@ -37,6 +39,7 @@ class Bill:
     def __init__(self, views: Sequence[ProduceRecordView], grants: Grants | None, context: Context, rules: Rules,
                  cache: SubscriptionCache) -> None:
         self.prices = [0.0] * len(views)
+        self._views = views
         self._context = context
         self._rules = rules
         self._sizes: list[int] = []
@@ -86,15 +89,36 @@ class Bill:
             for key in small:
                 burst.positions += parts[key].positions
                 burst.price += parts.pop(key).price
-        return [part for (account, bulk), part in parts.items() if bulk or not admission.is_prompt(account, part.price)]
+        elastic = {key: part for key, part in parts.items() if key[1] or not admission.is_prompt(key[0], part.price)}
+        if elastic and not joined and self._context.colocation.records:
+            for (destination, tenant, bulk), positions in self._groups.items():
+                key = tenant.encode(), bulk
+                if (destination, tenant) in self._allowed and (part := elastic.get(key if key in parts else (BURSTS, True))) is not None:
+                    self._hold(destination, tenant, positions, part)
+        return list(elastic.values())
+
+    def _hold(self, destination: str, tenant: str, positions: list[int], part: Part) -> None:
+        """Lets elastic records pay for their colocated copies later."""
+        fanout = self._rules.of(destination).fanout
+        if fanout is None:
+            return
+        subscriptions = self._subscriptions(fanout, self._allowed[destination, tenant])
+        if here := fanout.colocated_part(tenant, subscriptions):
+            away = ceil((1 - here) * fanout.likely_copies(tenant, subscriptions))
+            for i in positions:
+                price = prices.HELD + prices.of_records(1, self._sizes[i], away)
+                part.price += price - self.prices[i]
+                self.prices[i], self._views[i].held = price, True
 
     def _copies(self, destination: str, tenant: str, subjects: list[bytes]) -> int:
         fanout = self._rules.of(destination).fanout
         if fanout is None:
             return int(self._rules.is_http(destination))
-        subscriptions = {source: settings.subscriptions for source, subject in zip(fanout.subscribed_sources, subjects, strict=False)
-                         if self._reading is not None and (settings := self._reading.settings(subject)) is not None}
-        return fanout.likely_copies(tenant, subscriptions)
+        return fanout.likely_copies(tenant, self._subscriptions(fanout, subjects))
+
+    def _subscriptions(self, fanout: Fanout, subjects: list[bytes]) -> Subscriptions:
+        return {source: settings.subscriptions for source, subject in zip(fanout.subscribed_sources, subjects, strict=False)
+                if self._reading is not None and (settings := self._reading.settings(subject)) is not None}
 
 
 def charge_plain(records: Plain, size: int, context: Context, rules: Rules) -> Part | None:

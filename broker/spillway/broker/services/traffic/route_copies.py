@@ -45,22 +45,26 @@ class Pieces:
         if any(max(option.deliver_ms, option.expire_ms) > TIME_MS_MAX for option in self._options.values()):
             raise RequestError("deliver_unix_ms", "has a time that is out of range")
 
+        said: list[int] = request.shards[:]
+        if said and (len(said) != len(self._counts) or not 1 <= min(said) <= max(said) <= shard_count):
+            raise RequestError("shards", "must name a shard for each piece")
         self._shards: list[int] = []
         first = 0
-        for count in self._counts:
-            self._shards.append(self._shard_of(first, first + count, shard_count))
+        for piece, count in enumerate(self._counts):
+            self._shards.append(self._shard_of(first, first + count, said[piece] if said else 0, shard_count))
             first += count
 
-    def _shard_of(self, first: int, end: int, shard_count: int) -> int:
-        """Checks the copies of one piece, and returns their shard."""
-        shard = shard_of(self._names[first], shard_count)
+    def _shard_of(self, first: int, end: int, said: int, shard_count: int) -> int:
+        """Checks the copies of one piece, and returns their shard. Its leader checks one that was `said`."""
+        shard = said or shard_of(self._names[first], shard_count)
         for i in range(first, end):
             name = self._names[i].removesuffix(PART).removesuffix(BULK)
             try:
                 check_queue(name)
             except CorruptEntry:
                 raise RequestError(f"queues[{i}]", "is not the name of a queue") from None
-            if len(name) > QUEUE_BYTES_MAX or not name[0] or name.translate(None, _CONTROL) != name or shard_of(name, shard_count) != shard:
+            if len(name) > QUEUE_BYTES_MAX or not name[0] or name.translate(None, _CONTROL) != name or (
+                    not said and shard_of(name, shard_count) != shard):
                 raise RequestError(f"queues[{i}]", f"is not a queue of shard {shard}")
             if self._numbers[i] <= (self._numbers[i - 1] if i > first else 0):
                 raise RequestError(f"numbers[{i}]", "must be greater than the one before it")
@@ -105,7 +109,7 @@ def shard_of_copies(view: ProduceRequestView, shard_count: int) -> int:
         if record.copy_sequence <= last:
             raise RequestError(f"records[{i}].copy_sequence", f"is {record.copy_sequence}; it must be greater than {last}")
         last = record.copy_sequence
-        shards.add(shard_of(queue_key(record.destination, record.tenant, record.key), shard_count))
+        shards.add(view.copy_shard or shard_of(queue_key(record.destination, record.tenant, record.key), shard_count))
     if len(shards) > 1:
         raise RequestError("records", f"are copies for the shards {sorted(shards)}; they must be for one")
     return shards.pop()

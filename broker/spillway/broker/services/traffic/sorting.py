@@ -8,11 +8,11 @@ from collections.abc import Sequence
 
 from spillway.broker.core.access import PRODUCE, Grants
 from spillway.broker.core.entry import Option
-from spillway.broker.core.outbox import OUTBOX, Choice, CopyTo, Promise, encode_promise, place_of
+from spillway.broker.core.outbox import Choice, CopyTo, place_of
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.redaction import named
 from spillway.broker.errors import RequestError
-from spillway.broker.runtime.base.calls import Call, RecordBatch
+from spillway.broker.runtime.base.calls import RECORD_BYTES, Call, RecordBatch, Targets
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.lease_frames import LENGTHS
 from spillway.broker.runtime.limits.budgets import Budgets
@@ -68,6 +68,8 @@ class Sorter:
         self._shard_count = context.config.shards
         self._payload_max = context.config.payload_bytes_max
         self._charges: Charges | None = None
+        self._chosen: list[CopyTo] | None = None
+        self._targets: Targets = (), ()
         self._open: dict[int, RecordBatch] = {}
         self._closed: list[tuple[int, RecordBatch]] = []
         self.unknown: set[str] = set()  # destinations that have records in the batches, and do not exist
@@ -161,7 +163,7 @@ class Sorter:
 
     def _add_promise(self, i: int, record: ProduceRecordView, runtime: ShardRuntime, fanout: Fanout, name: bytes, body: bytes,
                      option: Option | None) -> None:
-        """Puts a message to a route's source into the outbox of its shard, with the names of those who get a copy."""
+        """Adds a message to a route's source, with the names of those who get a copy."""
         if fanout.broken:
             raise RequestError(f"records[{i}].destination", fanout.broken)
         choice = self._request.choices.get(i)
@@ -179,11 +181,10 @@ class Sorter:
             return
 
         skipped += too_small
-        copied = [copy.destination for copy in chosen if copy.destination not in skipped]
-        deliver, expire = (option.deliver_ms, option.expire_ms) if option is not None else (0, 0)
-        promise = encode_promise(Promise(copied, failed + skipped, name[name.index(b"\0") + 1:], body, deliver, expire))
-        dedup = None if option is None else Option(0, 0, option.digest, option.remember_ms)  # delay and TTL apply to the copies only
-        self._add(i, record, runtime.number, OUTBOX, promise, dedup, (name, body))
+        if skipped or chosen is not self._chosen:  # most messages of a request have the same
+            self._chosen = None if skipped else chosen
+            self._targets = tuple([copy.destination for copy in chosen if copy.destination not in skipped]), tuple(failed + skipped)
+        self._add(i, record, runtime.number, name, body, option, self._targets)
 
     def _fail_undecided(self, i: int, tenant: str) -> None:
         self._call.fail(i, ERROR_CODE_UNAVAILABLE, "", f"the subscriptions of tenant {tenant!r} cannot be read now; nothing was stored")
@@ -233,7 +234,7 @@ class Sorter:
     # Batches
 
     def _add(self, i: int, record: ProduceRecordView, shard: int, name: bytes, body: bytes, option: Option | None,
-             promised: tuple[bytes, bytes] | None) -> None:
+             promised: Targets | None) -> None:
         batch = self._batch(i, record, shard)
         at = len(batch.names)
         if option is not None:
@@ -242,6 +243,11 @@ class Sorter:
         if promised is not None:
             promises = batch.promised = batch.promised or {}
             promises[at] = promised
+            for target in promised[0] + promised[1]:  # so the bytes of an entry bound its sequences, too
+                batch.size += RECORD_BYTES + len(target)
+        if record.held:
+            held = batch.held = batch.held or set()
+            held.add(at)
         if i in self._request.choices:
             choices = batch.choices = batch.choices or {}
             choices[at] = self._request.choices[i]

@@ -1,4 +1,4 @@
-"""Manages routes, which copy messages to several destinations: route list, show, create, apply, delete."""
+"""Manages routes, which copy messages to several destinations: route list, show, create, apply, colocate, delete."""
 from __future__ import annotations
 
 import dataclasses
@@ -186,6 +186,35 @@ def _print_changes(old: Sequence[RouteTarget], new: Sequence[RouteTarget]) -> No
         for target in targets:
             if target not in others:
                 say(f"  {sign} {_told(target)}")
+
+
+@command(app, "colocate", examples=("spillway route colocate events --dry-run", "spillway route colocate events"))
+def colocate(
+    source: SourceName,
+    target: Annotated[list[str] | None, typer.Argument(help="Only these destinations.", metavar="[TARGET]")] = None,
+    undo: Annotated[bool, typer.Option("--undo", help="Move them back, if most of their messages do not come by this route.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show where they lie.")] = False,
+    output: Format = Output.TABLE,
+    connection: Connection = HERE,
+) -> None:
+    """Moves a route's destinations to the shards of its messages, which makes it faster.
+
+    New destinations lie there already. Senders wait for up to 3 s, and order is kept. Tenants with a backlog or dead letters stay where
+    they are; the exit status is then 1."""
+
+    async def work(admin: Admin) -> int:
+        found = await admin.colocate_route(source, target or (), undo=undo, dry_run=dry_run)
+        if output is Output.JSON:
+            print_json(plain(found))
+        else:
+            print_table(("destination", "lies with", "tenants elsewhere"),
+                        [(one.destination, one.source or "(no route)", str(one.tenants_left)) for one in found])
+        if dry_run or not any(one.tenants_left or one.source != ("" if undo else source) for one in found):
+            return 0
+        remark("spillway: some tenants have messages or dead letters, and were not moved; deliver, redrive or purge those, and repeat")
+        return 1
+
+    run_admin(connection, work)
 
 
 @command(app, "delete", examples=("spillway route delete orders",))

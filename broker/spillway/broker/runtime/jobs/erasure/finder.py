@@ -46,9 +46,10 @@ class Finder:
 
     def messages(self) -> Iterator[list[Found]]:
         """Finds queues, dead letters, kept messages and attempts. A message leaves its queue for the others, so it is found in one."""
-        for i, destination in enumerate([name for name in self._state.counters if name != outbox.DESTINATION], 1):
+        for i, destination in enumerate([name for name in self._state.counters if not name.startswith(outbox.DESTINATION)], 1):
             for subject in self.subjects(destination):
-                if self._whole or any(self._context.shard_of(subject + b"\0" + key) == self._number for key in self._keys):
+                if self._whole or self._context.colocation.moves_of(destination) or any(
+                        self._context.shard_of(subject + b"\0" + key) == self._number for key in self._keys):
                     yield from self._queues(subject)
                     yield from self._dead_letters(subject)
                     yield from self._kept(subject)

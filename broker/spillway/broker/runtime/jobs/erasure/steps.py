@@ -14,9 +14,7 @@ from spillway.broker.core import erasure as x
 from spillway.broker.core import rows
 from spillway.broker.core.admission import prices
 from spillway.broker.core.entry import PutSettings
-from spillway.broker.core.outbox import OUTBOX
 from spillway.broker.core.policy import owner_of
-from spillway.broker.core.shard import SEQUENCE_SHIFT
 from spillway.broker.core.shard.erasures import MARK_MS
 from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.base.admission import ERASURES
@@ -34,7 +32,6 @@ from spillway.peer.v1 import erasure_service_pb2 as pb
 ORDERS_AT_ONCE = 32  # in one entry: about a millisecond
 REMOVED_AT_ONCE = 48  # likewise
 PAGE = 256  # rows of settings, or subjects
-OUTBOX_SECONDS = 0.05  # between looks at an outbox
 
 T = TypeVar("T")
 
@@ -166,13 +163,14 @@ class Steps:
 
     async def _remove(self, led: Led, tenant: str, orders: dict[bytes, x.Order]) -> None:
         await led.propose()  # a leader that was deposed would find too little
-        await self._drain_outbox(led)
+        await led.shard.copier.drain(led.shard.next_sequence(), led.check)  # these copies are dropped where they arrive
+        await self._flush(led, tenant, list(orders))
         found: list[Found] = []
         async for page in led.pages(self._finder(led, tenant, list(orders)).messages()):
             found += page
             while len(found) >= REMOVED_AT_ONCE or any(one.kind == x.MESSAGES for one in found):  # queues go before the search goes on
                 await led.propose(*_removals(tenant.encode(), orders, found[:REMOVED_AT_ONCE]))
-                del found[:REMOVED_AT_ONCE]
+                found[:REMOVED_AT_ONCE] = [one for one in found[:REMOVED_AT_ONCE] if _is_left(led, tenant, orders[one.key], one)]
         if found:
             await led.propose(*_removals(tenant.encode(), orders, found))
         await self._remove_old_attempts(led, tenant, orders)
@@ -187,12 +185,10 @@ class Steps:
             for i in range(0, len(subjects), PAGE):
                 await led.propose(x.Remove(name, order, old_attempts=subjects[i:i + PAGE]))
 
-    async def _drain_outbox(self, led: Led) -> None:
-        """Waits until the outbox has only what came after the marks. The copies of what was before are dropped where they arrive."""
-        end = (led.shard.applied + 1) << SEQUENCE_SHIFT
-        while (outbox := led.state.open(OUTBOX)) is not None and led.state.head_sequence(outbox) < end:
-            await asyncio.sleep(OUTBOX_SECONDS)
-            led.check()
+    async def _flush(self, led: Led, tenant: str, keys: list[bytes]) -> None:
+        """Brings held messages into their queues, where they are found and counted."""
+        for key in keys:
+            await led.shard.holding.flush(None, tenant.encode(), None if key == x.WHOLE else key, account=ERASURES)
 
     async def _unblock(self, led: Led, tenant: str, orders: list[x.Order], response: pb.TakeStepResponse) -> None:
         name, erasures = tenant.encode(), led.state.erasures
@@ -239,6 +235,7 @@ class Steps:
         return bool(has_tenant) and tenant in (name.decode(), owner_of(self._context.policy(destination), name.decode()))
 
     async def _count(self, led: Led, tenant: str, keys: list[bytes], response: pb.TakeStepResponse) -> None:
+        await self._flush(led, tenant, keys)
         finder, state = self._finder(led, tenant, keys), led.state
         results = dict(zip(keys, response.results, strict=False))
 
@@ -289,6 +286,11 @@ class Steps:
 
     def _names(self, target: str, destination: str) -> bool:
         return target == destination or (target.rpartition("#")[0] == destination and self._meta.get(target) is None)
+
+
+def _is_left(led: Led, tenant: str, order: x.Order, one: Found) -> bool:
+    """Returns whether a long queue has lost only a part."""
+    return one.kind == x.MESSAGES and led.state.open(one.name) is not None and bool(led.state.erasures.erasing(tenant.encode(), order))
 
 
 def _in_entries(orders: list[x.Order]) -> list[list[x.Order]]:

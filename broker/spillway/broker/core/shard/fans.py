@@ -1,0 +1,105 @@
+"""Makes the copies of a record in its own shard: at once, or later from a holding queue.
+
+A held copy has its sequence and its time from the start, and counts for its destination and tenant. So a release changes nothing that
+users can see, except that it may be leased.
+"""
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from spillway.broker.core.bounds import check_queue
+from spillway.broker.core.entry import Fan, Option
+from spillway.broker.core.errors import CorruptEntry
+from spillway.broker.core.message import Message
+from spillway.broker.core.outbox import OUTBOX, Promise, decode_promise, encode_promise, holding_of, is_holding, parts_of_target
+from spillway.broker.core.queue import Tenant
+from spillway.broker.core.shard.effects import Effects
+from spillway.broker.core.shard.queues import Queues
+from spillway.broker.core.shard.routed.bodies import SHARED_BYTES_MIN
+from spillway.broker.core.shard.usage import Usage
+from spillway.contract.hashing import PART
+
+LOADED_BYTES: Final = 64 << 10
+
+
+class Fans:
+    """Has no state of its own."""
+
+    def __init__(self, queues: Queues, usage: Usage) -> None:
+        self._queues = queues
+        self._usage = usage
+
+    def store(self, fan: Fan, name: bytes, body: bytes, sequence: int, option: Option, effects: Effects) -> None:
+        """Stores a new record for all its targets."""
+        now, deliver, expire = effects.now_ms, option.deliver_ms, option.expire_ms
+        if fan.away:
+            promise = Promise(list(fan.away), [], rest_of(name), body, deliver, expire)
+            self._queues.append(OUTBOX, Message(sequence, now, 0, encode_promise(promise)), effects)
+        if fan.skipped:
+            effects.overflows += [(copy[:copy.rfind(b"\0")], 1) for copy in names_of_copies(fan.skipped, rest_of(name))]
+        if fan.holding:
+            holding = holding_of(fan.holding, name)
+            promise = Promise(list(fan.here), [], rest_of(holding), body, deliver, expire)
+            self._queues.append(holding, Message(sequence, now, 0, encode_promise(promise)), effects)
+            for tenant in self._tenants(promise):
+                self._usage.hold(tenant, 1, len(body))
+                self._usage.accept(tenant, effects)
+        elif fan.here:
+            for tenant in self._copy(fan.here, rest_of(name), Message(sequence, now, deliver, body, expire), effects):
+                self._usage.accept(tenant, effects)
+
+    def release(self, name: bytes, last: int, effects: Effects) -> None:
+        """Makes the copies of a holding queue's messages, up to a sequence."""
+        if not is_holding(name):
+            raise CorruptEntry(f"{name!r} is no holding queue")
+        queue = self._queues.open(name)
+        if queue is None:
+            return
+        while queue.count:
+            self._queues.ensure(queue, 1, LOADED_BYTES)
+            held = queue.front[0]
+            if held.sequence > last:
+                break
+            promise = decode_promise(held.body)
+            first = Message(held.sequence, held.enqueue_ms, promise.deliver, promise.body, promise.expire)
+            for tenant in self._copy(promise.targets, promise.rest, first, effects):
+                self._usage.hold(tenant, -1, -len(promise.body))
+            self._queues.remove_head(queue, 1)
+        self._queues.head_changed(queue, effects)
+
+    def _copy(self, targets: Sequence[str], rest: bytes, first: Message, effects: Effects) -> list[Tenant]:
+        sequence, enqueue_ms, deliver_ms, body, expire_ms = first.sequence, first.enqueue_ms, first.deliver_ms, first.body, first.expire_ms
+        event = sequence if len(targets) > 1 and len(body) >= SHARED_BYTES_MIN else 0
+        tenants = []
+        for name in names_of_copies(targets, rest):
+            queue = self._queues.insert(name, Message(sequence, enqueue_ms, deliver_ms, body, expire_ms, event), effects)
+            queue.counters.shares = True
+            tenants.append(queue.tenant)
+            sequence += 1
+        return tenants
+
+    def _tenants(self, promise: Promise) -> list[Tenant]:
+        tenants = []
+        for name in names_of_copies(promise.targets, promise.rest):
+            tenant = self._usage.tenants.get(subject := name[:name.rfind(b"\0")])
+            if tenant is None:
+                check_queue(name)
+                tenant = self._usage.of_tenant(subject)
+            tenants.append(tenant)
+        return tenants
+
+
+def rest_of(name: bytes) -> bytes:
+    """Returns `tenant NUL key` of a record's queue, with its lane."""
+    return name[name.find(b"\0") + 1:].removesuffix(PART)
+
+
+def names_of_copies(targets: Sequence[str], rest: bytes) -> list[bytes]:
+    """Returns the queue of each copy."""
+    tenant, _, key = rest.partition(b"\0")
+    names = []
+    for target in targets:
+        before, between, behind = parts_of_target(target)
+        names.append(b"%b%b%b%b%b" % (before, tenant, between, key, behind))
+    return names

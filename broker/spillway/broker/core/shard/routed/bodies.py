@@ -1,0 +1,106 @@
+"""Stores the body of an event once for all its copies that are still there at a checkpoint, and deletes it with the last of them.
+
+One entry makes all these copies, so they meet the same checkpoint. Replicas save at different times, so they share different ones.
+"""
+from __future__ import annotations
+
+from typing import Final
+
+from spillway.broker.core import rows
+from spillway.broker.core.errors import CorruptEntry
+from spillway.broker.core.message import Message
+from spillway.broker.core.view import Checkpoint, View
+
+SHARED_BYTES_MIN: Final = 256  # a smaller body is not worth two rows
+_ID: Final = 0x0A  # the first byte of each field in message.proto
+_HEADER: Final = 0x12
+_PAYLOAD: Final = 0x1A
+
+
+class Bodies:
+    """Collects what changes until the next checkpoint."""
+
+    def load(self, view: View) -> None:
+        """Starts with what is in the store."""
+        self._view = view
+        self._new: dict[int, list[tuple[bytes, Message]]] = {}  # by event
+        self._gone: dict[int, int] = {}
+        self._unread: list[bytes] = []
+
+    def read(self, key: bytes, value: bytes) -> Message:
+        """Returns the message of a row, with its body. Raises CorruptEntry."""
+        message = rows.decode_message(key, value)
+        if not message.event:
+            return message
+        body = self._view.get(rows.BODY + message.event.to_bytes(8, "big"))
+        if body is None:
+            raise CorruptEntry(f"message row {key!r} shares a body that has no row")
+        return Message(message.sequence, message.enqueue_ms, message.deliver_ms, body, message.expire_ms, message.event)
+
+    def add(self, key: bytes, message: Message) -> None:
+        """Takes a copy that needs a row."""
+        self._new.setdefault(message.event, []).append((key, message))
+
+    def remove(self, event: int) -> None:
+        """Notes that the row of a copy goes."""
+        self._gone[event] = self._gone.get(event, 0) + 1
+
+    def remove_unread(self, key: bytes) -> None:
+        """Notes that a row goes which may be a copy's."""
+        self._unread.append(key)
+
+    def save(self, checkpoint: Checkpoint) -> None:
+        """Adds the rows that changed."""
+        if self._unread:
+            for key, value in zip(self._unread, self._view.get_many(self._unread), strict=True):
+                if value is not None and (event := rows.decode_message(key, value).event):
+                    self.remove(event)
+        if self._gone:
+            self._save_gone(checkpoint)
+        for event, copies in self._new.items():
+            body = copies[0][1].body
+            stub = _only_id(body) if len(copies) > 1 else None
+            if stub is None:
+                checkpoint.puts += [(key, rows.encode_message(message)) for key, message in copies]
+                continue
+            number = event.to_bytes(8, "big")
+            checkpoint.puts += [(key, rows.encode_sharing(message, stub)) for key, message in copies]
+            checkpoint.puts += [(rows.BODY + number, body), (rows.BODY_USERS + number, len(copies).to_bytes(2, "big"))]
+        self.load(self._view)
+
+    def _save_gone(self, checkpoint: Checkpoint) -> None:
+        keys = [rows.BODY_USERS + event.to_bytes(8, "big") for event in self._gone]
+        for key, users, gone in zip(keys, self._view.get_many(keys), self._gone.values(), strict=True):
+            if users is None:  # it was saved with a body of its own
+                continue
+            if (left := int.from_bytes(users[:2], "big") - gone) > 0:
+                checkpoint.puts.append((key, left.to_bytes(2, "big")))
+            else:
+                checkpoint.deletes += [key, rows.BODY + key[2:]]
+
+
+def id_field(data: bytes, start: int) -> tuple[int, int, int]:
+    """Returns where the id field of the serialized message at `start` begins, where its text does, and where it ends. All are 0 if it has
+    none, and -1 if the message is so unusual that only a parser can tell."""
+    found, at = (0, 0, 0), start
+    for _ in range(64):
+        if at == len(data):
+            return found
+        begin, tag, size, shift, byte = at, data[at] if at < len(data) else 0, 0, 0, 0x80
+        if tag not in (_ID, _HEADER, _PAYLOAD):
+            break
+        while byte & 0x80 and shift < 35 and (at := at + 1) < len(data):
+            byte = data[at]
+            size |= (byte & 0x7F) << shift
+            shift += 7
+        if byte & 0x80:
+            break
+        at += 1 + size
+        if tag == _ID:
+            found = begin, at - size, at
+    return -1, -1, -1
+
+
+def _only_id(body: bytes) -> bytes | None:
+    begin, _, end = id_field(body, 0)
+    return None if begin < 0 else body[begin:end]

@@ -1,0 +1,25 @@
+"""Lets what nobody waits for ride along with a shard's next entry. If none comes, all shards of a process propose it in one turn."""
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+RIDE_SECONDS = 0.1
+
+
+class Riders:
+    """Works for all shards of a process."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[int, Callable[[], None]] = {}
+
+    def add(self, shard: int, propose: Callable[[], None]) -> None:
+        """Calls `propose` soon."""
+        if not self._waiting:
+            asyncio.get_running_loop().call_later(RIDE_SECONDS, self._propose)
+        self._waiting[shard] = propose
+
+    def _propose(self) -> None:
+        waiting, self._waiting = self._waiting, {}
+        for propose in waiting.values():
+            propose()

@@ -1,0 +1,162 @@
+"""Decides where the staged records of a shard go: into its own queues, a holding queue, or the outbox.
+
+That happens only now, with no entry in flight, because it depends on which holding queues exist. While one does, all later messages for
+its queues join it, however they come.
+"""
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from spillway.broker.core import features
+from spillway.broker.core.admission import prices
+from spillway.broker.core.entry import Enqueue, Fan, Notes, Option
+from spillway.broker.core.outbox import (
+    OUTBOX,
+    PASSED_ON,
+    PASSED_ORDINAL,
+    UNORDERED,
+    Promise,
+    encode_promise,
+    holding_of,
+    parts_of_target,
+    trace_of,
+    without_endpoint,
+)
+from spillway.broker.core.shard import Shard
+from spillway.broker.core.shard.fans import names_of_copies, rest_of
+from spillway.broker.core.subjects import destination_of
+from spillway.broker.runtime.base.calls import RecordBatch, Targets
+from spillway.broker.runtime.base.context import Context
+from spillway.contract.hashing import PART
+
+TRACE_MS: Final = 86_400_000  # for which the receipt of a record that was passed on leads to its message
+_NO_OPTION: Final = Option(0, 0, b"", 0)
+
+
+class Fanning:
+    """Works for one shard while this node leads it."""
+
+    def __init__(self, number: int, state: Shard, context: Context, blocks: Callable[[bytes], bool]) -> None:
+        """`blocks` returns whether an erasure drops the new messages of a queue."""
+        self._number = number
+        self._state = state
+        self._context = context
+        self._colocation = context.colocation
+        self._shard_count = context.config.shards
+        self._blocks = blocks
+        self._fans: dict[tuple[bytes, Targets], Fan] = {}  # of this entry, by `source NUL tenant`
+        self._holdings: set[bytes] = set()  # that this entry may create
+        self._holds = False  # whether there is any holding queue
+
+    def waits(self, batch: RecordBatch) -> bool:
+        """Returns whether a batch has a new message for a destination that is being moved."""
+        closed = self._colocation.closed
+        return batch.copies is None and (any(destination_of(name) in closed for name in batch.names) or any(
+            parts_of_target(target)[0][:-1] in closed for copied, _ in set((batch.promised or {}).values()) for target in copied))
+
+    def is_astray(self, batch: RecordBatch) -> bool:
+        """Returns whether a batch has copies that belong elsewhere, as far as this process knows. Their sender may know of a later move."""
+        return batch.copies is not None and any(self._colocation.shard_of(name, self._shard_count) != self._number for name in batch.names)
+
+    def decide(self, batches: list[RecordBatch]) -> int:
+        """Sets the `fans` of an entry's batches. Returns how many copies it makes."""
+        self._holds = any(one.messages for one in self._state.holdings)
+        copies = size = 0
+        for batch in batches:
+            batch.fans = None
+            if not batch.promised and not self._colocation.records:
+                continue
+            for i, name in enumerate(batch.names):
+                targets = batch.promised.get(i) if batch.promised else None
+                fan = self._direct(name) if targets is None else self._routed(name, targets, batch.held is not None and i in batch.held)
+                if fan is None:
+                    continue
+                if batch.fans is None:
+                    batch.fans = [None] * len(batch.names)
+                batch.fans[i] = fan
+                if not fan.holding:
+                    copies += len(fan.here)
+                    size += len(fan.here) * len(batch.bodies[i])
+        self._fans.clear()
+        self._holdings.clear()
+        if copies:
+            self._context.admission.funds.balance += prices.of_leases(copies, size)
+        return copies
+
+    def _direct(self, name: bytes) -> Fan | None:
+        if destination_of(name) not in self._colocation.records:
+            return None
+        destination, tenant, _ = name.split(b"\0")
+        if self._colocation.shard_of(name, self._shard_count) != self._number:
+            return Fan((), (destination.decode() + PASSED_ON,), (), b"", False)
+        if (source := self._colocation.source_of(destination, tenant)) and self._is_behind_held(source, name):
+            target = destination + b"\0" + tenant[len(without_endpoint(tenant)):]
+            return Fan((target.decode() + (UNORDERED if name.endswith(PART) else ""),), (), (), source, False)
+        return None
+
+    def _routed(self, name: bytes, targets: Targets, held: bool) -> Fan:
+        subject = name[:name.rfind(b"\0")]
+        fan = self._fans.get((subject, targets))
+        if fan is None:
+            fan = self._fans[subject, targets] = self._divided(subject, targets)
+        if self._state.erasures.marked and any("#" in target for target in fan.here):  # an endpoint may be erased alone
+            copies = names_of_copies(fan.here, rest_of(name))
+            fan = Fan(tuple([target for i, target in enumerate(fan.here) if not self._blocks(copies[i])]), fan.away, fan.skipped, b"", True)
+        source = destination_of(name)
+        if not fan.here or not (held or self._is_behind_held(source, name)):
+            return fan
+        self._holds = True
+        self._holdings.add(holding_of(source, name))
+        return Fan(fan.here, fan.away, fan.skipped, source, True)
+
+    def _divided(self, subject: bytes, targets: Targets) -> Fan:
+        source, _, tenant = subject.partition(b"\0")
+        here, away = [], []
+        for target in targets[0]:
+            if self._colocation.lies_with(source, tenant, target):
+                here.append(target if self._context.policy(parts_of_target(target)[0][:-1]).ordered else target + UNORDERED)
+            else:
+                away.append(target)
+        return Fan(tuple(here), tuple(away), targets[1], b"", True)
+
+    def _is_behind_held(self, source: bytes, name: bytes) -> bool:
+        return self._holds and ((holding := holding_of(source, name)) in self._holdings or self._state.open(holding) is not None)
+
+    def add_to(self, notes: Notes | None, enqueues: list[Enqueue], batches: list[RecordBatch]) -> Notes | None:
+        """Returns an entry's notes with the fans of its batches."""
+        numbers: dict[Fan, int] = {}
+        for i, batch in enumerate(batches):
+            if batch.copies is not None and self._colocation.records:
+                self._trace(enqueues[i], batch.copies)
+            if batch.fans is None:
+                continue
+            if not self._context.feature(features.COLOCATION):
+                _as_promises(enqueues[i], batch.fans)
+                continue
+            notes = notes or Notes([], [], [])
+            notes.fanned[i] = [-1 if fan is None else numbers.setdefault(fan, len(numbers)) for fan in batch.fans]
+        if notes is not None:
+            notes.fans = list(numbers)
+        return notes
+
+    def _trace(self, enqueue: Enqueue, copies: list[int]) -> None:
+        options, until = dict(enqueue.options or {}), self._context.now_ms() + TRACE_MS
+        for i, number in enumerate(copies):
+            if number & PASSED_ORDINAL == PASSED_ORDINAL:
+                option = options.get(i, _NO_OPTION)
+                options[i] = Option(option.deliver_ms, option.expire_ms, trace_of(enqueue.producer, number), until)
+        enqueue.options = options or None
+
+
+def _as_promises(enqueue: Enqueue, fans: list[Fan | None]) -> None:
+    """Puts records into the outbox as older nodes read it. The batch keeps its own lists, as it may have to go to another leader."""
+    names, bodies, options = list(enqueue.queues), list(enqueue.bodies), dict(enqueue.options or {})
+    for i, fan in enumerate(fans):
+        if fan is not None:
+            option = options.get(i, _NO_OPTION)
+            promise = Promise(list(fan.away), list(fan.skipped), rest_of(names[i]), bodies[i], option.deliver_ms, option.expire_ms)
+            names[i], bodies[i] = OUTBOX, encode_promise(promise)
+            if i in options:
+                options[i] = Option(0, 0, option.digest, option.remember_ms)
+    enqueue.queues, enqueue.bodies, enqueue.options = names, bodies, options or None

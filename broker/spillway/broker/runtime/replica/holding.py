@@ -1,0 +1,139 @@
+"""Proposes to make the copies of a shard's held messages. `jobs.releasing` says when; whoever must see them in their queues can `flush`."""
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from spillway.broker.core.admission import prices
+from spillway.broker.core.admission.controller import SLICE_MAX
+from spillway.broker.core.entry import Notes
+from spillway.broker.core.outbox import decode_promise, holding_of
+from spillway.broker.core.shard import Shard
+from spillway.broker.core.shard.fans import LOADED_BYTES, names_of_copies
+from spillway.broker.errors import Unavailable
+from spillway.broker.runtime.base.admission import SCANS
+from spillway.broker.runtime.base.context import Context
+from spillway.broker.runtime.base.spare_time import SCAN_PAGE
+from spillway.broker.runtime.replica.chores import Chores
+from spillway.contract.hashing import BULK
+
+RUN_MESSAGES: Final = 64  # of one queue at a time, so that a tenant's keys take turns
+NAMES_BYTES_MAX: Final = 64 << 10  # of one Release, and about of one entry
+
+
+class Release:
+    """Collects held messages for one entry."""
+
+    def __init__(self) -> None:
+        self.queues: list[tuple[bytes, int]] = []  # see Notes.releases
+        self.names_bytes = 0
+        self.copies = 0
+        self.price = 0.0  # of storing and delivering them
+        self.targets: set[str] = set()
+
+    def has_room(self, price: float) -> bool:
+        """Returns whether it is below a price, and an entry takes more."""
+        return self.price < price and self.names_bytes < NAMES_BYTES_MAX
+
+
+class Holding:
+    """Works for one shard."""
+
+    def __init__(self, state: Shard, context: Context, chores: Chores, leads: Callable[[], bool], wake: Callable[[], None],
+                 next_sequence: Callable[[], int]) -> None:
+        self._state = state
+        self._context = context
+        self._chores = chores
+        self._leads = leads
+        self._wake = wake
+        self._next_sequence = next_sequence
+        self.waiting: list[tuple[Release, asyncio.Future[None]]] = []
+
+    def choose(self, release: Release, name: bytes, price: float) -> None:
+        """Adds the first messages of a holding queue, until the release has a price."""
+        queue = self._state.open(name)
+        if queue is None:
+            return
+        if not queue.front:
+            self._state.ensure(queue, RUN_MESSAGES, LOADED_BYTES)
+        last = 0
+        for message in queue.front[:RUN_MESSAGES]:
+            promise, last = decode_promise(message.body), message.sequence
+            release.copies += len(promise.targets)
+            release.price += 2 * len(promise.targets) * prices.of_leases(1, len(promise.body))
+            release.targets.update(promise.targets)
+            if promise.expire:
+                for copy in names_of_copies(promise.targets, promise.rest):
+                    self._chores.note(copy)
+            if release.price >= price:
+                break
+        release.queues.append((name, last))
+        release.names_bytes += len(name)
+
+    def propose(self, release: Release) -> asyncio.Future[None]:
+        """Proposes a release while this node leads. The future is done when it is applied, or raises Unavailable."""
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.waiting.append((release, done))
+        self._wake()
+        return done
+
+    def add_to(self, notes: Notes | None, done: list[asyncio.Future[None]]) -> Notes:
+        """Returns an entry's notes with releases. Adds the futures that wait for it to `done`."""
+        notes, room = notes or Notes([], [], []), NAMES_BYTES_MAX
+        while self.waiting and room > 0:
+            release, future = self.waiting.pop(0)
+            notes.releases += release.queues
+            room -= release.names_bytes
+            done.append(future)
+        return notes
+
+    def clear(self) -> list[asyncio.Future[None]]:
+        """Drops all that waits, and returns the futures that must fail."""
+        waiting, self.waiting = self.waiting, []
+        return [done for _, done in waiting]
+
+    def count(self, queue: bytes) -> int:
+        """Returns how many messages are held that may have a copy for a queue."""
+        destination, tenant, key = queue.split(b"\0")
+        return sum([one.count for name in self._prefixes(destination, tenant, key) if (one := self._state.open(name)) is not None])
+
+    def has(self, destination: bytes, tenant: bytes | None) -> bool:
+        """Returns whether messages are held that may have a copy for a destination, or for a tenant of it."""
+        return any(tenant is None or self._state.tenant(prefix[:-1])[0] for prefix in self._prefixes(destination, tenant, None))
+
+    def _prefixes(self, destination: bytes | None, tenant: bytes | None, key: bytes | None) -> list[bytes]:
+        """With a key, these are whole names."""
+        sources = [one.name for one in self._state.holdings if one.messages]
+        if sources and destination is not None:
+            counters, record = self._state.counters.get(destination), self._context.colocation.records.get(destination)
+            if counters is None or not counters.held:
+                return []
+            if record is not None:
+                sources = [one for one in sources if one[1:] == record.source or one[1:] in record.stayed.values()]
+        if tenant is None:
+            return [one + b"\0" for one in sources]
+        keys = [b""] if key is None else [key, key + BULK]
+        return [holding_of(one[1:], b"\0%b\0%b" % (tenant, end)) for one in sources for end in keys]
+
+    async def flush(self, destination: bytes | None, tenant: bytes | None, key: bytes | None, account: bytes = SCANS) -> None:
+        """Releases what is held now for a destination, tenant or key; None means all. Raises Unavailable."""
+        end = self._next_sequence()
+        for prefix in self._prefixes(destination, tenant, key):
+            start = prefix if key is None or self._state.open(prefix) is not None else b""
+            while start:
+                await self._context.admission.turn(account, prices.ENTRY)
+                if not self._leads():
+                    raise Unavailable("the shard's leader changed; retry")
+                names = self._state.queue_names(prefix, start, SCAN_PAGE) if key is None else [prefix]
+                release = Release()
+                for name in names:
+                    if release.has_room(SLICE_MAX) and (queue := self._state.open(name)) and self._state.head_sequence(queue) < end:
+                        self.choose(release, name, SLICE_MAX)
+                if release.queues:
+                    start = release.queues[0][0]
+                    self._context.admission.charge(account, release.copies * prices.RECORD)
+                    await self.propose(release)
+                else:
+                    start = names[-1] + b"\0" if len(names) == SCAN_PAGE else b""
+                    await asyncio.sleep(0)
