@@ -12,6 +12,7 @@ from spillway.client import Client
 
 from bench.harness.counters import Counters
 from bench.harness.stats import summary
+from bench.neighbours.calls import Calls
 from bench.neighbours.roles import LEAD_IN_SECONDS, SET_UP_SECONDS_MAX, measure
 from bench.neighbours.scene import Scene
 from bench.neighbours.troubles import Flood
@@ -29,10 +30,12 @@ async def along_the_path(counters: Counters, addresses: list[str], web_port: int
         scene = Scene(client, tasks, web_port, port, pids)
         async with asyncio.timeout(SET_UP_SECONDS_MAX):
             await scene.open()
+        customers = dict(scene.ledger.customers)
         job = Job(Shape(), scene.ledger, scene.tools, scene.company, tasks, {str(pid): pid for pid in pids["nodes"]})
+        scene.ledger.customers.update(customers)  # its hot tenant has taken the place of a quiet one
         runs = {"light": lambda: _singles(scene, 40, seconds), "busy": lambda: _singles(scene, 200, seconds),
                 "full": lambda: _full(scene, job, seconds), "outage": lambda: _outage(scene, job, Path(folder), seconds),
-                "calls": lambda: _singles(scene, CALLS_PER_SECOND, seconds),
+                "calls": lambda: _calls(scene, web_port, seconds),
                 "burst": lambda: _flood(scene, 0, seconds), "importer": lambda: _flood(scene, 40, seconds)}
         found = {name: await runs[name]() for name in loads}
         return found | job.account() | ({"lost": 0} if "importer" in loads else {})  # its last quiet events are cut off
@@ -43,6 +46,19 @@ async def _singles(scene: Scene, rate: float, seconds: float) -> dict[str, Any]:
     since, until = found["since"], found["until"]
     return {"arrived": found["quiet"], "confirmed": summary([end - due for due, end in scene.confirmed if since <= due < until]),
             "per_second": sum(since <= end < until for _, end in scene.confirmed) / (until - since), "cores": found["cores"]}
+
+
+async def _calls(scene: Scene, port: int, seconds: float) -> dict[str, Any]:
+    """Pauses the tools, as two cores cannot also deliver 10,000 copies a second."""
+    for tool in scene.tools.all:
+        await scene.client.admin.pause(tool.name)
+    calls = Calls(scene)
+    await calls.connect(port)
+    cpu, since = scene.cpu_seconds(), time.monotonic() + LEAD_IN_SECONDS
+    await calls.run(CALLS_PER_SECOND, LEAD_IN_SECONDS + seconds)
+    taken = [end - due for due, end in calls.confirmed if since <= end < since + seconds]
+    return {"per_second": len(taken) / seconds, "confirmed": summary(taken),
+            "cores": {name: (used - cpu[name]) / (LEAD_IN_SECONDS + seconds) for name, used in scene.cpu_seconds().items()}}
 
 
 async def _full(scene: Scene, job: Job, seconds: float) -> dict[str, Any]:

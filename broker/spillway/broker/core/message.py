@@ -6,7 +6,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 import msgspec
-from spillway.broker.core.bounds import Number
+from spillway.broker.core.bounds import Number, Time
 
 
 class Message(msgspec.Struct, frozen=True, gc=False):
@@ -36,3 +36,14 @@ BY_SEQUENCE = attrgetter("sequence")
 def count_before(messages: list[Message], sequence: int) -> int:
     """Counts the messages of a sorted list that come before a sequence."""
     return bisect_left(messages, sequence, key=BY_SEQUENCE)
+
+
+class Promise(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
+    """One message, and who gets a copy."""
+
+    targets: list[str]  # see `outbox.place_of`
+    overflowed: list[str]  # targets that get none, as they were over their budget when the message came
+    rest: bytes  # tenant NUL key
+    body: bytes  # serialized spillway.v1.Message
+    deliver: Time = 0  # not before, ms since 1970
+    expire: Time = 0  # not after, ms since 1970; 0: no limit

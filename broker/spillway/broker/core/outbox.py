@@ -14,8 +14,9 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 import msgspec
-from spillway.broker.core.bounds import Time, decoded
+from spillway.broker.core.bounds import decoded
 from spillway.broker.core.errors import CorruptEntry
+from spillway.broker.core.message import Promise as Promise
 from spillway.contract.hashing import PART, digest_of
 
 DESTINATION: Final = b"\2"  # of the outbox and, with a source behind it, of holding queues; producers cannot name it
@@ -34,17 +35,6 @@ class CopyTo(NamedTuple):
 
 Choice = tuple[list[CopyTo], list[str]]
 """Where copies of a message go, each destination once, and the destinations whose filter failed on it."""
-
-
-class Promise(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
-    """One message, and who gets a copy."""
-
-    targets: list[str]  # see `place_of`
-    overflowed: list[str]  # targets that get none, as they were over their budget when the message came
-    rest: bytes  # tenant NUL key
-    body: bytes  # serialized spillway.v1.Message
-    deliver: Time = 0  # not before, ms since 1970
-    expire: Time = 0  # not after, ms since 1970; 0: no limit
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -9,7 +9,7 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
-LEASES_MIN = 32  # with fewer, there is little to gain
+LEASES_MIN = 12  # with fewer, there is little to gain
 WAIT_PART: Final = 0.2  # so the mean wait is a tenth, which is what a neighbour may lose
 WAIT_SECONDS_MIN: Final = 0.001  # timers are not finer
 TRIP_SECONDS_MAX: Final = 0.15  # a longer one is an outage, and says nothing about the next

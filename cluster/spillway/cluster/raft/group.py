@@ -37,8 +37,7 @@ LAZY_ENTRIES_MAX = 8  # committed entries that a follower leaves for its next re
 LAZY_BYTES_MAX = 16 << 10  # it leaves none while entries are larger, as that tick would take long
 TRANSFER_SECONDS = 1.0  # a transfer that does not succeed pauses proposals for no longer
 TRANSFER_REPEAT_SECONDS = 0.1
-BUSY_BEATS = 2  # times longer from entries to the next heartbeat, so that a busy group needs none
-QUIET_BEATS = 2.5  # times longer between heartbeats, once every follower knows that all entries are committed
+QUIET_BEATS = 2.5  # times longer between heartbeats after entries, and once every follower knows that all entries are committed
 SLEEP_BEATS = 3  # such quiet heartbeats in a row, after which the group sleeps
 FOLLOWER_ALIVE_SECONDS = 3.0  # the log is kept for a follower for this long after its last answer
 SNAPSHOT_RETRY_SECONDS = 0.5  # pause after a failed fetch
@@ -261,7 +260,7 @@ class RaftGroup:
         if self.number != META_GROUP and all(self.engine.next_index(peer) > journal.last for peer in self._progress
                                              if peer in self._connected):
             self._quiet_at = 0
-            self.engine.heartbeat_at(source.now + BUSY_BEATS * self.timing.heartbeat)
+            self._beat_after(QUIET_BEATS * self.timing.heartbeat, self.timing.heartbeat)
         return True
 
     def stalled(self, seconds: float) -> None:
@@ -429,10 +428,10 @@ class RaftGroup:
             elif news or peer in voters or not progress.confirmed or engine.match_index(peer) != last:
                 self._send_entries(peer, beat=True)  # learners never campaign, and the meta group may have a hundred
 
-    def _beat_after(self, seconds: float) -> None:
+    def _beat_after(self, seconds: float, least: float = 0.0) -> None:
         """Sets the next heartbeat, on a time grid that all groups share. A node's groups then beat in the same turn, which takes one frame
         to each peer and one answer."""
-        self.engine.heartbeat_at((source.now // seconds + 1) * seconds)
+        self.engine.heartbeat_at(((source.now + least) // seconds + 1) * seconds)
 
     def outgoing(self, peer: str, message: Message) -> None:
         """See EngineOwner."""

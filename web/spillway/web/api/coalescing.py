@@ -20,7 +20,9 @@ from spillway.web.errors import Refusal
 from spillway.web.guards.memory_shares import Customer, Shares
 from spillway.web.nodes import Nodes
 
-WAIT_SECONDS = 0.002  # for more requests, while another call is under way
+# For more requests, while another call is under way. Nodes that work in rounds are slow to respond, and gain most from fewer calls.
+WAIT_SECONDS, WAIT_SECONDS_MAX, WAIT_PART = 0.002, 0.025, 0.4
+GAIN = 0.1  # weight of a call in the moving average
 ITEMS_MAX, BYTES_MAX = 1024, 256 << 10
 JOINED_RECORDS_MAX = 64  # a larger request would mostly be handed back
 SAMPLE = 32  # records of a call that decide where it goes
@@ -71,6 +73,7 @@ class Joining:
         self._leaders = leaders
         self._filling: dict[_Key, _Call] = {}
         self._calls: set[asyncio.Task[None]] = set()
+        self._wait = 0.0  # a part of what small sends take
         self._shares = Shares(HELD_BYTES_MAX)
 
     def send(self, request: SendRequest, token: str) -> asyncio.Future[Result]:
@@ -98,7 +101,8 @@ class Joining:
         call = self._filling.get(key)
         if call is None or call.items + request.items > ITEMS_MAX or call.size + len(request.data) > BYTES_MAX:
             call = self._filling[key] = _Call()
-            task = asyncio.get_running_loop().create_task(self._make(key, call, WAIT_SECONDS if self._calls else 0))
+            wait = max(WAIT_SECONDS, self._wait if key[2] is None else 0.0)
+            task = asyncio.get_running_loop().create_task(self._make(key, call, wait if self._calls else 0))
             self._calls.add(task)
             task.add_done_callback(self._calls.discard)
         call.requests.append(request)
@@ -115,12 +119,15 @@ class Joining:
         leader = None if call.size > LARGE_BYTES * call.items else self._leaders.node_for(queues, token)
         node = leader or self._nodes.node
         mixed = shared is None and len({one.customer for one in call.requests}) > 1
-        held = call.requests
+        held, now = call.requests, asyncio.get_running_loop().time
+        began = now()
         try:
             data = b"".join([*[one.data for one in call.requests], kind.ending, _PROMPT_ONLY if mixed else b""])
             response = kind.response.FromString(await self._nodes.call(kind.method, data, token, at=leader))
             if kind is _SEND:
                 self._leaders.succeeded(token)
+            if shared is None:
+                self._wait += GAIN * (min(WAIT_SECONDS_MAX, WAIT_PART * (now() - began)) - self._wait)
             node.doubted |= any(one.code == ERROR_CODE_UNAVAILABLE for one in response.errors)
             held = self._respond(key, call, response)
         except Refusal as refusal:

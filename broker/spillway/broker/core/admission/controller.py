@@ -27,7 +27,7 @@ LATE_SECONDS, LATE_TIMES = 0.05, 3  # a commit is late if it takes that much lon
 QUICKEST_DRIFT: Final = 1.001  # at each step, so that a slower disk is learned in minutes
 WARY_SECONDS = 3.0  # after a late commit, the rate rises slowly
 DRAIN_SECONDS = 1.0  # after the first quiet tenant, late commits come from what entered before, and say nothing of the rate
-REST_SHORT, REST_LONG = 0.02, 0.12  # between rounds
+REST_SHORT, REST_LONG = 0.05, 0.12  # between rounds
 REST_ALONE = 0.06  # without quiet tenants. A slice waits for two rounds, so longer ones would shrink the window until cores stand idle
 REST_PROMPT = 0.008  # in place of the short one while there is little elastic work, which is what larger rounds make room for
 

@@ -81,10 +81,12 @@ class Fans:
 
     def _tenants(self, promise: Promise) -> list[Tenant]:
         tenants = []
-        for name in names_of_copies(promise.targets, promise.rest):
-            tenant = self._usage.tenants.get(subject := name[:name.rfind(b"\0")])
+        owner = promise.rest.partition(b"\0")[0]
+        for target in promise.targets:
+            before, between, _ = parts_of_target(target)
+            tenant = self._usage.tenants.get(subject := before + owner + between[:-1])
             if tenant is None:
-                check_queue(name)
+                check_queue(subject + b"\0")
                 tenant = self._usage.of_tenant(subject)
             tenants.append(tenant)
         return tenants
@@ -101,5 +103,5 @@ def names_of_copies(targets: Sequence[str], rest: bytes) -> list[bytes]:
     names = []
     for target in targets:
         before, between, behind = parts_of_target(target)
-        names.append(b"%b%b%b%b%b" % (before, tenant, between, key, behind))
+        names.append(before + tenant + between + (key + behind if behind else key))
     return names

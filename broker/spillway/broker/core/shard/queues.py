@@ -9,6 +9,7 @@ from spillway.broker.core import rows
 from spillway.broker.core.bounds import NUMBER_MAX, QUEUE_BYTES_MAX, check_queue
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.message import BY_SEQUENCE, Message, count_before
+from spillway.broker.core.outbox import is_holding
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.shard.accounts import NAME_BYTES
 from spillway.broker.core.shard.effects import Effects
@@ -414,8 +415,9 @@ class Queues:
             if queue.granting:
                 continue
             if not queue.token:
-                kept += QUEUE_BYTES + (sum([len(m.body) for m in queue.front + queue.tail]) if queue.cold else queue.size)
-                if kept > CACHE_BYTES_MAX:
+                if not (waits := is_holding(queue.key)):  # the cache is for what is leased soon
+                    kept += QUEUE_BYTES + sum([_memory(m) for m in queue.front + queue.tail])
+                if waits or kept > CACHE_BYTES_MAX:
                     del self.memory[queue.key]
                     self._usage.count_cold(queue.counters, 1)
             else:

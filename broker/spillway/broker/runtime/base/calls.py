@@ -153,5 +153,8 @@ class Releases(Protocol):
     def expect(self, name: bytes, targets: Iterable[str]) -> None:
         """Notes that a holding queue has got a message for some targets."""
 
+    def is_behind(self, tenant: bytes, bulk: bool, targets: Iterable[str]) -> bool:
+        """Returns whether all targets have a backlog, also of this tenant and lane. Then further copies would only wait, at more cost."""
+
     def remove_shard(self, shard: int) -> None:
         """Forgets a shard that this process no longer leads."""

@@ -16,9 +16,9 @@ from spillway.broker.runtime.base.riders import Riders
 from spillway.cluster.clock import Clock
 
 REST_SECONDS_MIN: Final = 0.003  # timers are not much finer
-ROUND_OPERATIONS: Final = 512  # a larger round would save next to nothing
-BUSY_PART: Final = 0.5  # of the time, in which the process runs or waits for a core; the rest grows above it
-SPARE_PART: Final = 0.35  # it shrinks below this
+ROUND_OPERATIONS = 512  # a larger round would save next to nothing
+BUSY_PART = 0.5  # of the time, in which the process runs or waits for a core; the rest grows above it
+SPARE_PART = 0.35  # it shrinks below this
 GROWTH: Final = 1.5
 SHRINKING: Final = 0.8
 OTHER_WEIGHT: Final = 0.125  # what another message or lease costs, in operations

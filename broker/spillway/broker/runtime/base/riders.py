@@ -4,22 +4,27 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-RIDE_SECONDS = 0.1
+RIDE_SECONDS = 0.15
 
 
 class Riders:
     """Works for all shards of a process."""
 
     def __init__(self) -> None:
+        self._timer: asyncio.TimerHandle | None = None
         self._waiting: dict[int, Callable[[], None]] = {}
 
     def add(self, shard: int, propose: Callable[[], None]) -> None:
         """Calls `propose` soon."""
-        if not self._waiting:
-            asyncio.get_running_loop().call_later(RIDE_SECONDS, self._propose)
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(RIDE_SECONDS, self.propose)
         self._waiting[shard] = propose
 
-    def _propose(self) -> None:
+    def propose(self) -> None:
+        """Ends all rides."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
         waiting, self._waiting = self._waiting, {}
         for propose in waiting.values():
             propose()

@@ -10,7 +10,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from spillway.broker.core.admission import prices
-from spillway.broker.core.admission.controller import SLICE_ALONE
 from spillway.broker.core.gates import FOR_EVER
 from spillway.broker.core.outbox import parts_of_target
 from spillway.broker.core.scheduler import Scheduler
@@ -23,9 +22,11 @@ from spillway.broker.runtime.replica.shards import Shards
 from spillway.contract.cancelling import cancel_all
 from spillway.contract.hashing import BULK
 
-READY_ALL, READY_MIN = 256, 32  # queues that are enough for a target to lease from: of all lines together, and of each
+BACKLOG = 1024  # queues that are enough for a destination to lease from; its tenants share them
+READY_MIN, READY_MAX = 4, 256  # of one tenant
+SLICE_MAX = 0.04  # small, so that a saturated process rather stores a burst than delivers it
+LINE_SECONDS = 1e-4  # between looks, for each line
 LOOK_SECONDS_MIN, LOOK_SECONDS_MAX = 0.01, 1.0
-NAMES_MAX = 1024  # that one slice looks at; those of a flush lead nowhere
 
 
 class _Line:
@@ -81,7 +82,7 @@ class Releasing:
         now, admission = self._context.clock.monotonic, self._context.admission
         wanted_at = now()
         while line.names:
-            if self._is_wanted(line):
+            if not line.targets or not self._has_enough(line.tenant, line.bulk, line.targets, 0):
                 await self._release(line)
                 wanted_at = now()
             elif now() > max(self._chore_at, wanted_at + LOOK_SECONDS_MAX):
@@ -89,26 +90,31 @@ class Releasing:
                 copies = await self._release(line)
                 self._chore_at = now() + admission.rest_after(prices.ENTRY + copies * prices.RECORD)
             else:
-                await asyncio.sleep(min(LOOK_SECONDS_MAX, max(LOOK_SECONDS_MIN, (now() - wanted_at) / 4)))
+                await asyncio.sleep(min(LOOK_SECONDS_MAX, max(LOOK_SECONDS_MIN, len(self._lines) * LINE_SECONDS, (now() - wanted_at) / 4)))
         del self._lines[key], self._tasks[line]
 
-    def _is_wanted(self, line: _Line) -> bool:
+    def is_behind(self, tenant: bytes, bulk: bool, targets: Iterable[str]) -> bool:
+        """See calls.Releases."""
+        return self._has_enough(tenant, bulk, targets, BACKLOG)
+
+    def _has_enough(self, name: bytes, bulk: bool, targets: Iterable[str], backlog: int) -> bool:
         """Counts only queues that may be leased, so keys that are stuck hold up no others."""
-        enough = max(READY_MIN, READY_ALL // len(self._lines))
-        for before, between, _ in map(parts_of_target, line.targets):
+        for target in targets:
+            before, between, _ = parts_of_target(target)
             destination = self._scheduler.destinations.get(before[:-1])
-            tenant = None if destination is None else destination.tenants.get(line.tenant + between[:-1])
-            if tenant is None or tenant.ready.in_lane(line.bulk) < enough:
-                return True
-            if tenant.waits_until != FOR_EVER and tenant.waits_until > self._context.now_ms():  # its batch is not full
-                return True
-        return not line.targets
+            if destination is None or destination.ready < backlog or (tenant := destination.tenants.get(name + between[:-1])) is None:
+                return False
+            if tenant.ready.in_lane(bulk) < (_share(len(destination.tenants)) if destination.ready >= READY_MAX else READY_MAX):
+                return False
+            if tenant.waits_until not in (0, FOR_EVER) and tenant.waits_until > self._context.now_ms():  # its batch is not full
+                return False
+        return True
 
     async def _release(self, line: _Line) -> int:
         """Releases one slice, and returns how many copies that made."""
         admission = self._context.admission
-        waiter = await admission.enter(line.tenant + (IMPORTS if line.bulk else b"") + HELD, min(SLICE_ALONE, admission.slice))
-        most, price, copies, looks, applied = min(waiter.price, admission.slice), 0.0, 0, NAMES_MAX, []
+        waiter = await admission.enter(line.tenant + (IMPORTS if line.bulk else b"") + HELD, min(SLICE_MAX, admission.slice))
+        most, price, copies, looks, applied = min(waiter.price, admission.slice), 0.0, 0, _share(len(self._lines)), []
         for number in list(line.names):
             holding, names, release = self._shards[number].holding, line.names.pop(number), Release()
             while names and looks and release.has_room(most - price):
@@ -129,3 +135,7 @@ class Releasing:
                 await done
         admission.leave(waiter, single=price > 2 * most)
         return copies
+
+
+def _share(among: int) -> int:
+    return max(READY_MIN, min(READY_MAX, BACKLOG // among))

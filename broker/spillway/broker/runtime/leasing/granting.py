@@ -169,12 +169,11 @@ class Granting:
             self._proposing[number] = shard
         return shard
 
-    def _needs_funds(self, pick: Pick, now: int) -> bool:
+    def _needs_funds(self, pick: Pick, shard: ShardRuntime | None, now: int) -> bool:
         """Returns whether a picked queue has failed or waited for long, so that what its message paid when it entered is used up. A burst
         counts at once, as it may have entered at full speed before a quiet tenant came."""
         if self._scheduler.funds.limited and self._context.admission.accounts.leases_much(pick.tenant.name):
             return True
-        shard = self._shards.leading(self._colocation.shard_of(pick.queue, self._shard_count))
         if shard is None:
             return False
         queue = shard.state.queues.get(pick.queue) if pick.queue in shard.arrivals else shard.state.open(pick.queue)
@@ -189,7 +188,8 @@ class Granting:
 
     def _grant(self, pick: Pick, now: int) -> None:
         """Proposes a lease of the picked queue, if that can be leased."""
-        if not pick.tenant.ticket and self._needs_funds(pick, now) and self._scheduler.defers(pick):
+        shard = self._shard_of(pick.queue)
+        if not pick.tenant.ticket and self._needs_funds(pick, shard, now) and self._scheduler.defers(pick):
             return
         name, consumer = pick.queue, pick.consumer
         policy = self._policy_of(pick.tenant.destination.name)
@@ -201,7 +201,6 @@ class Granting:
         if consumer.bundle is not None:
             self._bundling.grant(pick, consumer.bundle, now, deadline)
             return
-        shard = self._shard_of(name)
         if shard is None:
             return
 

@@ -22,6 +22,8 @@ from xxhash import xxh3_64_intdigest
 HELP_MS = 250  # how long work may wait for the streams that know of it before another one is told
 UNFUNDED_MAX = 8  # of a demand for a backlog that waits for admission; more would hold the slots that other nodes have prompt work for
 IDLE_MS = 200  # how long a demand may wait for something to lease
+# The same for a few leases of a dispatcher that has many more slots. An event that finds no demand takes a second commit.
+STANDING_MS, STANDING_MAX, STANDING_PART = 2000, 8, 4
 
 
 class DemandStream:
@@ -114,6 +116,7 @@ class OnDemand:
         self._streams: dict[LeaseBuffer, DemandStream] = {}
         self._told: dict[bytes, _Told] = {}
         self._idle: dict[Subscription, int] = {}  # those with a demand and nothing ready -> since when (ms), the longest first
+        self._standing: dict[Subscription, int] = {}  # the same after IDLE_MS
         scheduler.listeners = self.listeners
 
     def listeners(self, name: bytes) -> int:
@@ -191,6 +194,7 @@ class OnDemand:
                 continue  # it is not done: the next turn goes on with it
             del scheduler.stirred[subscription]
             (name,) = subscription.names
+            self._standing.pop(subscription, None)
             if subscription.heap:
                 self._idle.pop(subscription, None)
                 if name not in self._told and (leases := scheduler.grantable(subscription, now_ms)):
@@ -211,7 +215,12 @@ class OnDemand:
                 break
             del self._idle[subscription]
             if not subscription.heap:
-                self._give_back(subscription, answers)
+                self._give_back(subscription, answers, min(STANDING_MAX, subscription.spare // STANDING_PART))
+                self._standing[subscription] = since_ms
+        while self._standing and now_ms - self._standing[first := next(iter(self._standing))] >= STANDING_MS:
+            del self._standing[first]
+            if not first.heap:
+                self._give_back(first, answers)
         if len(self._streams) > 1:
             for name, told in self._told.items():
                 if now_ms - told.since_ms >= HELP_MS and len(told.leases) < len(self._streams):
@@ -265,10 +274,10 @@ class OnDemand:
             self._told[name] = told
             answers.ready(stream, destination, leases)
 
-    def _give_back(self, subscription: Subscription, answers: _Answers) -> None:
+    def _give_back(self, subscription: Subscription, answers: _Answers, left: int = 0) -> None:
         (name,) = subscription.names
         for consumer in list(subscription.round):
-            leases = self._scheduler.withdraw(consumer)
+            leases = self._scheduler.withdraw(consumer, max(0, consumer.messages - left))
             stream = self._streams.get(consumer.sink) if isinstance(consumer.sink, LeaseBuffer) else None
             if stream is not None and leases:
                 answers.unused(stream, name, leases)

@@ -12,6 +12,7 @@ from spillway.broker.core import features
 from spillway.broker.core.admission import prices
 from spillway.broker.core.entry import Enqueue, Fan, Notes, Option
 from spillway.broker.core.outbox import (
+    DESTINATION,
     OUTBOX,
     PASSED_ON,
     PASSED_ORDINAL,
@@ -26,9 +27,9 @@ from spillway.broker.core.outbox import (
 from spillway.broker.core.shard import Shard
 from spillway.broker.core.shard.fans import names_of_copies, rest_of
 from spillway.broker.core.subjects import destination_of
-from spillway.broker.runtime.base.calls import RecordBatch, Targets
+from spillway.broker.runtime.base.calls import RecordBatch, Releases, Targets
 from spillway.broker.runtime.base.context import Context
-from spillway.contract.hashing import PART
+from spillway.contract.hashing import BULK, PART
 
 TRACE_MS: Final = 86_400_000  # for which the receipt of a record that was passed on leads to its message
 _NO_OPTION: Final = Option(0, 0, b"", 0)
@@ -37,7 +38,7 @@ _NO_OPTION: Final = Option(0, 0, b"", 0)
 class Fanning:
     """Works for one shard while this node leads it."""
 
-    def __init__(self, number: int, state: Shard, context: Context, blocks: Callable[[bytes], bool]) -> None:
+    def __init__(self, number: int, state: Shard, context: Context, blocks: Callable[[bytes], bool], releases: Releases) -> None:
         """`blocks` returns whether an erasure drops the new messages of a queue."""
         self._number = number
         self._state = state
@@ -45,7 +46,9 @@ class Fanning:
         self._colocation = context.colocation
         self._shard_count = context.config.shards
         self._blocks = blocks
-        self._fans: dict[tuple[bytes, Targets], Fan] = {}  # of this entry, by `source NUL tenant`
+        self._releases = releases
+        # Of this entry, by `source NUL tenant`, lane and targets: the usual fan, and that for a message which has to be held.
+        self._fans: dict[tuple[bytes, bool, Targets], tuple[Fan, Fan]] = {}
         self._holdings: set[bytes] = set()  # that this entry may create
         self._holds = False  # whether there is any holding queue
 
@@ -96,21 +99,21 @@ class Fanning:
         return None
 
     def _routed(self, name: bytes, targets: Targets, held: bool) -> Fan:
-        subject = name[:name.rfind(b"\0")]
-        fan = self._fans.get((subject, targets))
-        if fan is None:
-            fan = self._fans[subject, targets] = self._divided(subject, targets)
+        subject, bulk = name[:name.rfind(b"\0")], name.endswith(BULK)
+        fans = self._fans.get((subject, bulk, targets))
+        if fans is None:
+            fans = self._fans[subject, bulk, targets] = self._divided(subject, bulk, targets)
+        fan, waiting = fans
+        if fan.here and (held or fan is waiting or self._is_behind_held(waiting.holding, name)):
+            fan, self._holds = waiting, True
+            self._holdings.add(DESTINATION + name)
         if self._state.erasures.marked and any("#" in target for target in fan.here):  # an endpoint may be erased alone
             copies = names_of_copies(fan.here, rest_of(name))
-            fan = Fan(tuple([target for i, target in enumerate(fan.here) if not self._blocks(copies[i])]), fan.away, fan.skipped, b"", True)
-        source = destination_of(name)
-        if not fan.here or not (held or self._is_behind_held(source, name)):
-            return fan
-        self._holds = True
-        self._holdings.add(holding_of(source, name))
-        return Fan(fan.here, fan.away, fan.skipped, source, True)
+            left = tuple([target for i, target in enumerate(fan.here) if not self._blocks(copies[i])])
+            return Fan(left, fan.away, fan.skipped, fan.holding if left else b"", True)
+        return fan
 
-    def _divided(self, subject: bytes, targets: Targets) -> Fan:
+    def _divided(self, subject: bytes, bulk: bool, targets: Targets) -> tuple[Fan, Fan]:
         source, _, tenant = subject.partition(b"\0")
         here, away = [], []
         for target in targets[0]:
@@ -118,7 +121,10 @@ class Fanning:
                 here.append(target if self._context.policy(parts_of_target(target)[0][:-1]).ordered else target + UNORDERED)
             else:
                 away.append(target)
-        return Fan(tuple(here), tuple(away), targets[1], b"", True)
+        waiting = Fan(tuple(here), tuple(away), targets[1], source, True)
+        if len(here) > 1 and self._releases.is_behind(tenant, bulk, here):
+            return waiting, waiting
+        return Fan(waiting.here, waiting.away, waiting.skipped, b"", True), waiting
 
     def _is_behind_held(self, source: bytes, name: bytes) -> bool:
         return self._holds and ((holding := holding_of(source, name)) in self._holdings or self._state.open(holding) is not None)

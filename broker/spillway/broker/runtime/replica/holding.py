@@ -40,7 +40,7 @@ class Release:
 class Holding:
     """Works for one shard."""
 
-    def __init__(self, state: Shard, context: Context, chores: Chores, leads: Callable[[], bool], wake: Callable[[], None],
+    def __init__(self, state: Shard, context: Context, chores: Chores, leads: Callable[[], bool], wake: Callable[[int], None],
                  next_sequence: Callable[[], int]) -> None:
         self._state = state
         self._context = context
@@ -75,7 +75,7 @@ class Holding:
         """Proposes a release while this node leads. The future is done when it is applied, or raises Unavailable."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.waiting.append((release, done))
-        self._wake()
+        self._wake(release.copies)
         return done
 
     def add_to(self, notes: Notes | None, done: list[asyncio.Future[None]]) -> Notes:

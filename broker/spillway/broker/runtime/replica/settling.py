@@ -42,9 +42,9 @@ class Settling:
     """Collects the settlements of one shard until an entry takes them."""
 
     def __init__(self, state: Shard, leases: Leases, context: Context, gates: Gates, traced: TracedLeases,
-                 led_since_ms: Callable[[], int], ride: Callable[[], None]) -> None:
-        """`traced`: leases of sampled messages. `led_since_ms`: returns since when this node leads the shard. `ride`: sets `due`
-        a little later."""
+                 led_since_ms: Callable[[], int], ride: Callable[[bool], None]) -> None:
+        """`traced`: leases of sampled messages. `led_since_ms`: returns since when this node leads the shard. `ride`: is told
+        whether a settlement may ride along, and sets `due` in time."""
         self._ride = ride
         self._state = state
         self._leases = leases
@@ -130,8 +130,7 @@ class Settling:
                 and (outcome == e.DOWN or (pick.tenant.gate == OPEN and bool(pick.tenant.ready))))
         if not self.due:
             self.due = self.urgent or outcome != e.ACK or pick is None or _is_awaited(pick, queue)
-            if not self.due:
-                self._ride()
+            self._ride(not self.due)
         call.waiting += 1
         self._settles.append(Settle(token, position, sequence, outcome, argument, reason))
         self._asked.append((call, index))

@@ -71,6 +71,7 @@ from spillway.v1.queue_service_pb2 import (
 GRANTS_BYTES_MAX = 224 << 10  # of the grants of one entry
 GRANT_BYTES: Final = 128  # of one without the name of its queue, at most
 ENOUGH_BYTES: Final = 128 << 10  # of messages are worth an entry, so they do not wait for a round
+ENOUGH_COPIES: Final = 96  # likewise, of a release
 EXPIRES_PER_ENTRY_MAX = 4096
 UNSAVED_BYTES_MAX = 512 << 10  # a checkpoint is due: keeps memory bounded and one checkpoint a few milliseconds
 UNSAVED_QUEUES_MAX = 1024
@@ -158,8 +159,8 @@ class ShardRuntime:
         self.chores = Chores(self.state, self.leads, context.policy, shared.ttl_destinations)
         self.side_rows = SideRows(self.state, context)
         self.erasing = Erasing(self.state, context.policy)
-        self.fanning = Fanning(number, self.state, context, self.erasing.blocks)
-        self.holding = Holding(self.state, context, self.chores, self.leads, self.wake, self.next_sequence)
+        self.fanning = Fanning(number, self.state, context, self.erasing.blocks, shared.releases)
+        self.holding = Holding(self.state, context, self.chores, self.leads, self._released, self.next_sequence)
         self.copier = Copier(number, self.state, self.chores, context, shared.reroute, self.wake)
         self.leases = Leases(self.state, context)
         self.picks = self.leases.picks
@@ -224,11 +225,18 @@ class ShardRuntime:
         if not self.lingers and (self.inbox or self.waiting):
             self._context.wake(self.number)
 
-    def _ride(self) -> None:
-        self._linger.riders.add(self.number, self._end_ride)
+    def _ride(self, may: bool) -> None:
+        if may:
+            self._linger.riders.add(self.number, self._end_ride)
+        else:  # a stream's responses are in order
+            self._linger.riders.propose()
+
+    def _released(self, copies: int) -> None:
+        self.due |= copies >= ENOUGH_COPIES
+        self.wake()
 
     def _end_ride(self) -> None:
-        self.settling.due = bool(self.settling)
+        self.settling.due |= bool(self.settling)
         self.wake()
 
     def stage(self, batches: list[RecordBatch]) -> None:
@@ -597,7 +605,8 @@ class ShardRuntime:
                 continue
             away = away or bool(fan.away)
             if fan.holding:
-                self._shared.releases.expect(holding_of(fan.holding, batch.names[i]), fan.here)
+                if i == 0 or fan is not fans[i - 1]:
+                    self._shared.releases.expect(holding_of(fan.holding, batch.names[i]), fan.here)
             elif batch.options and (option := batch.options.get(i)) is not None and option.expire_ms:
                 for name in names_of_copies(fan.here, rest_of(batch.names[i])):
                     self.chores.note(name)
