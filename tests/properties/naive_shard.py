@@ -4,6 +4,7 @@ For each queue it has a list of everything that was ever stored there, and a lis
 """
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -27,14 +28,17 @@ from spillway.broker.core.entry import (
     THROTTLED,
     Enqueue,
     Entry,
+    Fan,
     Grant,
     Head,
     HeadsEntry,
+    Notes,
     Option,
     Settle,
     Trim,
 )
 from spillway.broker.core.message import BY_SEQUENCE, Message
+from spillway.broker.core.outbox import OUTBOX, Promise, encode_promise
 
 OK, ALREADY, STALE, NOT_FIRST = 1, 2, 3, 4
 NO_OPTION = Option(0, 0, b"", 0)
@@ -95,6 +99,20 @@ class Outcome:
     heads: list[bool] = field(default_factory=list)
     purged: list[int] = field(default_factory=list)
     redriven: list[bool] = field(default_factory=list)
+    sequences: list[list[int]] = field(default_factory=list)  # of the records of each enqueue
+    stored: list[tuple[bytes, Message]] = field(default_factory=list)  # new messages with their queues, held or not
+    entered: list[tuple[bytes, Message]] = field(default_factory=list)  # those that came into their queues
+
+
+def notes_of(entry: Entry) -> Notes:
+    """Returns the notes of an entry, which may be empty."""
+    return getattr(entry, "notes", None) or Notes([], [], [])
+
+
+def fans_of(entry: Entry, number: int) -> list[Fan | None]:
+    """Returns the fan of each record of an enqueue."""
+    notes = notes_of(entry)
+    return [None if one < 0 else notes.fans[one] for one in notes.fanned.get(number, [-1] * len(entry.enqueues[number].queues))]
 
 
 class NaiveShard:
@@ -111,7 +129,8 @@ class NaiveShard:
         self.remembered: dict[int, tuple[int, int]] = {}  # fencing token -> acknowledged messages, and index at which it was settled
         # row -> queue, message, attempts, reason, ms, index of the entry
         self.dead: dict[bytes, tuple[bytes, Message, int, str, int, int]] = {}
-        self.index = 0
+        self.index = self.ahead = 0
+        self.held: list[tuple[bytes, int, bytes, Message]] = []  # holding queue, sequence there, queue, copy
         self.ids: dict[bytes, tuple[int, int]] = {}  # dedup digest -> sequence, and until when
         self.excused: set[int] = set()  # sequences that were dead once: after a redrive they come later than they were produced
         self.totals: Counter[tuple[bytes, str]] = Counter()  # (destination, counter)
@@ -135,10 +154,18 @@ class NaiveShard:
         self.index, self.version = index, entry.version
         if entry.version >= 5 and not self.accounts_since:
             self.accounts_since, self.early = index, {name for name in self.nonempty() if len(name) > 96}
-        sequence = index << 20
-        for batch in entry.enqueues:
-            self._enqueue(batch, sequence, out)
-            sequence += len(batch.queues)
+        base = sequence = (index + self.ahead) << 20
+        notes = notes_of(entry)
+        for holding, last in notes.releases:
+            for one in [one for one in self.held if one[0] == holding and one[1] <= last]:
+                self.held.remove(one)
+                self._enter(*one[2:], out)
+        for number, batch in enumerate(entry.enqueues):
+            out.sequences.append([])
+            for fan in (fans := fans_of(entry, number)):
+                out.sequences[-1].append(sequence)
+                sequence += len(fan.here) if fan and fan.here else 1
+            self._enqueue(batch, fans, out)
         for settle in entry.settles:
             out.settled.append(self._settle(index, settle, out))
         for expire in entry.expires:
@@ -170,12 +197,17 @@ class NaiveShard:
             if self.dead.pop(key, None) is not None:
                 self._count(key[1:], "purged letters")
         for name, copies in entry.overflows:
-            self._count(name, "overflowed", copies)
-            if b"\0" in name and self.version >= 4:
-                self.happened[name, self.now, "discarded"] += copies
+            self._overflow(name, copies)
         for number, grant in enumerate(entry.grants):
-            out.granted.append(self._grant(grant, entry.consumers[grant.consumer], (index << 20) + number + 1))
+            out.granted.append(self._grant(grant, entry.consumers[grant.consumer], base + number + 1))
+        if notes.placed is not None:
+            self.now, self.ahead = max(self.now, notes.placed.time_ms), max(self.ahead, (notes.placed.sequence >> 20) - index)
         return out
+
+    def _overflow(self, name: bytes, copies: int) -> None:
+        self._count(name, "overflowed", copies)
+        if b"\0" in name and self.version >= 4:
+            self.happened[name, self.now, "discarded"] += copies
 
     def _count(self, name: bytes, counter: str, by: int = 1) -> None:
         self.totals[name.split(b"\0")[0], counter] += by
@@ -194,6 +226,8 @@ class NaiveShard:
         for name, queue in self.queues.items():
             add(name, bodies=sum(len(m.body) for m in queue.left), rows=256 * len(queue.left),
                 keys=2 * max(0, len(name) - 96) * len(queue.left), early=name in self.early)
+        for _, _, name, message in self.held:
+            add(name, bodies=len(message.body), rows=256)
         for name, message, _, reason, _, index in self.dead.values():
             if 0 < self.accounts_since <= index:
                 add(name, dead=len(message.body) + len(reason) + 256 + 2 * max(0, len(name) - 96))
@@ -213,7 +247,7 @@ class NaiveShard:
         lease = self.leases.get(token)
         return lease if lease and self.queues[lease.queue].lease is lease else None
 
-    def _enqueue(self, batch: Enqueue, sequence: int, out: Outcome) -> None:
+    def _enqueue(self, batch: Enqueue, fans: list[Fan | None], out: Outcome) -> None:
         producer, first = batch.producer.partition("\0")[0], batch.first  # no two producers here have the same id; see test_producers
         records = list(zip(batch.queues, batch.bodies, strict=True))
         skip = 0
@@ -243,21 +277,47 @@ class NaiveShard:
             if name.startswith(b"\3"):  # kept out by an erasure
                 self.totals.update([(name[1:], "enqueued"), (name[1:], "discarded")])
                 continue
-            option = (batch.options or {}).get(position, NO_OPTION)
+            option, sequence, fan = (batch.options or {}).get(position, NO_OPTION), out.sequences[-1][position], fans[position]
             if option.digest:
                 known = self.ids.get(option.digest)
                 if known and known[1] > self.now:
-                    out.duplicates[sequence + position] = known[0]
-                    self._count(name, "deduplicated")
+                    out.duplicates[sequence] = known[0]
+                    self._count(OUTBOX if fan and fan.routed else name, "deduplicated")
                     continue
-                self.ids[option.digest] = (sequence + position, option.remember_ms)
-            if name.endswith(b"\1"):
-                name += b"%x" % (sequence + position)
-            queue = self.queues.setdefault(name, NaiveQueue())
-            message = Message(sequence + position, self.now, option.deliver_ms, body, option.expire_ms)
-            queue.produced.append(message)
-            queue.left.append(message)
-            self._count(name, "enqueued")
+                self.ids[option.digest] = (sequence, option.remember_ms)
+            names, holding = ([name], b"") if fan is None else self._fan_out(fan, name, body, sequence, option, out)
+            for number, copy in enumerate(names, sequence):
+                copy += b"%x" % number if copy.endswith(b"\1") else b""
+                out.stored.append((copy, message := Message(number, self.now, option.deliver_ms, body, option.expire_ms)))
+                self._count(copy, "enqueued")
+                if holding:
+                    self.held.append((holding, sequence, copy, message))
+                else:
+                    self._enter(copy, message, out)
+
+    def _fan_out(self, fan: Fan, name: bytes, body: bytes, sequence: int, option: Option, out: Outcome) -> tuple[list[bytes], bytes]:
+        """Returns the queues of the copies in this shard, and their holding queue."""
+        _, tenant, key = name.removesuffix(b"\1").split(b"\0")
+
+        def subject(target: str) -> bytes:
+            destination, _, suffix = target.encode().removesuffix(b"\1").partition(b"\0")
+            return destination + b"\0" + tenant + suffix
+
+        if fan.away:
+            promise = Promise(list(fan.away), [], tenant + b"\0" + key, body, option.deliver_ms, option.expire_ms)
+            self._enter(OUTBOX, Message(sequence, self.now, 0, encode_promise(promise)), out)
+            self._count(OUTBOX, "enqueued")
+        for target in fan.skipped:
+            self._overflow(subject(target), 1)
+        tenant = re.sub(rb"#\d\d?$", b"", tenant) if fan.holding else tenant
+        return ([subject(target) + b"\0" + key + b"\1" * target.endswith("\1") for target in fan.here],
+                fan.holding and b"\2%b\0%b\0%b" % (fan.holding, tenant, key))
+
+    def _enter(self, name: bytes, message: Message, out: Outcome) -> None:
+        queue = self.queues.setdefault(name, NaiveQueue())
+        queue.produced.append(message)
+        queue.left.append(message)
+        out.entered.append((name, message))
 
     def _grant(self, grant: Grant, consumer: str, token: int) -> NaiveQueue | None:
         queue = self.queues.get(grant.queue)

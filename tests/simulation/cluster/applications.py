@@ -582,7 +582,8 @@ class OperatingApplication(_Application, clients.Operator):
         self.world.counts["backups"] += 1
         for group in manifest.groups:
             if group.group:
-                last = max((sequence >> 20 for _, sent, sequence in acks if sent.shard == group.group), default=0)
+                index_of = self.world.observers[group.group].index_of
+                last = max((index_of.get(sequence, 0) for _, sent, sequence in acks if sent.shard == group.group), default=0)
                 if group.index < last:
                     raise Violation("I1", f"a backup has shard {group.group} as of entry {group.index}, and {last} was acknowledged before")
                 self.world.observers[group.group].restored(group.index, shard_in(directory, group))

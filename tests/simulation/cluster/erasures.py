@@ -84,7 +84,8 @@ class Eraser(Operator):
         world = self.world
         who = {"tenant": tenant, "keys": [key] if key else [], "whole_tenant": not key}
         self._asked[tenant.encode(), digest_of(tenant.encode(), key.encode())] = tenant, key
-        before = {_payload(*stored) for observer in world.observers.values() for stored in observer.bodies.values()
+        before = {_payload(*stored) for observer in world.observers.values()
+                  for stored in (*observer.bodies.values(), *(one[:2] for one in observer.fanned.values()))
                   if _user(*stored)[0] == tenant and key in ("", _user(*stored)[1])}
         if (filed := await self._call("Erase", pb.EraseRequest(**who, suppress=suppress))) is None:
             return
@@ -217,6 +218,8 @@ class Eraser(Operator):
             for name, queue in observer.naive.queues.items():
                 for message in queue.left:
                     self.check_stored(name, message.body)
+            for _, _, name, message in observer.naive.held:
+                self.check_stored(name, message.body)
             for name, message, *_ in observer.naive.dead.values():
                 self.check_stored(name, message.body)
         if "clock" not in world.options.faults:

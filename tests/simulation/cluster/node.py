@@ -19,7 +19,7 @@ from spillway.broker.core.features import LEVEL_MIN, PROCESSES
 from spillway.broker.core.shard import counts, erasure_changes
 from spillway.broker.core.shard import queues as queues_module
 from spillway.broker.runtime.base import disk, linger
-from spillway.broker.runtime.jobs import id_indexes, upkeep
+from spillway.broker.runtime.jobs import id_indexes, releasing, upkeep
 from spillway.broker.runtime.jobs.erasure import feed
 from spillway.broker.runtime.leasing import pacing
 from spillway.broker.runtime.node import Node
@@ -588,6 +588,8 @@ def underneath(world: World) -> Iterator[None]:
         if options.searches:  # so that a few messages split and join blocks
             stack.enter_context(patch.multiple(id_index, BLOCK_IDS=3, FEW_ROWS=2))
             stack.enter_context(patch.multiple(id_indexes, LOOK_SECONDS=0.2, TIDY_SECONDS=1.0))
+        if options.moves:
+            stack.enter_context(patch.multiple(releasing, BACKLOG=1, READY_MIN=1, READY_MAX=1))
         if price := options.scarce:
             stack.enter_context(patch.multiple(accounts, BURST=price, ALLOWANCE_MAX=10 * price, ALLOWANCE_MIN=price))
             stack.enter_context(patch.multiple(controller, SLICE_MIN=price, SLICE_MAX=price, SLICE_ALONE=2 * price, RATE_MIN=100 * price,

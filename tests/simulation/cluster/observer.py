@@ -11,19 +11,20 @@ from typing import TYPE_CHECKING, Any
 from spillway.broker.core import entry as e
 from spillway.broker.core.entry import Entry, decode_entry
 from spillway.broker.core.erasure import DROPPED
-from spillway.broker.core.outbox import OUTBOX
+from spillway.broker.core.outbox import OUTBOX, is_holding
 from spillway.broker.core.rows import sequence_of
 from spillway.broker.core.shard import Shard, counts
 from spillway.broker.core.shard.kept import REPLAYED
 from spillway.contract.hashing import BULK, PART
 from spillway.v1.message_pb2 import Message
 
-from tests.properties.naive_shard import OK, NaiveLease, NaiveShard, Outcome
+from tests.properties.naive_shard import OK, NaiveLease, NaiveShard, Outcome, fans_of
 from tests.properties.order_history import Acked, Back, Dropped, Event, Filtered, Leased, Over, Produced, Purged
 from tests.simulation.cluster.violation import Violation
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.erasures import Eraser
+    from tests.simulation.cluster.moves import Mover
 
 
 class Observer:
@@ -43,6 +44,9 @@ class Observer:
         self.totals: dict[int, Any] = {}
         self.live: dict[int, NaiveLease] = {}
         self.eraser: Eraser | None = None
+        self.mover: Mover | None = None
+        self.fanned: dict[int, tuple[bytes, bytes, e.Fan]] = {}  # sequence -> (queue, body, fan) of records that went elsewhere
+        self.index_of: dict[int, int] = {}  # by the sequence of a record
         self.dropped: set[int] = set()  # sequences of records that an erasure kept out
         self._ended: set[int] = set()
 
@@ -80,8 +84,10 @@ class Observer:
         self._enqueued(index, entry, out)
         self._settled(entry, out, leases)
         for name in there:
-            there[name] += [m.sequence for m in naive.queues[name].produced if m.sequence >> 20 == index] if name in naive.queues else []
+            there[name] += [m.sequence for queue, m in out.entered if queue == name]
         self._removed(entry, out, there, dead, leases)
+        if self.mover is not None:
+            self.mover.follow(self, out)
         for queue in out.granted:
             if queue is not None:
                 lease = queue.lease
@@ -92,10 +98,11 @@ class Observer:
                                            gap if gap is not None and gap[1] < lease.run[-1] else None))
 
     def _enqueued(self, index: int, entry: Entry, out: Outcome) -> None:
-        sequence = index << 20
-        for batch, skipped in zip(entry.enqueues, out.enqueued, strict=True):
+        for at, (batch, skipped) in enumerate(zip(entry.enqueues, out.enqueued, strict=True)):
+            fans = fans_of(entry, at)
             for position, (name, body) in enumerate(zip(batch.queues, batch.bodies, strict=True)):
-                number = sequence + position
+                number = out.sequences[at][position]
+                self.index_of[number] = index
                 if not position >= skipped >= 0 or number in out.duplicates:
                     continue
                 if batch.producer:
@@ -108,11 +115,10 @@ class Observer:
                     continue
                 if self.eraser is not None:
                     self.eraser.check_stored(name, body)
-                if name.endswith(b"\1"):
-                    name += b"%x" % number
-                self.bodies[number] = (name, body)
-                self.history.append(Produced(name, (number,)))
-            sequence += len(batch.queues)
+                if (fan := fans[position]) is not None:
+                    self.fanned[number] = name, body, fan
+        self.bodies.update((message.sequence, (name, message.body)) for name, message in out.stored)
+        self.history += [Produced(name, (message.sequence,)) for name, message in out.entered]
 
     def _end(self, lease: NaiveLease) -> None:
         if lease.token not in self._ended:
@@ -156,7 +162,7 @@ class Observer:
     def _removed(self, entry: Entry, out: Outcome, there: dict[bytes, list[int]], dead: dict[bytes, Any],
                  leases: dict[int, tuple[NaiveLease, int]]) -> None:
         for trim, done in zip(entry.trims, out.trimmed, strict=True):
-            if not done:
+            if not done or trim.queue == OUTBOX:
                 continue
             trimmed = [s for s in there[trim.queue] if s <= trim.last and s not in self.gone]
             if trim.fate == e.DONE:
@@ -193,30 +199,6 @@ class Observer:
         """Returns the history of the queues that promise order. The outbox does not, as its shard copies from it without leases."""
         return [event for event in self.history if event.queue != OUTBOX]
 
-    def check_replays(self) -> int:
-        """Checks that each copy of a replay is the only one of an acknowledged message, in that message's queue. Returns their number."""
-        copied: set[int] = set()
-        for name, body in self.bodies.values():
-            if body.endswith(REPLAYED):
-                copy = Message.FromString(body)
-                original = self._original_of(name, copy.id, copied)
-                if original in copied:
-                    raise Violation("I5", f"shard {self.shard} replays message {original} twice for one request")
-                copied.add(original)
-                queue, was = self.bodies[original]
-                if (original not in self.acked_by or Message.FromString(was).payload != copy.payload
-                        or (queue.partition(PART)[0], True) != (name.partition(PART)[0], BULK in name)):
-                    raise Violation("I1", f"shard {self.shard} replays {copy.payload!r} into {name!r}, and did not deliver that there")
-        return len(copied)
-
-    def _original_of(self, name: bytes, message_id: str, copied: set[int]) -> int:
-        """Returns the sequence that a replayed copy stands for. Its id is that of the original, or else says where that was."""
-        if message_id[0].isdigit():
-            return int(message_id.partition("-")[2])
-        same = [sequence for sequence, (queue, body) in self.bodies.items() if queue.partition(PART)[0] == name.partition(PART)[0]
-                and not body.endswith(REPLAYED) and Message.FromString(body).id == message_id]
-        return min(same, key=lambda sequence: (sequence not in self.acked_by, sequence in copied))
-
     # What others see
 
     def compare(self, node: str, index: int, shard: Shard) -> None:
@@ -226,7 +208,7 @@ class Observer:
         if known[0] != digest:
             raise Violation("I6", f"shard {self.shard} as of entry {index} has digest {digest:08x} on {node}, {known[0]:08x} on {known[1]}")
         for name, c in shard.counters.items():
-            if c.enqueued + c.redriven != c.messages + c.acked + c.dead_lettered + c.discarded + c.purged:
+            if not is_holding(name) and c.enqueued + c.redriven != c.messages + c.acked + c.dead_lettered + c.discarded + c.purged:
                 raise Violation("I7", f"shard {self.shard} on {node}, destination {name!r}, entry {index}: {c.enqueued} enqueued and "
                                 f"{c.redriven} redriven are not {c.messages} waiting or leased, {c.acked} acked, {c.dead_lettered} dead, "
                                 f"{c.discarded} discarded and {c.purged} purged")
@@ -252,7 +234,8 @@ class Observer:
         left: Counter[bytes] = Counter()
         for name, queue in naive.queues.items():
             left[name.split(b"\0")[0]] += len(queue.left)
-        for name in {*left, *shard.counters}:
+        left.update(name.split(b"\0")[0] for _, _, name, _ in naive.held)
+        for name in {*left, *(name for name in shard.counters if not is_holding(name))}:
             c = shard.counters.get(name)
             totals = naive.totals
             found = (0,) * 6 if c is None else (c.messages, c.enqueued, c.acked, c.dead_lettered, c.expired, c.purged)
@@ -260,3 +243,26 @@ class Observer:
             if found != wanted:
                 raise Violation("I7", f"shard {self.shard} on {node}, destination {name!r}: waiting, enqueued, acked, dead, expired and "
                                 f"purged are {found}, must be {wanted}")
+
+
+def check_replays(observers: dict[int, Observer]) -> int:
+    """Checks that each copy of a replay is the only one of an acknowledged message, in that message's queue. Returns their number."""
+    stored = {(one.shard, sequence): found for one in observers.values() for sequence, found in one.bodies.items()}
+    acked = {(one.shard, sequence) for one in observers.values() for sequence in one.acked_by}
+    copied: set[tuple[int, ...]] = set()
+    for name, body in stored.values():
+        if name == OUTBOX or not body.endswith(REPLAYED):
+            continue
+        copy = Message.FromString(body)  # its id is that of the original, or else says where that was
+        original = tuple(map(int, copy.id.split("-"))) if copy.id[0].isdigit() else min(
+            (place for place, (queue, was) in stored.items() if queue.partition(PART)[0] == name.partition(PART)[0]
+             and not was.endswith(REPLAYED) and Message.FromString(was).id == copy.id),
+            key=lambda place: (place not in acked, place in copied))
+        if original in copied:
+            raise Violation("I5", f"message {original} is replayed twice for one request")
+        copied.add(original)
+        queue, was = stored[original]
+        if (original not in acked or Message.FromString(was).payload != copy.payload
+                or (queue.partition(PART)[0], True) != (name.partition(PART)[0], BULK in name)):
+            raise Violation("I1", f"{copy.payload!r} is replayed into {name!r}, and was not delivered there")
+    return len(copied)

@@ -45,8 +45,9 @@ from tests.simulation.cluster.erasures import Eraser
 from tests.simulation.cluster.faults import Faults
 from tests.simulation.cluster.histories import Histories
 from tests.simulation.cluster.loop import SimLoop
+from tests.simulation.cluster.moves import Mover
 from tests.simulation.cluster.node import SimNode, underneath
-from tests.simulation.cluster.observer import Observer
+from tests.simulation.cluster.observer import Observer, check_replays
 from tests.simulation.cluster.rpc import Network
 from tests.simulation.cluster.searches import Searcher
 from tests.simulation.cluster.simple import Receiver, Sender
@@ -161,6 +162,15 @@ class Options:
 
     budgets: bool = False
     """Whether a destination has a small budget, so that records are refused and the route's copies are skipped."""
+
+    moves: bool = False
+    """Whether an operator moves the route's targets, and a few waiting queues are enough for messages to be held."""
+
+    def with_moves(self, seed: int) -> Options:
+        """Adds that in half of the seeds with a route, from 100 on. Producers then go on for long enough."""
+        if seed < 100 or not self.routes or self.changes or random.Random(f"with moves {seed}").random() < 1 / 2:
+            return self
+        return replace(self, moves=True, seconds=self.seconds + 4, pause=max(self.pause, 0.3), messages=max(self.messages, 60))
 
     def with_budgets(self, seed: int) -> Options:
         """Adds that, with a route, in a sixth of the seeds from 1,000 on."""
@@ -277,7 +287,7 @@ class World:
             Options.draw(self.rnd).with_members(seed).with_applications(seed).with_ids(seed).with_processes(seed).with_tenants(seed).with_busy(seed)
             .with_subscriptions(seed).with_searches(seed).with_scarcity(seed))
         if options is None and self.MEDDLES:
-            self.options = self.options.with_erasures(seed).with_trials(seed).with_budgets(seed)
+            self.options = self.options.with_erasures(seed).with_trials(seed).with_budgets(seed).with_moves(seed)
         if nodes:
             self.options = self.options.with_nodes(nodes)
         self.counts: Counter[str] = Counter()
@@ -311,6 +321,9 @@ class World:
         self.given: dict[tuple[int, int], str] = {}  # (shard, fencing token) -> consumer that got the lease
         self._plan()
         self.trier = Trier(self, "trials")
+        self.mover = Mover(self, "moves")
+        for observer in self.observers.values():
+            observer.mover = self.mover
 
     def replica(self, node_id: str, group: int) -> SimNode:
         """Returns the process in which a node has its replica of a group."""
@@ -483,7 +496,7 @@ class World:
             return
         if sequence in observer.dropped and self.eraser.may_lose(sent, self.loop.now):
             return
-        stored = observer.bodies.get(sequence)
+        stored = observer.fanned.get(sequence) or observer.bodies.get(sequence)
         if stored is None:
             raise Violation("I1", f"sequence {sequence} of shard {sent.shard} is acknowledged, and not in its log")
         if stored[0] != OUTBOX and (stored[0].partition(PART)[0] != sent.queue or stored[1] != sent.body):
@@ -575,6 +588,8 @@ class World:
         if self.options.searches:
             searcher = Searcher(self, "searches")
             searcher.start(searcher.run())
+        if self.options.moves:
+            self.mover.start(self.mover.run())
         if self.options.trials:
             self.trier.start(self.trier.run())
         if self.options.drains:
@@ -593,11 +608,11 @@ class World:
 
     def _at_rest(self) -> bool:
         self._reconcile()
-        operators = self.operator, self.drainer, self.switcher, self.tenants, self.eraser, self.trier
+        operators = self.operator, self.drainer, self.switcher, self.tenants, self.eraser, self.trier, self.mover
         return all(one.finished for one in operators) and all(p.done for p in self.producers) and self._empty()
 
     def _empty(self) -> bool:
-        return not any(queue.left for o in self.observers.values() for queue in o.naive.queues.values())
+        return not any(o.naive.held or any(queue.left for queue in o.naive.queues.values()) for o in self.observers.values())
 
     def _heal(self) -> None:
         """Ends the faults; a minority of nodes may stay away. Everything must be delivered, and then be the same on all nodes."""
@@ -678,6 +693,7 @@ class World:
                 if runtime is not None and runtime.applied >= observer.last:
                     observer.compare(node.name, observer.last, runtime.state)
                     self.eraser.check_final(runtime.state)
+                    self.mover.check_final(runtime)
             wrong = violations(observer.ordered(), drained=True)
             if wrong:
                 raise Violation("I2", f"shard {number}: {wrong[0]}")
@@ -695,11 +711,17 @@ class World:
             observer = self.observers[sent.shard]
             if sequence == 1 or sent.record.destination in self.targets or sequence in observer.dropped:
                 continue
+            if sequence in observer.fanned and observer.fanned[sequence][2].away:
+                place = next(((one, number) for one in self.observers.values() for number, (name, body) in one.bodies.items()
+                              if body == sent.body and name.partition(PART)[0] == sent.queue), None)
+                if place is None:  # `_orders` knows whether an erasure may have dropped it
+                    continue
+                observer, sequence = place
             fate = observer.gone.get(sequence)
             if fate is None or (fate == "purged" and sent.record.destination not in self.purged and not self.eraser.may_remove(sent)):
                 raise Violation("I1", f"message {sequence} of shard {sent.shard}, acknowledged to {producer.process.name}, is "
                                 f"{fate or 'lost'}")
-            if fate == "acked" and (sent.shard, observer.acked_by[sequence]) not in self.given:
+            if fate == "acked" and (observer.shard, observer.acked_by[sequence]) not in self.given:
                 raise Violation("I1", f"message {sequence} of shard {sent.shard} is acknowledged under a lease that nobody got")
 
     def _orders(self) -> None:
@@ -710,20 +732,19 @@ class World:
         # What an erasure drops leaves no dedup id. So a retry after the erasure stores it, behind the later records of its call.
         self.late_payloads |= {sent.record.message.payload for _, sent, _ in self.acks
                                if sent.record.dedup_id and self.eraser.may_lose(sent)}
-        for observer in self.observers.values():
-            last: dict[tuple[bytes, str, str], int] = {}
-            self.counts["messages replayed"] += observer.check_replays()
-            for name, body in (observer.bodies[s] for s in sorted(observer.bodies)):
-                if name == OUTBOX or body.endswith(REPLAYED) or is_trial(name):
-                    continue
-                queue = name.partition(PART)[0]
-                payload = Message.FromString(body).payload
-                stored[queue.split(b"\0")[0], payload] += 1
-                source, who, serial = payload.rstrip(b".").decode().split("/")
-                if self.producers[int(who[1:])].ordered and payload not in self.late_payloads:
-                    if int(serial) <= last.get((queue, source, who), 0):
-                        wrong.append(f"record {serial} of {who} to {source!r} is stored in {queue!r} behind {last[queue, source, who]}")
-                    last[queue, source, who] = int(serial)
+        last: dict[tuple[bytes, str, str], int] = {}
+        self.counts["messages replayed"] += check_replays(self.observers)
+        for _, (name, body) in sorted(one for observer in self.observers.values() for one in observer.bodies.items()):
+            if name == OUTBOX or body.endswith(REPLAYED) or is_trial(name):
+                continue
+            queue = name.partition(PART)[0]
+            payload = Message.FromString(body).payload
+            stored[queue.split(b"\0")[0], payload] += 1
+            source, who, serial = payload.rstrip(b".").decode().split("/")
+            if self.producers[int(who[1:])].ordered and payload not in self.late_payloads:
+                if int(serial) <= last.get((queue, source, who), 0):
+                    wrong.append(f"record {serial} of {who} to {source!r} is stored in {queue!r} behind {last[queue, source, who]}")
+                last[queue, source, who] = int(serial)
         twice = [found for found, times in stored.items() if times > 1]
         if twice:
             raise Violation("I5", f"{len(twice)} records are stored twice, such as {twice[0]}")

@@ -37,6 +37,7 @@ LAZY_ENTRIES_MAX = 8  # committed entries that a follower leaves for its next re
 LAZY_BYTES_MAX = 16 << 10  # it leaves none while entries are larger, as that tick would take long
 TRANSFER_SECONDS = 1.0  # a transfer that does not succeed pauses proposals for no longer
 TRANSFER_REPEAT_SECONDS = 0.1
+BUSY_BEATS = 1.6  # times longer from entries to the next heartbeat, at least, so that a busy group needs none
 QUIET_BEATS = 2.5  # times longer between heartbeats after entries, and once every follower knows that all entries are committed
 SLEEP_BEATS = 3  # such quiet heartbeats in a row, after which the group sleeps
 FOLLOWER_ALIVE_SECONDS = 3.0  # the log is kept for a follower for this long after its last answer
@@ -260,7 +261,7 @@ class RaftGroup:
         if self.number != META_GROUP and all(self.engine.next_index(peer) > journal.last for peer in self._progress
                                              if peer in self._connected):
             self._quiet_at = 0
-            self._beat_after(QUIET_BEATS * self.timing.heartbeat, self.timing.heartbeat)
+            self._beat_after(QUIET_BEATS * self.timing.heartbeat, BUSY_BEATS * self.timing.heartbeat)
         return True
 
     def stalled(self, seconds: float) -> None:

@@ -200,7 +200,7 @@ def test_a_busy_shard_needs_no_heartbeats(monkeypatch: pytest.MonkeyPatch) -> No
         if not i:
             appends.clear()
     assert appends == [1] * 40
-    assert world.run_until(world.now + 0.2, lambda: all(command in n.machines[1].contents.values() for n in world.nodes.values()))
+    assert world.run_until(world.now + 0.4, lambda: all(command in n.machines[1].contents.values() for n in world.nodes.values()))
 
 
 def test_heartbeats_are_seldom_once_everybody_knows_everything(monkeypatch: pytest.MonkeyPatch) -> None:

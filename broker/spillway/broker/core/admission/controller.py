@@ -13,13 +13,15 @@ from typing import Final
 from spillway.broker.core.admission import accounts
 
 STEP_SECONDS: Final = 0.1
-HIGH, LOW = 0.75, 0.65  # of the time, in which an event loop runs or waits for a core
+HIGH, LOW = 0.88, 0.8  # of the time, in which an event loop runs or waits for a core
+DISPATCHER_MARGIN = 0.1  # its load leaves out the waiting
+ROUNDS_HIGH, ROUNDS_LOW = 0.6, 0.45  # the same for rounds beyond the short ones
 GAIN: Final = 0.3  # weight of a step in the moving averages
 RATE_MIN = 0.03  # of work in a second
 RATE_START = 0.15  # beyond twice of what is in use, so that a burst does not begin at full speed
 FLOOR_PART: Final = 0.25  # of prompt work, so a fifth of all
 SLICE_SECONDS = 0.08  # of the rate enter together, to share entries
-SLICE_MIN, SLICE_MAX = 0.015, 0.06
+SLICE_MIN, SLICE_MAX = 0.04, 0.06
 SLICE_ALONE = 0.25  # at most, without quiet tenants
 STAY_SECONDS = 0.3  # for which such a slice may be in the window, beyond its commits. The first quiet event waits about as long
 WINDOW_SLICES = 2
@@ -28,8 +30,7 @@ QUICKEST_DRIFT: Final = 1.001  # at each step, so that a slower disk is learned 
 WARY_SECONDS = 3.0  # after a late commit, the rate rises slowly
 DRAIN_SECONDS = 1.0  # after the first quiet tenant, late commits come from what entered before, and say nothing of the rate
 REST_SHORT, REST_LONG = 0.05, 0.12  # between rounds
-REST_ALONE = 0.06  # without quiet tenants. A slice waits for two rounds, so longer ones would shrink the window until cores stand idle
-REST_PROMPT = 0.008  # in place of the short one while there is little elastic work, which is what larger rounds make room for
+REST_ALONE = 0.08  # without quiet tenants. Slices wait for rounds, so longer ones would shrink the window until cores stand idle
 
 
 class Controller:
@@ -85,21 +86,18 @@ class Controller:
             return
 
         self._alone = SLICE_MAX
-        floor, worst = max(RATE_MIN, FLOOR_PART * self.prompt), max(self.load, dispatcher_load)
+        floor, worst = max(RATE_MIN, FLOOR_PART * self.prompt), max(self.load, dispatcher_load + DISPATCHER_MARGIN)
         mostly_prompt = self.prompt > 2 * self.elastic
         if worst > HIGH:
             self.rate = 0.85 * min(self.rate, self.elastic)
-            self.rest_max = max(self.rest_max, min(REST_SHORT, 1.25 * self.rest_max))
             if self.rate <= floor:
                 shares.allowance *= 0.8
-                if shares.allowance <= shares.allowance_min and mostly_prompt:
-                    self.rest_max = min(REST_LONG, 1.25 * self.rest_max)
-        short = REST_PROMPT if mostly_prompt else REST_SHORT
-        self.rest_max = max(short, self.rest_max)
-        if self.rest_max > short and (worst < LOW or not mostly_prompt):
-            self.rest_max = max(short, self.rest_max * 0.85 ** (seconds / STEP_SECONDS))
-        if worst < LOW and self.rest_max <= REST_SHORT:
-            shares.allowance += accounts.ALLOWANCE_MIN * seconds
+        if worst < ROUNDS_LOW or not mostly_prompt:
+            self.rest_max = max(REST_SHORT, self.rest_max * 0.85 ** (seconds / STEP_SECONDS))
+        elif worst > ROUNDS_HIGH and shares.allowance <= shares.allowance_min:
+            self.rest_max = min(REST_LONG, 1.25 * self.rest_max)
+        if worst < LOW:
+            shares.allowance += accounts.ALLOWANCE_MIN * seconds if self.rest_max <= REST_SHORT else 0.0
             self.rate *= 1.02 if self._wary > 0 else 1.1
         if late:
             self.rate *= 0.7

@@ -83,12 +83,12 @@ class Releasing:
         wanted_at = now()
         while line.names:
             if not line.targets or not self._has_enough(line.tenant, line.bulk, line.targets, 0):
-                await self._release(line)
+                await self._release(line, _share(len(self._lines)))
                 wanted_at = now()
             elif now() > max(self._chore_at, wanted_at + LOOK_SECONDS_MAX):
                 self._chore_at = now() + LOOK_SECONDS_MAX
-                copies = await self._release(line)
-                self._chore_at = now() + admission.rest_after(prices.ENTRY + copies * prices.RECORD)
+                copies = await self._release(line, READY_MAX)
+                self._chore_at = now() + admission.rest_after(prices.ENTRY + copies * prices.MESSAGE)
             else:
                 await asyncio.sleep(min(LOOK_SECONDS_MAX, max(LOOK_SECONDS_MIN, len(self._lines) * LINE_SECONDS, (now() - wanted_at) / 4)))
         del self._lines[key], self._tasks[line]
@@ -110,11 +110,11 @@ class Releasing:
                 return False
         return True
 
-    async def _release(self, line: _Line) -> int:
-        """Releases one slice, and returns how many copies that made."""
+    async def _release(self, line: _Line, looks: int) -> int:
+        """Releases one slice of at most so many queues, and returns how many copies that made."""
         admission = self._context.admission
         waiter = await admission.enter(line.tenant + (IMPORTS if line.bulk else b"") + HELD, min(SLICE_MAX, admission.slice))
-        most, price, copies, looks, applied = min(waiter.price, admission.slice), 0.0, 0, _share(len(self._lines)), []
+        most, price, copies, applied = min(waiter.price, admission.slice), 0.0, 0, []
         for number in list(line.names):
             holding, names, release = self._shards[number].holding, line.names.pop(number), Release()
             while names and looks and release.has_room(most - price):

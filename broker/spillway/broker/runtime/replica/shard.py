@@ -241,6 +241,7 @@ class ShardRuntime:
 
     def stage(self, batches: list[RecordBatch]) -> None:
         """Takes batches from the inbox for the next entry."""
+        self.staged = []
         for batch in batches:
             if self.fanning.is_astray(batch):
                 self._fail(batch, "a destination is being moved; retry")

@@ -191,16 +191,16 @@ def _print_changes(old: Sequence[RouteTarget], new: Sequence[RouteTarget]) -> No
 @command(app, "colocate", examples=("spillway route colocate events --dry-run", "spillway route colocate events"))
 def colocate(
     source: SourceName,
-    target: Annotated[list[str] | None, typer.Argument(help="Only these destinations.", metavar="[TARGET]")] = None,
+    target: Annotated[list[str] | None, typer.Argument(help="Only these destinations.", metavar="TARGET")] = None,
     undo: Annotated[bool, typer.Option("--undo", help="Move them back, if most of their messages do not come by this route.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show where they lie.")] = False,
     output: Format = Output.TABLE,
     connection: Connection = HERE,
 ) -> None:
-    """Moves a route's destinations to the shards of its messages, which makes it faster.
+    """Moves a route's destinations to the shards of its messages.
 
-    New destinations lie there already. Senders wait for up to 3 s, and order is kept. Tenants with a backlog or dead letters stay where
-    they are; the exit status is then 1."""
+    That makes it faster. New destinations lie there already. Senders wait for up to 3 s, and order is kept. Tenants with a backlog or
+    dead letters stay where they are; the exit status is then 1."""
 
     async def work(admin: Admin) -> int:
         found = await admin.colocate_route(source, target or (), undo=undo, dry_run=dry_run)

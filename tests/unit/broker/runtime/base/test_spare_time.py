@@ -188,7 +188,7 @@ async def test_the_first_node_asks_the_filters(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setattr(Fanout, "choose", None)
     leader = intake_of(world.node, peer=True)
     for batch in passed:
-        sent = reroute._encode(batch)
+        sent = reroute._encode(1, batch)
         assert len(ProduceRequestView.FromString(sent).choices) <= 2
         assert isinstance(leader.ingest(1, sent), Call)
     for _ in range(20):

@@ -48,6 +48,7 @@ def restart(world):
     for shard in world.node.shards.values():
         shard.checkpoint()
         shard.reload()
+        shard.follow_moves()
 
 
 def users(count, prefix=b"u"):

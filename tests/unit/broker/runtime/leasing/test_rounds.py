@@ -91,6 +91,8 @@ async def test_demands_and_their_acknowledgements_wait_for_a_round(world):
     await next_round(world)
     (run,) = (await stream.take()).runs
     call = world.settle(run)
+    world.node.linger.riders.propose()
+    world.host.turn()
     assert not call.done.done()
     await next_round(world)
     assert call.done.done() and world.totals("a").acked == 1

@@ -63,7 +63,7 @@ async def test_copies_are_leased_in_their_entry_if_they_will_be_stored(world: Wo
         piece.add(0, queue, b"")
         shard.enqueue(-1, piece)
 
-    copy(5, 0, 20, b"other\0t\0k")
+    copy(5, 0, 20, next(name for n in range(99) if world.node.context.shard_of(name := b"other\0t\0%d" % n) == HOME))
     world.host.turn()
     world.consumer(5, 1 << 20, "d")
     for one in pieces:

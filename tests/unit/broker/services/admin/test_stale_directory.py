@@ -87,7 +87,7 @@ async def test_what_the_leader_made_is_known_here_before_the_answer(monkeypatch:
             return Asked(answer(), *told)
 
     leader = follower({}, Storing(set(), print))
-    at, asked = leader.meta, Routes(leader, None)
+    at, asked = leader.meta, Routes(leader, None, None)
     at.applied_index = 6
     assert await asked.DeleteRoute(DeleteRouteRequest(source="d"), None) == DeleteRouteResponse()
     assert at.applied_index == index

@@ -6,6 +6,7 @@ from contextlib import closing
 
 import pytest
 from spillway.broker.core.access import READ, Grants, Scope
+from spillway.broker.core.directory.colocation import Colocation
 from spillway.broker.core.entry import ACK, REJECT, VERSION_OF_SHARES, Attempted, Keep, Notes, Settle
 from spillway.broker.core.policy import Policy, owner_of
 from spillway.broker.core.rows import sequence_of
@@ -93,7 +94,7 @@ class Model:
 
     def search(self, request: SearchMessagesRequest, grants: Grants | None, moves: int) -> tuple[set[Copy], list[bytes]]:
         """Returns the copies, and the rows at which it could go on. Often it does so, as the next page would."""
-        wanted = Wanted(request, "de", grants, lambda name: POLICY, 1)
+        wanted = Wanted(request, "de", grants, lambda name: POLICY, 1, Colocation())
         list(wanted.plan())
         found: dict[Copy, None] = {}
         starts, stage, start = [], 0, b""
