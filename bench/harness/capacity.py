@@ -11,10 +11,15 @@ BUSY = 0.7  # of a core; the rest is headroom
 EVENT_BYTES = 1_024
 
 
+def balance_of(machines: int) -> float:
+    """Returns the mean number of shards that a process leads, divided by the largest."""
+    return SHARDS / machines / CORES / math.ceil(SHARDS / machines / CORES)
+
+
 def carried(machines: int, copies_per_event: int, nodes_us: float, dispatcher_us: float, web_us: float) -> dict[str, Any]:
     """Returns the rate at which the process that leads most shards is BUSY, and the further cores that dispatchers and web servers need."""
     processes = machines * CORES
-    balance = SHARDS / processes / math.ceil(SHARDS / processes)
+    balance = balance_of(machines)
     copies = processes * BUSY * balance / nodes_us * 1e6
     events = copies / copies_per_event
     return {"machines": machines, "balance": round(balance, 2), "copies_per_second": round(copies), "events_per_second": round(events),

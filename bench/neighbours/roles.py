@@ -58,13 +58,23 @@ async def at_each_load(counters: Counters, addresses: list[str], web_port: int, 
         await job.run([job.paced(job.neighbours, NEIGHBOURS_SHARE * (full_speed or full))], LEAD_IN_SECONDS, seconds, AFTER_SECONDS)
         quarter, account = summary(job.waits()), job.account()
         await asyncio.sleep(FORGOTTEN_SECONDS)
-        flood = await measure(scene, {"flood": Flood(scene)}, 0.0, seconds)  # last, as it may leave a backlog
+        importer = await _import(Flood(scene), round(full * seconds * 1.5 / TOOLS))
 
-    return {"full_speed": full, "importer": flood["done"]["flood"]["per_second"], "light": light["quiet"], "quarter": quarter, **account,
+    return {"full_speed": full, "importer": importer, "light": light["quiet"], "quarter": quarter, **account,
             "cpu_us": {"idle_per_second": {name: 1e6 * idle["cores"][name] for name in pids},
                        "light_per_copy": {name: 1e6 * light["cores"][name] / (LIGHT_RATE * TOOLS) for name in pids},
                        "full_per_copy": {name: 1e6 * sum(used[f"{name} {pid}"] for pid in some) / used["neighbours"]
                                          for name, some in pids.items()}}}
+
+
+async def _import(flood: Flood, events: int) -> float:
+    """Returns the copies a second from the first request to the last copy. Nodes store a burst before they deliver it."""
+    began, flood.events_max = time.monotonic(), events
+    flood.begin()
+    async with asyncio.timeout(SET_UP_SECONDS_MAX):
+        while flood.accepted < events or await flood.done() < flood.accepted * TOOLS:
+            await asyncio.sleep(0.02)
+    return await flood.done() / (time.monotonic() - began)
 
 
 async def measure(scene: Scene, troubles: dict[str, Trouble], rate: float, seconds: float, finish: bool = False) -> dict[str, Any]:

@@ -60,6 +60,7 @@ class Flood(Trouble):
     """Sends Segment batches as fast as they are taken."""
 
     source = SOURCE
+    events_max = 1 << 62
 
     def __init__(self, scene: Scene, tenants: int = 1, connections: int = 8, batch: int = 100, head_start: float = 0.0) -> None:
         super().__init__(scene)
@@ -81,7 +82,7 @@ class Flood(Trouble):
             self.scene.start(self._send(path, body.split(_SERIAL)))
 
     async def _send(self, path: str, parts: list[bytes]) -> None:
-        for serial in self._serials:
+        for serial in itertools.takewhile(lambda _: self.accepted < self.events_max, self._serials):
             if await self.scene.post(path.format(serial), (b"%08d" % serial).join(parts)):
                 self.accepted += self._batch
 

@@ -128,7 +128,8 @@ async def released_client(previous: Release, addresses: list[str], job: Job) -> 
 @pytest.mark.parametrize("previous", PARAMETERS[2:], indirect=True)
 async def test_the_real_job_goes_on_through_an_upgrade(previous: Release, tmp_path: Path) -> None:
     """Web servers and dispatchers of both versions, and the release's client, work all the time: while the nodes are upgraded one by one,
-    while the feature level rises, and when a node crashes before and after that. No copy is lost, stored twice or reordered."""
+    while the feature level rises, while the route is colocated, and when a node crashes before and after that. No copy is lost,
+    stored twice or reordered."""
     job, receiver, processes = Job(), Receiver(), ClusterProcesses(tmp_path, 3)
     receiver.answer = job.take_request
     for node in processes.nodes.values():
@@ -150,6 +151,9 @@ async def test_the_real_job_goes_on_through_an_upgrade(previous: Release, tmp_pa
         async def raised() -> bool:
             return (await client.cluster.status()).feature_level == LEVEL_MAX
 
+        async def colocated() -> bool:
+            return all(one.source == SOURCE and not one.tenants_left for one in await client.admin.colocate_route(SOURCE))
+
         async def empty() -> bool:
             return not any([(await client.admin.destination_stats(name)).messages for name in TARGETS])
 
@@ -163,6 +167,9 @@ async def test_the_real_job_goes_on_through_an_upgrade(previous: Release, tmp_pa
                 node.env = {}
                 await exchange(processes, node, crash=node.node_id == "n2")
             await until("the level is raised", raised)
+            await job.flows()
+            assert not any(one.source for one in await client.admin.colocate_route(SOURCE, dry_run=True))
+            await until("the route is colocated", colocated)
             await job.flows()
             await exchange(processes, processes.nodes["n1"], crash=True)
             await job.flows()

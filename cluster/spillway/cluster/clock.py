@@ -3,14 +3,14 @@ from __future__ import annotations
 
 import logging
 import time
-from pathlib import Path
 from typing import Protocol
+
+from spillway.contract.telemetry.busy import BusyTime
 
 log = logging.getLogger(__name__)
 
 JUMP_NS = 2_000_000_000  # if the clock is off by more, somebody has set it
 TELL_AGAIN_NS = 3600 * 1_000_000_000
-_SCHEDULER_TIMES = Path("/proc/thread-self/schedstat")  # ns on a core, ns in line for one, and how often it ran
 _SINCE_BOOT = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
@@ -37,7 +37,7 @@ class SystemClock:
         self._last = _since_boot()
         self._ahead = time.time_ns() - self._last  # how far the time of day is ahead of the time since boot
         self._told = 0  # no further warning before then
-        self._waited_ns = 0
+        self._busy = BusyTime()
 
     def monotonic(self) -> float:
         """See Clock."""
@@ -57,15 +57,8 @@ class SystemClock:
         return (now + self._ahead) // 1_000_000
 
     def busy(self) -> float:
-        """See Clock. Only Linux tells how long a thread has waited."""
-        return time.thread_time() + self._waited()
-
-    def _waited(self) -> float:
-        try:
-            self._waited_ns = int(_SCHEDULER_TIMES.read_bytes().split()[1])
-        except OSError:  # also if no file descriptor is free
-            pass
-        return self._waited_ns / 1e9
+        """See Clock."""
+        return self._busy.seconds()
 
 
 def _since_boot() -> int:

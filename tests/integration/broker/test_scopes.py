@@ -277,7 +277,8 @@ FOR_LINKS = {  # decide for a new call after you have read what it answers
     True: """DescribeTenant Explain GetCaller GetHistory GetTenant ListAttempts ListDeadLetters ListDeliveryCounts ListDestinations
         ListQueues ListRoutes ListStuckQueues ListTopTenants PatchTenants PeekMessages RedriveDeadLetters ReplayMessages RetryStuckQueues
         RotateSigningSecret SearchMessages SendTestEvent SummarizeDeadLetters""",
-    False: """Ack Backup CreateDestination CreatePortalLink CreateRoute CreateToken DeadLetterStuckQueues DeleteDestination DeleteRoute
+    False: """Ack Backup ColocateRoute
+        CreateDestination CreatePortalLink CreateRoute CreateToken DeadLetterStuckQueues DeleteDestination DeleteRoute
         DeleteTenants DrainNode Erase FindMessage GetClusterStatus GetDestination GetDestinationStats GetErasures GetNodeStatus GetRoute
         GetTopology Lease LiftSuppressions ListDestinationStats ListErasures ListGates ListTenants ListTokens ParkDelivery PauseDelivery
         Produce PurgeDeadLetters PurgeMessages Receive RecordAttempts RemoveNode ResumeDelivery RevokeToken Send Settle SettleAndReceive

@@ -291,6 +291,9 @@ def test_a_route_is_made_used_and_deleted(run: Run) -> None:
             client.admin.create_route(Route("other", (RouteTarget("a", "headers["),)))
         with client.producer() as producer:
             producer.send_many([Record("events", b"%d" % n, "t", "k", {"kind": "order" if n % 2 else "page"}) for n in range(4)])
+    assert [one["source"] for one in done(run("route", "colocate", "events", "--dry-run", "-o", "json"))] == ["events"] * 2
+    assert run("route", "colocate", "events", "a", "--undo")[0] == 1, "its tenant has a backlog"
+    assert run("route", "colocate", "events")[0] == 0 and run("route", "colocate", "events", "c")[0] == 2
     assert run("consume", "a", "-n", "4", "--idle", "10")[1] == "0\n1\n2\n3\n"
     assert run("consume", "b", "-n", "2", "--idle", "10")[1] == "1\n3\n"
     assert run("route", "delete", "events")[0] == 0 and done(run("route", "list", "-o", "json")) == []

@@ -12,6 +12,7 @@ from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.traffic.produce import Intake
 from spillway.cluster.transport.base import Handlers
 
+from tests.properties.naive_shard import notes_of
 from tests.simulation.cluster import rocks, rpc
 from tests.simulation.cluster.node import SimClock, SimNode
 from tests.simulation.priced.loop import PricedLoop
@@ -42,7 +43,10 @@ class PricedNode(SimNode):
         charge, entry = self.world.loop.charge, decode_entry(command)
         ended = sum(map(len, (entry.settles, entry.expires, entry.gates, entry.purges, entry.redrives, entry.dead_purges)))
         charge("entry")
-        charge("enqueue", sum(len(batch.queues) for batch in entry.enqueues))
+        notes, held = notes_of(entry), runtime.state._usage.held
+        fans = [notes.fans[one] for some in notes.fanned.values() for one in some if one >= 0]
+        later = sum(len(fan.here) for fan in fans if fan.holding)
+        charge("enqueue", sum(len(batch.queues) for batch in entry.enqueues) + sum(len(fan.here) for fan in fans) - later / 2)
         charge("grant", len(entry.grants))
         charge("settle", ended)
         if runtime.leading:
@@ -51,6 +55,7 @@ class PricedNode(SimNode):
             charge("pick", len(entry.grants))
             charge("confirm", ended)
         runtime.apply(index, term, command)
+        charge("enqueue", len(notes.releases) + max(0, held + later - runtime.state._usage.held))
 
 
 class Frames:

@@ -39,6 +39,22 @@ def measure(setting: Setting, names: Sequence[str], rate: float, batch: int = 1)
     return world.play(_script(world, setting, names, _Quiet(world, rate, batch)))
 
 
+def measure_import(setting: Setting) -> Run:
+    """Runs one flood alone, and counts from its first request to its last copy."""
+    async def script() -> Run:
+        loop, flood = world.loop, TROUBLES["flood"](world, "flood")
+        await asyncio.sleep(QUIET_SECONDS + 2 * SWEEP_SECONDS)
+        loop.begin(in_seconds(setting.price, setting.factor), setting.cores or len(loop.threads))
+        since, flood.until = loop.now, loop.now + setting.seconds / 2
+        await asyncio.gather(*flood.loads())
+        while flood.done() < flood.accepted * len(TOOLS):
+            await asyncio.sleep(0.01)
+        return Run(Felt(), {"flood": flood.done() / (loop.now - since)}, {"flood": flood.unit})
+
+    world = PricedWorld(setting.seed, setting.nodes)
+    return world.play(script())
+
+
 class _Quiet:
     """Sends at times that depend only on the seed, however long the responses take."""
 

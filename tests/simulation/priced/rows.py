@@ -7,7 +7,7 @@ from __future__ import annotations
 from functools import cache
 from typing import NamedTuple
 
-from tests.simulation.priced.measuring import Setting, measure
+from tests.simulation.priced.measuring import Setting, measure, measure_import
 from tests.simulation.priced.prices import PRICES
 from tests.simulation.priced.rule import Run, heavy_part, missed
 from tests.simulation.priced.troubles import TROUBLES, FullSpeed
@@ -50,7 +50,7 @@ def row(name: str, setting: Setting) -> Row:
     if name == "full":
         return Row(name, setting, run := full(setting), None, missed(run))
     if name == "lone":
-        run = measure(setting, ["flood"], 0)
+        run = measure_import(setting)
         part = run.done["flood"] / full(setting).done["full"]
         return Row(name, setting, run, None, missed(run) + ([f"{part:.2f} of full speed"] if part < LONE_MIN else []))
     if name == "quarter":
@@ -74,7 +74,7 @@ def full(setting: Setting) -> Run:
 
 def light_rate(setting: Setting) -> float:
     """Returns the quiet customers' events a second. A higher price lowers that, so that they take about the same CPU time."""
-    rate = 40.0 if setting.nodes == 1 else 10.0
+    rate = 40.0
     if setting.factor <= 1:
         return rate
     work = alone(setting._replace(price="", factor=1.0)).work

@@ -87,6 +87,8 @@ class Flood(Trouble):
     """Sends batches as fast as they are taken."""
 
     source = SOURCE
+    until = float("inf")
+    accepted = 0  # events
 
     def __init__(self, world: PricedWorld, name: str, tenants: int = 1, connections: int = 8, batch: int = 100, size: int = 1024,
                  lane: int = 0, head_start: float = 0.0) -> None:
@@ -100,8 +102,9 @@ class Flood(Trouble):
         return [self._send(tenant) for tenant in self._senders]
 
     async def _send(self, tenant: str) -> None:
-        while True:
-            await self._call(self.world.web.post(self.world.request(tenant, self._payloads, self.source, self._lane)))
+        while self.world.loop.now < self.until:
+            if await self._call(self.world.web.post(self.world.request(tenant, self._payloads, self.source, self._lane))):
+                self.accepted += len(self._payloads)
 
 
 class FanOut(Flood):

@@ -32,9 +32,9 @@ NETWORK_SECONDS = 0.0001
 RUN_SECONDS_MAX = 600.0
 
 
-def tool(name: str, keep_seconds: float | None = None) -> Destination:
+def tool(name: str, keep_seconds: float | None = None, concurrency: int = CONCURRENCY) -> Destination:
     """Returns a destination with a receiver."""
-    http = HttpTarget(f"https://{name}.example/", RECEIVER_TIMEOUT_SECONDS, CONCURRENCY)
+    http = HttpTarget(f"https://{name}.example/", RECEIVER_TIMEOUT_SECONDS, concurrency)
     return Destination(name, DeliveryPolicy(keep_delivered=keep_seconds), http)
 
 
@@ -45,8 +45,8 @@ class PricedWorld(World):
     loop: PricedLoop
     client: Client
 
-    def __init__(self, seed: int, nodes: int) -> None:
-        super().__init__(seed, Options(nodes=nodes, shards=SHARDS))
+    def __init__(self, seed: int, nodes: int, shards: int = SHARDS) -> None:
+        super().__init__(seed, Options(nodes=nodes, shards=shards))
 
     def _plan(self) -> None:
         self.operator = self.drainer = self.leaver = Program(self, "customers")
@@ -79,10 +79,11 @@ class PricedWorld(World):
         loop, collects = self.loop, gc.isenabled()
         time = SimpleNamespace(time=self.wall, monotonic=loop.time, perf_counter=loop.time,
                                thread_time=lambda: loop.threads["dispatcher"].ran)
+        busy = SimpleNamespace(seconds=lambda: loop.threads["dispatcher"].ran + loop.threads["dispatcher"].waited)
         gc.collect()  # the world before this one
         gc.disable()
         with (applications.logged(self), system(self), applications.underneath(self), charging(loop),
-              patch.object(turns, "time", time), patch.object(archiver, "time", time)):
+              patch.multiple(turns, time=time, BusyTime=lambda: busy), patch.object(archiver, "time", time)):
             try:
                 for node in self.nodes.values():
                     node.start()

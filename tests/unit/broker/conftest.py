@@ -7,6 +7,7 @@ import pytest
 from spillway.broker.core.features import LEVEL_MAX
 from spillway.v1.admin_service_pb2 import CreateDestinationRequest
 
+from tests.unit.broker.hub import hub as hub
 from tests.unit.broker.node_world import World
 from tests.unit.broker.virtual_time import VirtualTime
 

@@ -3,6 +3,8 @@ from __future__ import annotations
 
 import time
 
+from spillway.contract.telemetry.busy import BusyTime
+
 LONG_SECONDS = 0.003  # of a turn, by the clock
 BUSY_SECONDS = 0.1  # over which `Turns.busy` is measured
 
@@ -19,13 +21,14 @@ class Turns:
         self._worked: float | None = None  # CPU time when the turn began; None if it was not read
         self._exactly = False
         self._busy = 0.0
-        self._busy_since = (time.perf_counter(), time.thread_time())
+        self._busy_seconds = BusyTime().seconds
+        self._busy_since = (time.perf_counter(), self._busy_seconds())
 
     def busy(self) -> float:
-        """Returns the part of a core that the event loop has used lately."""
+        """Returns the part of the time in which the event loop has lately run, or waited for a core."""
         since, worked = self._busy_since
         if (now := time.perf_counter()) - since >= BUSY_SECONDS:
-            self._busy_since = now, time.thread_time()
+            self._busy_since = now, self._busy_seconds()
             self._busy = (self._busy_since[1] - worked) / (now - since)
         return self._busy
 

@@ -14,7 +14,6 @@ from spillway.broker.core.admission import accounts
 
 STEP_SECONDS: Final = 0.1
 HIGH, LOW = 0.88, 0.8  # of the time, in which an event loop runs or waits for a core
-DISPATCHER_MARGIN = 0.1  # its load leaves out the waiting
 ROUNDS_HIGH, ROUNDS_LOW = 0.6, 0.45  # the same for rounds beyond the short ones
 GAIN: Final = 0.3  # weight of a step in the moving averages
 RATE_MIN = 0.03  # of work in a second
@@ -86,7 +85,7 @@ class Controller:
             return
 
         self._alone = SLICE_MAX
-        floor, worst = max(RATE_MIN, FLOOR_PART * self.prompt), max(self.load, dispatcher_load + DISPATCHER_MARGIN)
+        floor, worst = max(RATE_MIN, FLOOR_PART * self.prompt), max(self.load, dispatcher_load)
         mostly_prompt = self.prompt > 2 * self.elastic
         if worst > HIGH:
             self.rate = 0.85 * min(self.rate, self.elastic)

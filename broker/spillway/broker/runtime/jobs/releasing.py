@@ -36,6 +36,7 @@ class _Line:
         self.tenant, self.bulk = tenant, bulk
         self.names: dict[int, NameQueue] = {}  # by shard; the first one is next
         self.targets: set[str] = set()  # as far as they were seen
+        self.price = 0.0  # of a queue in the last slice
 
 
 class Releasing:
@@ -113,7 +114,9 @@ class Releasing:
     async def _release(self, line: _Line, looks: int) -> int:
         """Releases one slice of at most so many queues, and returns how many copies that made."""
         admission = self._context.admission
-        waiter = await admission.enter(line.tenant + (IMPORTS if line.bulk else b"") + HELD, min(SLICE_MAX, admission.slice))
+        looks = min(looks, sum(map(len, line.names.values())))
+        likely = looks * 2 * (line.price or prices.of_leases(len(line.targets) + 1, 0))  # twice, so that the runs of a key grow
+        waiter = await admission.enter(line.tenant + (IMPORTS if line.bulk else b"") + HELD, min(SLICE_MAX, admission.slice, likely))
         most, price, copies, applied = min(waiter.price, admission.slice), 0.0, 0, []
         for number in list(line.names):
             holding, names, release = self._shards[number].holding, line.names.pop(number), Release()
@@ -124,6 +127,7 @@ class Releasing:
                 line.names[number] = names
             if release.queues:
                 applied.append(holding.propose(release))
+                line.price = release.price / len(release.queues)
                 line.targets |= release.targets
                 price, copies = price + release.price, copies + release.copies
             if price >= most or not looks:
@@ -133,7 +137,7 @@ class Releasing:
         for done in applied or [asyncio.ensure_future(asyncio.sleep(0))]:
             with suppress(Unavailable):  # the next leader goes on
                 await done
-        admission.leave(waiter, single=price > 2 * most)
+        admission.leave(waiter, single=price > 2 * SLICE_MAX)
         return copies
 
 

@@ -1,0 +1,104 @@
+"""Held messages count, keep their order, and can be found, purged and erased like those in queues."""
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from spillway.broker.core import rows
+from spillway.broker.runtime.jobs import releasing
+from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1.erasure_pb2 import EraseRequest, GetErasuresRequest
+from spillway.v1.message_pb2 import Message
+from spillway.v1.queue_service_pb2 import LANE_BULK, ProduceRecord
+
+from tests.unit.broker.hub import HOME, KEY, stored
+from tests.unit.broker.node_world import Problem, payloads
+
+QUEUE = {"tenant": "t", "key": KEY}
+HELD = [b"secret %d" % n * 50 for n in range(3)]
+
+
+@pytest.fixture(params=["in memory", "after a restart"])
+async def receipts(request, hub, time, monkeypatch):
+    """Both targets have a backlog of one queue, so three events for KEY are held."""
+    for name in ("BACKLOG", "READY_MIN", "READY_MAX"):
+        monkeypatch.setattr(releasing, name, 1)
+    await hub.put("s", b"first", key="other")
+    call = hub.ingest(*(ProduceRecord(destination="s", message=Message(id=f"m{n}", payload=one), **QUEUE) for n, one in enumerate(HELD)))
+    await time.finish(call.done)
+    if request.param != "in memory":
+        for shard in hub.node.shards.values():
+            shard.checkpoint()
+            shard.reload()
+        hub.host.lead()
+        hub.host.turn()
+    assert (hub.totals("a").held, hub.totals("a").messages) == (3, 4)
+    return call.results
+
+
+async def test_a_dead_target_holds_up_no_other_and_nothing_overtakes(hub, time, receipts):
+    await hub.put("a", b"straight", key=KEY)
+    await hub.put("s", b"last", key=KEY)
+    consumer, runs = hub.consumer(100, 1 << 20, "a"), []
+    for _ in range(3):
+        runs += await time.finish(hub.drain(consumer))
+        await time.run(0.1)
+    assert payloads(runs) == [b"first", *HELD, b"straight", b"last"]
+    assert (hub.totals("b").held, hub.totals("b").messages, hub.node.shards.waiting(b"a")) == (0, 5, 0)
+
+
+async def test_without_any_consumer_they_are_released_in_the_end(hub, time, receipts):
+    await time.run(0.5)
+    assert hub.totals("a").held == 3
+    await time.run(3)
+    assert (hub.totals("a").held, hub.totals("a").messages) == (0, 4)
+
+
+async def test_budgets_count_them(hub, receipts):
+    await hub.ask("UpdateDestination", pb.UpdateDestinationRequest(destination={
+        "name": "a", "policy": {"tenant_retention": {"bytes_max": 1300}, "tenant_endpoints_max": 2}}))
+    with pytest.raises(Problem, match="over its retention budget"):
+        await hub.put("s", b"x" * 200)
+
+
+@pytest.mark.parametrize("where", [{}, {"tenant": "t"}, QUEUE])
+async def test_they_are_found_and_explained(hub, receipts, where):
+    found = await hub.ask("FindMessage", pb.FindMessageRequest(destination="s", shard=HOME, sequence=receipts[1], **where))
+    assert (found.fate, list(found.targets)) == (pb.MESSAGE_FATE_COPYING, ["a", "b"])
+    copies = await hub.ask("SearchMessages", pb.SearchMessagesRequest(message_id="m1", payloads=True, **where))
+    assert [(one.destination, one.sequence, one.message.payload) for one in copies.messages] == [
+        ("a", receipts[1], HELD[1]), ("b", receipts[1] + 1, HELD[1])]
+    told = await hub.ask("Explain", pb.ExplainRequest(destination="b", **where))
+    assert (told.messages, "holding queues" in str(told.problems)) == ((3, False) if where is QUEUE else (4, True))
+    peeked = await hub.ask("PeekMessages", pb.PeekMessagesRequest(destination="b", **QUEUE))
+    assert [one.sequence for one in peeked.messages] == [one + 1 for one in receipts]
+
+
+async def test_they_are_listed(hub, receipts):
+    listed = await hub.ask("ListQueues", pb.ListQueuesRequest(destination="a"))
+    assert {one.key: one.messages for one in listed.queues} == {KEY: 3, "other": 1}
+
+
+@pytest.mark.parametrize(("where", "count"), [({}, 4), (QUEUE, 3)])
+async def test_a_purge_takes_them_from_one_target(hub, receipts, where, count):
+    assert (await hub.ask("PurgeMessages", pb.PurgeMessagesRequest(destination="a", **where))).messages == count
+    assert (hub.totals("a").messages, hub.totals("b").messages) == (4 - count, 4)
+
+
+async def test_an_erasure_leaves_no_row_of_them(hub, time, receipts):
+    await hub.put("s", *HELD * 500, key=KEY)
+    running = asyncio.create_task(hub.node.erasures.run())
+    await hub.ask("Erase", EraseRequest(tenant="t", keys=[KEY]))
+    await time.run(2)
+    running.cancel()
+    assert (await hub.ask("GetErasures", GetErasuresRequest(tenant="t", keys=[KEY]))).erasures[0].HasField("erase_time")
+    assert hub.totals("a").messages == 1 and not any(b"secret" in one for one in stored(hub, rows.MESSAGE) + stored(hub, rows.BODY))
+
+
+async def test_an_import_is_confirmed_before_it_is_copied_and_live_events_pass_it(hub, time):
+    call = hub.ingest(*(ProduceRecord(destination="s", tenant="t", key=str(n), lane=LANE_BULK) for n in range(2000)))
+    await time.finish(call.done)
+    await time.run(0.5)
+    held = hub.totals("a").held
+    await hub.put("s", b"live", key="1999")
+    assert not call.errors and 1500 < held == hub.totals("a").held
