@@ -31,7 +31,7 @@ async def along_the_path(counters: Counters, addresses: list[str], web_port: int
         async with asyncio.timeout(SET_UP_SECONDS_MAX):
             await scene.open()
         customers = dict(scene.ledger.customers)
-        job = Job(Shape(), scene.ledger, scene.tools, scene.company, tasks, {str(pid): pid for pid in pids["nodes"]})
+        job = Job(Shape(), scene.ledger, scene.tools, scene.company, tasks, {str(pid): pid for some in pids.values() for pid in some})
         scene.ledger.customers.update(customers)  # its hot tenant has taken the place of a quiet one
         runs = {"light": lambda: _singles(scene, 40, seconds), "busy": lambda: _singles(scene, 200, seconds),
                 "full": lambda: _full(scene, job, seconds), "outage": lambda: _outage(scene, job, Path(folder), seconds),
@@ -64,7 +64,8 @@ async def _calls(scene: Scene, port: int, seconds: float) -> dict[str, Any]:
 async def _full(scene: Scene, job: Job, seconds: float) -> dict[str, Any]:
     used = await job.run(job.flat_out(job.neighbours), LEAD_IN_SECONDS, seconds)
     return {"per_second": used["neighbours"] / used["seconds"],
-            "nodes_us": 1e6 * sum(used[str(pid)] for pid in scene.pids["nodes"]) / used["neighbours"]}
+            **{f"{name}_us": 1e6 * sum(used[name if name == "load" else str(pid)] for pid in some) / used["neighbours"]
+               for name, some in scene.pids.items()}}
 
 
 async def _flood(scene: Scene, rate: float, seconds: float) -> dict[str, Any]:

@@ -8982,6 +8982,189 @@ func (*DeleteRouteResponse) Descriptor() ([]byte, []int) {
 	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{108}
 }
 
+// Request of ColocateRoute.
+type ColocateRouteRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The route's source.
+	Source string `protobuf:"bytes,1,opt,name=source,proto3" json:"source,omitempty"`
+	// Some of the destinations that it leads to; none means all.
+	Destinations []string `protobuf:"bytes,2,rep,name=destinations,proto3" json:"destinations,omitempty"`
+	// Moves them back to shards of their own, where records that are sent straight to them enter.
+	Undo bool `protobuf:"varint,3,opt,name=undo,proto3" json:"undo,omitempty"`
+	// Only says where they lie.
+	ValidateOnly  bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ColocateRouteRequest) Reset() {
+	*x = ColocateRouteRequest{}
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[109]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ColocateRouteRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ColocateRouteRequest) ProtoMessage() {}
+
+func (x *ColocateRouteRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[109]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ColocateRouteRequest.ProtoReflect.Descriptor instead.
+func (*ColocateRouteRequest) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{109}
+}
+
+func (x *ColocateRouteRequest) GetSource() string {
+	if x != nil {
+		return x.Source
+	}
+	return ""
+}
+
+func (x *ColocateRouteRequest) GetDestinations() []string {
+	if x != nil {
+		return x.Destinations
+	}
+	return nil
+}
+
+func (x *ColocateRouteRequest) GetUndo() bool {
+	if x != nil {
+		return x.Undo
+	}
+	return false
+}
+
+func (x *ColocateRouteRequest) GetValidateOnly() bool {
+	if x != nil {
+		return x.ValidateOnly
+	}
+	return false
+}
+
+// Response of ColocateRoute.
+type ColocateRouteResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One for each destination, as it is after the call.
+	Colocations   []*Colocation `protobuf:"bytes,1,rep,name=colocations,proto3" json:"colocations,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ColocateRouteResponse) Reset() {
+	*x = ColocateRouteResponse{}
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ColocateRouteResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ColocateRouteResponse) ProtoMessage() {}
+
+func (x *ColocateRouteResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ColocateRouteResponse.ProtoReflect.Descriptor instead.
+func (*ColocateRouteResponse) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{110}
+}
+
+func (x *ColocateRouteResponse) GetColocations() []*Colocation {
+	if x != nil {
+		return x.Colocations
+	}
+	return nil
+}
+
+// Says where the queues of a destination lie.
+type Colocation struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Its name.
+	Destination string `protobuf:"bytes,1,opt,name=destination,proto3" json:"destination,omitempty"`
+	// The source of the route with which they lie; empty if they lie in shards of their own.
+	Source string `protobuf:"bytes,2,opt,name=source,proto3" json:"source,omitempty"`
+	// How many tenants have stayed elsewhere.
+	TenantsLeft   uint32 `protobuf:"varint,3,opt,name=tenants_left,json=tenantsLeft,proto3" json:"tenants_left,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Colocation) Reset() {
+	*x = Colocation{}
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Colocation) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Colocation) ProtoMessage() {}
+
+func (x *Colocation) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Colocation.ProtoReflect.Descriptor instead.
+func (*Colocation) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{111}
+}
+
+func (x *Colocation) GetDestination() string {
+	if x != nil {
+		return x.Destination
+	}
+	return ""
+}
+
+func (x *Colocation) GetSource() string {
+	if x != nil {
+		return x.Source
+	}
+	return ""
+}
+
+func (x *Colocation) GetTenantsLeft() uint32 {
+	if x != nil {
+		return x.TenantsLeft
+	}
+	return 0
+}
+
 var File_spillway_v1_admin_service_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_admin_service_proto_rawDesc = "" +
@@ -9657,7 +9840,19 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x12DeleteRouteRequest\x12\x16\n" +
 	"\x06source\x18\x01 \x01(\tR\x06source\x12\x12\n" +
 	"\x04etag\x18\x02 \x01(\tR\x04etag\"\x15\n" +
-	"\x13DeleteRouteResponse*R\n" +
+	"\x13DeleteRouteResponse\"\x8b\x01\n" +
+	"\x14ColocateRouteRequest\x12\x16\n" +
+	"\x06source\x18\x01 \x01(\tR\x06source\x12\"\n" +
+	"\fdestinations\x18\x02 \x03(\tR\fdestinations\x12\x12\n" +
+	"\x04undo\x18\x03 \x01(\bR\x04undo\x12#\n" +
+	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"R\n" +
+	"\x15ColocateRouteResponse\x129\n" +
+	"\vcolocations\x18\x01 \x03(\v2\x17.spillway.v1.ColocationR\vcolocations\"i\n" +
+	"\n" +
+	"Colocation\x12 \n" +
+	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
+	"\x06source\x18\x02 \x01(\tR\x06source\x12!\n" +
+	"\ftenants_left\x18\x03 \x01(\rR\vtenantsLeft*R\n" +
 	"\bOrdering\x12\x18\n" +
 	"\x14ORDERING_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10ORDERING_ORDERED\x10\x01\x12\x16\n" +
@@ -9734,7 +9929,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"OverBudget\x12\x1b\n" +
 	"\x17OVER_BUDGET_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12OVER_BUDGET_REFUSE\x10\x01\x12\x14\n" +
-	"\x10OVER_BUDGET_SKIP\x10\x022\xad'\n" +
+	"\x10OVER_BUDGET_SKIP\x10\x022\x85(\n" +
 	"\fAdminService\x12b\n" +
 	"\x11CreateDestination\x12%.spillway.v1.CreateDestinationRequest\x1a&.spillway.v1.CreateDestinationResponse\x12b\n" +
 	"\x11UpdateDestination\x12%.spillway.v1.UpdateDestinationRequest\x1a&.spillway.v1.UpdateDestinationResponse\x12e\n" +
@@ -9787,7 +9982,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\bGetRoute\x12\x1c.spillway.v1.GetRouteRequest\x1a\x1d.spillway.v1.GetRouteResponse\x12M\n" +
 	"\n" +
 	"ListRoutes\x12\x1e.spillway.v1.ListRoutesRequest\x1a\x1f.spillway.v1.ListRoutesResponse\x12P\n" +
-	"\vDeleteRoute\x12\x1f.spillway.v1.DeleteRouteRequest\x1a .spillway.v1.DeleteRouteResponse\x12h\n" +
+	"\vDeleteRoute\x12\x1f.spillway.v1.DeleteRouteRequest\x1a .spillway.v1.DeleteRouteResponse\x12V\n" +
+	"\rColocateRoute\x12!.spillway.v1.ColocateRouteRequest\x1a\".spillway.v1.ColocateRouteResponse\x12h\n" +
 	"\x13ValidateDefinitions\x12'.spillway.v1.ValidateDefinitionsRequest\x1a(.spillway.v1.ValidateDefinitionsResponse\x12h\n" +
 	"\x13RotateSigningSecret\x12'.spillway.v1.RotateSigningSecretRequest\x1a(.spillway.v1.RotateSigningSecretResponse\x12P\n" +
 	"\vCreateToken\x12\x1f.spillway.v1.CreateTokenRequest\x1a .spillway.v1.CreateTokenResponse\x12_\n" +
@@ -9810,7 +10006,7 @@ func file_spillway_v1_admin_service_proto_rawDescGZIP() []byte {
 }
 
 var file_spillway_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
-var file_spillway_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 117)
+var file_spillway_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 120)
 var file_spillway_v1_admin_service_proto_goTypes = []any{
 	(Ordering)(0),                         // 0: spillway.v1.Ordering
 	(DeadLetterPolicy)(0),                 // 1: spillway.v1.DeadLetterPolicy
@@ -9931,97 +10127,100 @@ var file_spillway_v1_admin_service_proto_goTypes = []any{
 	(*ListRoutesResponse)(nil),            // 116: spillway.v1.ListRoutesResponse
 	(*DeleteRouteRequest)(nil),            // 117: spillway.v1.DeleteRouteRequest
 	(*DeleteRouteResponse)(nil),           // 118: spillway.v1.DeleteRouteResponse
-	nil,                                   // 119: spillway.v1.DeliveryPolicy.TenantsEntry
-	nil,                                   // 120: spillway.v1.HttpTarget.HeadersEntry
-	nil,                                   // 121: spillway.v1.HttpTarget.StatusesEntry
-	nil,                                   // 122: spillway.v1.HttpTarget.SecretsEntry
-	nil,                                   // 123: spillway.v1.HttpTarget.SigningSecretEndsEntry
-	nil,                                   // 124: spillway.v1.HttpTarget.ValuesEntry
-	nil,                                   // 125: spillway.v1.Tenant.SubscriptionsEntry
-	nil,                                   // 126: spillway.v1.TenantPlace.RefusedEntry
-	(*durationpb.Duration)(nil),           // 127: google.protobuf.Duration
-	(*OAuth2)(nil),                        // 128: spillway.v1.OAuth2
-	(*Certificates)(nil),                  // 129: spillway.v1.Certificates
-	(*Batch)(nil),                         // 130: spillway.v1.Batch
-	(*HttpMapping)(nil),                   // 131: spillway.v1.HttpMapping
-	(*AwsLogin)(nil),                      // 132: spillway.v1.AwsLogin
-	(*timestamppb.Timestamp)(nil),         // 133: google.protobuf.Timestamp
-	(Outcome)(0),                          // 134: spillway.v1.Outcome
-	(*Message)(nil),                       // 135: spillway.v1.Message
-	(*Attempt)(nil),                       // 136: spillway.v1.Attempt
-	(*Problem)(nil),                       // 137: spillway.v1.Problem
-	(*Endpoint)(nil),                      // 138: spillway.v1.Endpoint
-	(*RecordAttemptsRequest)(nil),         // 139: spillway.v1.RecordAttemptsRequest
-	(*SwapLoginStateRequest)(nil),         // 140: spillway.v1.SwapLoginStateRequest
-	(*ListAttemptsRequest)(nil),           // 141: spillway.v1.ListAttemptsRequest
-	(*ListDeliveryCountsRequest)(nil),     // 142: spillway.v1.ListDeliveryCountsRequest
-	(*GetHistoryRequest)(nil),             // 143: spillway.v1.GetHistoryRequest
-	(*ReplayMessagesRequest)(nil),         // 144: spillway.v1.ReplayMessagesRequest
-	(*SendTestEventRequest)(nil),          // 145: spillway.v1.SendTestEventRequest
-	(*EraseRequest)(nil),                  // 146: spillway.v1.EraseRequest
-	(*GetErasuresRequest)(nil),            // 147: spillway.v1.GetErasuresRequest
-	(*ListErasuresRequest)(nil),           // 148: spillway.v1.ListErasuresRequest
-	(*LiftSuppressionsRequest)(nil),       // 149: spillway.v1.LiftSuppressionsRequest
-	(*RotateSigningSecretRequest)(nil),    // 150: spillway.v1.RotateSigningSecretRequest
-	(*CreateTokenRequest)(nil),            // 151: spillway.v1.CreateTokenRequest
-	(*CreatePortalLinkRequest)(nil),       // 152: spillway.v1.CreatePortalLinkRequest
-	(*ListTokensRequest)(nil),             // 153: spillway.v1.ListTokensRequest
-	(*RevokeTokenRequest)(nil),            // 154: spillway.v1.RevokeTokenRequest
-	(*GetCallerRequest)(nil),              // 155: spillway.v1.GetCallerRequest
-	(*RecordAttemptsResponse)(nil),        // 156: spillway.v1.RecordAttemptsResponse
-	(*SwapLoginStateResponse)(nil),        // 157: spillway.v1.SwapLoginStateResponse
-	(*ListAttemptsResponse)(nil),          // 158: spillway.v1.ListAttemptsResponse
-	(*ListDeliveryCountsResponse)(nil),    // 159: spillway.v1.ListDeliveryCountsResponse
-	(*GetHistoryResponse)(nil),            // 160: spillway.v1.GetHistoryResponse
-	(*ReplayMessagesResponse)(nil),        // 161: spillway.v1.ReplayMessagesResponse
-	(*SendTestEventResponse)(nil),         // 162: spillway.v1.SendTestEventResponse
-	(*EraseResponse)(nil),                 // 163: spillway.v1.EraseResponse
-	(*GetErasuresResponse)(nil),           // 164: spillway.v1.GetErasuresResponse
-	(*ListErasuresResponse)(nil),          // 165: spillway.v1.ListErasuresResponse
-	(*LiftSuppressionsResponse)(nil),      // 166: spillway.v1.LiftSuppressionsResponse
-	(*RotateSigningSecretResponse)(nil),   // 167: spillway.v1.RotateSigningSecretResponse
-	(*CreateTokenResponse)(nil),           // 168: spillway.v1.CreateTokenResponse
-	(*CreatePortalLinkResponse)(nil),      // 169: spillway.v1.CreatePortalLinkResponse
-	(*ListTokensResponse)(nil),            // 170: spillway.v1.ListTokensResponse
-	(*RevokeTokenResponse)(nil),           // 171: spillway.v1.RevokeTokenResponse
-	(*GetCallerResponse)(nil),             // 172: spillway.v1.GetCallerResponse
+	(*ColocateRouteRequest)(nil),          // 119: spillway.v1.ColocateRouteRequest
+	(*ColocateRouteResponse)(nil),         // 120: spillway.v1.ColocateRouteResponse
+	(*Colocation)(nil),                    // 121: spillway.v1.Colocation
+	nil,                                   // 122: spillway.v1.DeliveryPolicy.TenantsEntry
+	nil,                                   // 123: spillway.v1.HttpTarget.HeadersEntry
+	nil,                                   // 124: spillway.v1.HttpTarget.StatusesEntry
+	nil,                                   // 125: spillway.v1.HttpTarget.SecretsEntry
+	nil,                                   // 126: spillway.v1.HttpTarget.SigningSecretEndsEntry
+	nil,                                   // 127: spillway.v1.HttpTarget.ValuesEntry
+	nil,                                   // 128: spillway.v1.Tenant.SubscriptionsEntry
+	nil,                                   // 129: spillway.v1.TenantPlace.RefusedEntry
+	(*durationpb.Duration)(nil),           // 130: google.protobuf.Duration
+	(*OAuth2)(nil),                        // 131: spillway.v1.OAuth2
+	(*Certificates)(nil),                  // 132: spillway.v1.Certificates
+	(*Batch)(nil),                         // 133: spillway.v1.Batch
+	(*HttpMapping)(nil),                   // 134: spillway.v1.HttpMapping
+	(*AwsLogin)(nil),                      // 135: spillway.v1.AwsLogin
+	(*timestamppb.Timestamp)(nil),         // 136: google.protobuf.Timestamp
+	(Outcome)(0),                          // 137: spillway.v1.Outcome
+	(*Message)(nil),                       // 138: spillway.v1.Message
+	(*Attempt)(nil),                       // 139: spillway.v1.Attempt
+	(*Problem)(nil),                       // 140: spillway.v1.Problem
+	(*Endpoint)(nil),                      // 141: spillway.v1.Endpoint
+	(*RecordAttemptsRequest)(nil),         // 142: spillway.v1.RecordAttemptsRequest
+	(*SwapLoginStateRequest)(nil),         // 143: spillway.v1.SwapLoginStateRequest
+	(*ListAttemptsRequest)(nil),           // 144: spillway.v1.ListAttemptsRequest
+	(*ListDeliveryCountsRequest)(nil),     // 145: spillway.v1.ListDeliveryCountsRequest
+	(*GetHistoryRequest)(nil),             // 146: spillway.v1.GetHistoryRequest
+	(*ReplayMessagesRequest)(nil),         // 147: spillway.v1.ReplayMessagesRequest
+	(*SendTestEventRequest)(nil),          // 148: spillway.v1.SendTestEventRequest
+	(*EraseRequest)(nil),                  // 149: spillway.v1.EraseRequest
+	(*GetErasuresRequest)(nil),            // 150: spillway.v1.GetErasuresRequest
+	(*ListErasuresRequest)(nil),           // 151: spillway.v1.ListErasuresRequest
+	(*LiftSuppressionsRequest)(nil),       // 152: spillway.v1.LiftSuppressionsRequest
+	(*RotateSigningSecretRequest)(nil),    // 153: spillway.v1.RotateSigningSecretRequest
+	(*CreateTokenRequest)(nil),            // 154: spillway.v1.CreateTokenRequest
+	(*CreatePortalLinkRequest)(nil),       // 155: spillway.v1.CreatePortalLinkRequest
+	(*ListTokensRequest)(nil),             // 156: spillway.v1.ListTokensRequest
+	(*RevokeTokenRequest)(nil),            // 157: spillway.v1.RevokeTokenRequest
+	(*GetCallerRequest)(nil),              // 158: spillway.v1.GetCallerRequest
+	(*RecordAttemptsResponse)(nil),        // 159: spillway.v1.RecordAttemptsResponse
+	(*SwapLoginStateResponse)(nil),        // 160: spillway.v1.SwapLoginStateResponse
+	(*ListAttemptsResponse)(nil),          // 161: spillway.v1.ListAttemptsResponse
+	(*ListDeliveryCountsResponse)(nil),    // 162: spillway.v1.ListDeliveryCountsResponse
+	(*GetHistoryResponse)(nil),            // 163: spillway.v1.GetHistoryResponse
+	(*ReplayMessagesResponse)(nil),        // 164: spillway.v1.ReplayMessagesResponse
+	(*SendTestEventResponse)(nil),         // 165: spillway.v1.SendTestEventResponse
+	(*EraseResponse)(nil),                 // 166: spillway.v1.EraseResponse
+	(*GetErasuresResponse)(nil),           // 167: spillway.v1.GetErasuresResponse
+	(*ListErasuresResponse)(nil),          // 168: spillway.v1.ListErasuresResponse
+	(*LiftSuppressionsResponse)(nil),      // 169: spillway.v1.LiftSuppressionsResponse
+	(*RotateSigningSecretResponse)(nil),   // 170: spillway.v1.RotateSigningSecretResponse
+	(*CreateTokenResponse)(nil),           // 171: spillway.v1.CreateTokenResponse
+	(*CreatePortalLinkResponse)(nil),      // 172: spillway.v1.CreatePortalLinkResponse
+	(*ListTokensResponse)(nil),            // 173: spillway.v1.ListTokensResponse
+	(*RevokeTokenResponse)(nil),           // 174: spillway.v1.RevokeTokenResponse
+	(*GetCallerResponse)(nil),             // 175: spillway.v1.GetCallerResponse
 }
 var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	11,  // 0: spillway.v1.Destination.policy:type_name -> spillway.v1.DeliveryPolicy
 	17,  // 1: spillway.v1.Destination.http:type_name -> spillway.v1.HttpTarget
-	127, // 2: spillway.v1.DeliveryPolicy.lease_duration:type_name -> google.protobuf.Duration
+	130, // 2: spillway.v1.DeliveryPolicy.lease_duration:type_name -> google.protobuf.Duration
 	16,  // 3: spillway.v1.DeliveryPolicy.backoff:type_name -> spillway.v1.Backoff
 	2,   // 4: spillway.v1.DeliveryPolicy.nack_policy:type_name -> spillway.v1.NackPolicy
-	127, // 5: spillway.v1.DeliveryPolicy.age_max:type_name -> google.protobuf.Duration
+	130, // 5: spillway.v1.DeliveryPolicy.age_max:type_name -> google.protobuf.Duration
 	0,   // 6: spillway.v1.DeliveryPolicy.ordering:type_name -> spillway.v1.Ordering
-	127, // 7: spillway.v1.DeliveryPolicy.lease_duration_max:type_name -> google.protobuf.Duration
+	130, // 7: spillway.v1.DeliveryPolicy.lease_duration_max:type_name -> google.protobuf.Duration
 	1,   // 8: spillway.v1.DeliveryPolicy.dead_letter_policy:type_name -> spillway.v1.DeadLetterPolicy
-	127, // 9: spillway.v1.DeliveryPolicy.ttl:type_name -> google.protobuf.Duration
+	130, // 9: spillway.v1.DeliveryPolicy.ttl:type_name -> google.protobuf.Duration
 	12,  // 10: spillway.v1.DeliveryPolicy.limit:type_name -> spillway.v1.Limit
 	12,  // 11: spillway.v1.DeliveryPolicy.tenant_limit:type_name -> spillway.v1.Limit
 	13,  // 12: spillway.v1.DeliveryPolicy.retention:type_name -> spillway.v1.Retention
 	13,  // 13: spillway.v1.DeliveryPolicy.tenant_retention:type_name -> spillway.v1.Retention
-	119, // 14: spillway.v1.DeliveryPolicy.tenants:type_name -> spillway.v1.DeliveryPolicy.TenantsEntry
+	122, // 14: spillway.v1.DeliveryPolicy.tenants:type_name -> spillway.v1.DeliveryPolicy.TenantsEntry
 	15,  // 15: spillway.v1.DeliveryPolicy.adaptive_limit:type_name -> spillway.v1.AdaptiveLimit
-	127, // 16: spillway.v1.DeliveryPolicy.dedup_window:type_name -> google.protobuf.Duration
-	127, // 17: spillway.v1.DeliveryPolicy.keep_delivered:type_name -> google.protobuf.Duration
-	127, // 18: spillway.v1.DeliveryPolicy.disable_after:type_name -> google.protobuf.Duration
-	127, // 19: spillway.v1.Retention.age_max:type_name -> google.protobuf.Duration
+	130, // 16: spillway.v1.DeliveryPolicy.dedup_window:type_name -> google.protobuf.Duration
+	130, // 17: spillway.v1.DeliveryPolicy.keep_delivered:type_name -> google.protobuf.Duration
+	130, // 18: spillway.v1.DeliveryPolicy.disable_after:type_name -> google.protobuf.Duration
+	130, // 19: spillway.v1.Retention.age_max:type_name -> google.protobuf.Duration
 	12,  // 20: spillway.v1.TenantPolicy.limit:type_name -> spillway.v1.Limit
 	13,  // 21: spillway.v1.TenantPolicy.retention:type_name -> spillway.v1.Retention
-	127, // 22: spillway.v1.Backoff.base:type_name -> google.protobuf.Duration
-	127, // 23: spillway.v1.Backoff.cap:type_name -> google.protobuf.Duration
-	127, // 24: spillway.v1.HttpTarget.timeout:type_name -> google.protobuf.Duration
-	120, // 25: spillway.v1.HttpTarget.headers:type_name -> spillway.v1.HttpTarget.HeadersEntry
-	121, // 26: spillway.v1.HttpTarget.statuses:type_name -> spillway.v1.HttpTarget.StatusesEntry
-	128, // 27: spillway.v1.HttpTarget.oauth2:type_name -> spillway.v1.OAuth2
-	129, // 28: spillway.v1.HttpTarget.tls:type_name -> spillway.v1.Certificates
-	122, // 29: spillway.v1.HttpTarget.secrets:type_name -> spillway.v1.HttpTarget.SecretsEntry
-	130, // 30: spillway.v1.HttpTarget.batch:type_name -> spillway.v1.Batch
-	123, // 31: spillway.v1.HttpTarget.signing_secret_ends:type_name -> spillway.v1.HttpTarget.SigningSecretEndsEntry
-	131, // 32: spillway.v1.HttpTarget.mapping:type_name -> spillway.v1.HttpMapping
-	124, // 33: spillway.v1.HttpTarget.values:type_name -> spillway.v1.HttpTarget.ValuesEntry
-	132, // 34: spillway.v1.HttpTarget.aws:type_name -> spillway.v1.AwsLogin
+	130, // 22: spillway.v1.Backoff.base:type_name -> google.protobuf.Duration
+	130, // 23: spillway.v1.Backoff.cap:type_name -> google.protobuf.Duration
+	130, // 24: spillway.v1.HttpTarget.timeout:type_name -> google.protobuf.Duration
+	123, // 25: spillway.v1.HttpTarget.headers:type_name -> spillway.v1.HttpTarget.HeadersEntry
+	124, // 26: spillway.v1.HttpTarget.statuses:type_name -> spillway.v1.HttpTarget.StatusesEntry
+	131, // 27: spillway.v1.HttpTarget.oauth2:type_name -> spillway.v1.OAuth2
+	132, // 28: spillway.v1.HttpTarget.tls:type_name -> spillway.v1.Certificates
+	125, // 29: spillway.v1.HttpTarget.secrets:type_name -> spillway.v1.HttpTarget.SecretsEntry
+	133, // 30: spillway.v1.HttpTarget.batch:type_name -> spillway.v1.Batch
+	126, // 31: spillway.v1.HttpTarget.signing_secret_ends:type_name -> spillway.v1.HttpTarget.SigningSecretEndsEntry
+	134, // 32: spillway.v1.HttpTarget.mapping:type_name -> spillway.v1.HttpMapping
+	127, // 33: spillway.v1.HttpTarget.values:type_name -> spillway.v1.HttpTarget.ValuesEntry
+	135, // 34: spillway.v1.HttpTarget.aws:type_name -> spillway.v1.AwsLogin
 	10,  // 35: spillway.v1.CreateDestinationRequest.destination:type_name -> spillway.v1.Destination
 	10,  // 36: spillway.v1.CreateDestinationResponse.destination:type_name -> spillway.v1.Destination
 	10,  // 37: spillway.v1.UpdateDestinationRequest.destination:type_name -> spillway.v1.Destination
@@ -10033,85 +10232,85 @@ var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	10,  // 43: spillway.v1.GetDestinationResponse.others:type_name -> spillway.v1.Destination
 	10,  // 44: spillway.v1.ListDestinationsResponse.destinations:type_name -> spillway.v1.Destination
 	33,  // 45: spillway.v1.GetDestinationStatsResponse.stats:type_name -> spillway.v1.DestinationStats
-	133, // 46: spillway.v1.DestinationStats.oldest_enqueue_time:type_name -> google.protobuf.Timestamp
-	133, // 47: spillway.v1.DestinationStats.parked_until_time:type_name -> google.protobuf.Timestamp
+	136, // 46: spillway.v1.DestinationStats.oldest_enqueue_time:type_name -> google.protobuf.Timestamp
+	136, // 47: spillway.v1.DestinationStats.parked_until_time:type_name -> google.protobuf.Timestamp
 	34,  // 48: spillway.v1.DestinationStats.last_failure:type_name -> spillway.v1.Failure
-	133, // 49: spillway.v1.DestinationStats.stuck_since_time:type_name -> google.protobuf.Timestamp
-	133, // 50: spillway.v1.DestinationStats.enqueue_floor_time:type_name -> google.protobuf.Timestamp
-	133, // 51: spillway.v1.DestinationStats.last_overflow_time:type_name -> google.protobuf.Timestamp
-	133, // 52: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
-	134, // 53: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
+	136, // 49: spillway.v1.DestinationStats.stuck_since_time:type_name -> google.protobuf.Timestamp
+	136, // 50: spillway.v1.DestinationStats.enqueue_floor_time:type_name -> google.protobuf.Timestamp
+	136, // 51: spillway.v1.DestinationStats.last_overflow_time:type_name -> google.protobuf.Timestamp
+	136, // 52: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
+	137, // 53: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
 	4,   // 54: spillway.v1.ListDestinationStatsRequest.order:type_name -> spillway.v1.DestinationOrder
 	37,  // 55: spillway.v1.ListDestinationStatsResponse.destinations:type_name -> spillway.v1.DestinationReport
 	38,  // 56: spillway.v1.ListDestinationStatsResponse.totals:type_name -> spillway.v1.DestinationTotals
 	33,  // 57: spillway.v1.DestinationReport.stats:type_name -> spillway.v1.DestinationStats
 	41,  // 58: spillway.v1.ListDeadLettersResponse.dead_letters:type_name -> spillway.v1.DeadLetter
-	133, // 59: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
-	133, // 60: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
-	135, // 61: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
+	136, // 59: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
+	136, // 60: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
+	138, // 61: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
 	44,  // 62: spillway.v1.SummarizeDeadLettersResponse.groups:type_name -> spillway.v1.DeadLetterGroup
 	41,  // 63: spillway.v1.SummarizeDeadLettersResponse.newest:type_name -> spillway.v1.DeadLetter
-	133, // 64: spillway.v1.DeadLetterGroup.first_time:type_name -> google.protobuf.Timestamp
-	133, // 65: spillway.v1.DeadLetterGroup.last_time:type_name -> google.protobuf.Timestamp
+	136, // 64: spillway.v1.DeadLetterGroup.first_time:type_name -> google.protobuf.Timestamp
+	136, // 65: spillway.v1.DeadLetterGroup.last_time:type_name -> google.protobuf.Timestamp
 	46,  // 66: spillway.v1.PurgeDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
 	46,  // 67: spillway.v1.RedriveDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
 	52,  // 68: spillway.v1.ListQueuesResponse.queues:type_name -> spillway.v1.WaitingQueue
-	133, // 69: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
+	136, // 69: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
 	55,  // 70: spillway.v1.ListStuckQueuesResponse.queues:type_name -> spillway.v1.StuckQueue
-	133, // 71: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
-	133, // 72: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
+	136, // 71: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
+	136, // 72: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
 	34,  // 73: spillway.v1.StuckQueue.last_failure:type_name -> spillway.v1.Failure
-	127, // 74: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
+	130, // 74: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
 	62,  // 75: spillway.v1.PeekMessagesResponse.messages:type_name -> spillway.v1.PeekedMessage
-	133, // 76: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
-	133, // 77: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
-	133, // 78: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
-	135, // 79: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
+	136, // 76: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
+	136, // 77: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
+	136, // 78: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
+	138, // 79: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
 	34,  // 80: spillway.v1.PeekedMessage.last_failure:type_name -> spillway.v1.Failure
 	5,   // 81: spillway.v1.FindMessageResponse.fate:type_name -> spillway.v1.MessageFate
-	133, // 82: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
+	136, // 82: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
 	83,  // 83: spillway.v1.FindMessageResponse.explanation:type_name -> spillway.v1.ExplainResponse
-	133, // 84: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
-	133, // 85: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
+	136, // 84: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
+	136, // 85: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
 	68,  // 86: spillway.v1.FindMessageResponse.ways_out:type_name -> spillway.v1.WayOut
-	133, // 87: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
+	136, // 87: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
 	67,  // 88: spillway.v1.SearchMessagesResponse.messages:type_name -> spillway.v1.FoundMessage
 	5,   // 89: spillway.v1.FoundMessage.fate:type_name -> spillway.v1.MessageFate
 	83,  // 90: spillway.v1.FoundMessage.explanation:type_name -> spillway.v1.ExplainResponse
-	133, // 91: spillway.v1.FoundMessage.enqueue_time:type_name -> google.protobuf.Timestamp
-	133, // 92: spillway.v1.FoundMessage.dead_time:type_name -> google.protobuf.Timestamp
-	135, // 93: spillway.v1.FoundMessage.message:type_name -> spillway.v1.Message
-	136, // 94: spillway.v1.FoundMessage.attempts:type_name -> spillway.v1.Attempt
+	136, // 91: spillway.v1.FoundMessage.enqueue_time:type_name -> google.protobuf.Timestamp
+	136, // 92: spillway.v1.FoundMessage.dead_time:type_name -> google.protobuf.Timestamp
+	138, // 93: spillway.v1.FoundMessage.message:type_name -> spillway.v1.Message
+	139, // 94: spillway.v1.FoundMessage.attempts:type_name -> spillway.v1.Attempt
 	6,   // 95: spillway.v1.WayOut.kind:type_name -> spillway.v1.WayOutKind
-	127, // 96: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
+	130, // 96: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
 	81,  // 97: spillway.v1.ListGatesResponse.gates:type_name -> spillway.v1.Gate
 	7,   // 98: spillway.v1.Gate.cause:type_name -> spillway.v1.GateCause
-	133, // 99: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
+	136, // 99: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
 	34,  // 100: spillway.v1.Gate.last_failure:type_name -> spillway.v1.Failure
 	8,   // 101: spillway.v1.ExplainResponse.cause:type_name -> spillway.v1.StallCause
-	133, // 102: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
-	133, // 103: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
+	136, // 102: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
+	136, // 103: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
 	34,  // 104: spillway.v1.ExplainResponse.last_failure:type_name -> spillway.v1.Failure
-	137, // 105: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
+	140, // 105: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
 	86,  // 106: spillway.v1.DescribeTenantResponse.destinations:type_name -> spillway.v1.TenantDestination
 	83,  // 107: spillway.v1.TenantDestination.explanation:type_name -> spillway.v1.ExplainResponse
-	136, // 108: spillway.v1.TenantDestination.last_attempt:type_name -> spillway.v1.Attempt
+	139, // 108: spillway.v1.TenantDestination.last_attempt:type_name -> spillway.v1.Attempt
 	89,  // 109: spillway.v1.ListTopTenantsResponse.tenants:type_name -> spillway.v1.TenantStats
-	138, // 110: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
+	141, // 110: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
 	14,  // 111: spillway.v1.Tenant.policy:type_name -> spillway.v1.TenantPolicy
-	125, // 112: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
-	133, // 113: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
-	138, // 114: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
+	128, // 112: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
+	136, // 113: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
+	141, // 114: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
 	90,  // 115: spillway.v1.PatchTenantsRequest.tenants:type_name -> spillway.v1.Tenant
 	93,  // 116: spillway.v1.PatchTenantsRequest.places:type_name -> spillway.v1.TenantPlace
-	126, // 117: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
+	129, // 117: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
 	97,  // 118: spillway.v1.PatchTenantsResponse.changes:type_name -> spillway.v1.TenantChange
 	90,  // 119: spillway.v1.UpdateTenantsRequest.tenants:type_name -> spillway.v1.Tenant
 	97,  // 120: spillway.v1.UpdateTenantsResponse.changes:type_name -> spillway.v1.TenantChange
 	90,  // 121: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
 	90,  // 122: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
 	105, // 123: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
-	127, // 124: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
+	130, // 124: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
 	9,   // 125: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
 	104, // 126: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
 	104, // 127: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
@@ -10123,126 +10322,129 @@ var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	17,  // 133: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
 	104, // 134: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
 	104, // 135: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
-	14,  // 136: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
-	3,   // 137: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
-	91,  // 138: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
-	18,  // 139: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
-	20,  // 140: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
-	22,  // 141: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
-	25,  // 142: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
-	27,  // 143: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
-	29,  // 144: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
-	31,  // 145: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
-	35,  // 146: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
-	39,  // 147: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
-	42,  // 148: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
-	45,  // 149: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
-	48,  // 150: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
-	50,  // 151: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
-	53,  // 152: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
-	56,  // 153: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
-	58,  // 154: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
-	60,  // 155: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
-	63,  // 156: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
-	65,  // 157: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
-	69,  // 158: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
-	71,  // 159: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
-	73,  // 160: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
-	75,  // 161: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
-	77,  // 162: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
-	79,  // 163: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
-	82,  // 164: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
-	87,  // 165: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
-	84,  // 166: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
-	92,  // 167: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
-	95,  // 168: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
-	98,  // 169: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
-	100, // 170: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
-	102, // 171: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
-	139, // 172: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
-	140, // 173: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
-	141, // 174: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
-	142, // 175: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
-	143, // 176: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
-	144, // 177: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
-	145, // 178: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
-	146, // 179: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
-	147, // 180: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
-	148, // 181: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
-	149, // 182: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
-	106, // 183: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
-	108, // 184: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
-	113, // 185: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
-	115, // 186: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
-	117, // 187: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
-	110, // 188: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
-	150, // 189: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
-	151, // 190: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
-	152, // 191: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
-	153, // 192: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
-	154, // 193: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
-	155, // 194: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
-	19,  // 195: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
-	21,  // 196: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
-	23,  // 197: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
-	26,  // 198: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
-	28,  // 199: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
-	30,  // 200: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
-	32,  // 201: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
-	36,  // 202: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
-	40,  // 203: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
-	43,  // 204: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
-	47,  // 205: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
-	49,  // 206: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
-	51,  // 207: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
-	54,  // 208: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
-	57,  // 209: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
-	59,  // 210: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
-	61,  // 211: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
-	64,  // 212: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
-	66,  // 213: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
-	70,  // 214: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
-	72,  // 215: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
-	74,  // 216: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
-	76,  // 217: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
-	78,  // 218: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
-	80,  // 219: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
-	83,  // 220: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
-	88,  // 221: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
-	85,  // 222: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
-	94,  // 223: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
-	96,  // 224: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
-	99,  // 225: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
-	101, // 226: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
-	103, // 227: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
-	156, // 228: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
-	157, // 229: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
-	158, // 230: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
-	159, // 231: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
-	160, // 232: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
-	161, // 233: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
-	162, // 234: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
-	163, // 235: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
-	164, // 236: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
-	165, // 237: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
-	166, // 238: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
-	107, // 239: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
-	109, // 240: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
-	114, // 241: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
-	116, // 242: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
-	118, // 243: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
-	111, // 244: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
-	167, // 245: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
-	168, // 246: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
-	169, // 247: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
-	170, // 248: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
-	171, // 249: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
-	172, // 250: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
-	195, // [195:251] is the sub-list for method output_type
-	139, // [139:195] is the sub-list for method input_type
-	139, // [139:139] is the sub-list for extension type_name
-	139, // [139:139] is the sub-list for extension extendee
-	0,   // [0:139] is the sub-list for field type_name
+	121, // 136: spillway.v1.ColocateRouteResponse.colocations:type_name -> spillway.v1.Colocation
+	14,  // 137: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
+	3,   // 138: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
+	91,  // 139: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
+	18,  // 140: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
+	20,  // 141: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
+	22,  // 142: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
+	25,  // 143: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
+	27,  // 144: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
+	29,  // 145: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
+	31,  // 146: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
+	35,  // 147: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
+	39,  // 148: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
+	42,  // 149: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
+	45,  // 150: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
+	48,  // 151: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
+	50,  // 152: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
+	53,  // 153: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
+	56,  // 154: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
+	58,  // 155: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
+	60,  // 156: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
+	63,  // 157: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
+	65,  // 158: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
+	69,  // 159: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
+	71,  // 160: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
+	73,  // 161: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
+	75,  // 162: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
+	77,  // 163: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
+	79,  // 164: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
+	82,  // 165: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
+	87,  // 166: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
+	84,  // 167: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
+	92,  // 168: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
+	95,  // 169: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
+	98,  // 170: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
+	100, // 171: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
+	102, // 172: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
+	142, // 173: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
+	143, // 174: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
+	144, // 175: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
+	145, // 176: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
+	146, // 177: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
+	147, // 178: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
+	148, // 179: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
+	149, // 180: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
+	150, // 181: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
+	151, // 182: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
+	152, // 183: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
+	106, // 184: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
+	108, // 185: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
+	113, // 186: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
+	115, // 187: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
+	117, // 188: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
+	119, // 189: spillway.v1.AdminService.ColocateRoute:input_type -> spillway.v1.ColocateRouteRequest
+	110, // 190: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
+	153, // 191: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
+	154, // 192: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
+	155, // 193: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
+	156, // 194: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
+	157, // 195: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
+	158, // 196: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
+	19,  // 197: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
+	21,  // 198: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
+	23,  // 199: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
+	26,  // 200: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
+	28,  // 201: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
+	30,  // 202: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
+	32,  // 203: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
+	36,  // 204: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
+	40,  // 205: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
+	43,  // 206: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
+	47,  // 207: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
+	49,  // 208: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
+	51,  // 209: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
+	54,  // 210: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
+	57,  // 211: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
+	59,  // 212: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
+	61,  // 213: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
+	64,  // 214: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
+	66,  // 215: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
+	70,  // 216: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
+	72,  // 217: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
+	74,  // 218: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
+	76,  // 219: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
+	78,  // 220: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
+	80,  // 221: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
+	83,  // 222: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
+	88,  // 223: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
+	85,  // 224: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
+	94,  // 225: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
+	96,  // 226: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
+	99,  // 227: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
+	101, // 228: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
+	103, // 229: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
+	159, // 230: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
+	160, // 231: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
+	161, // 232: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
+	162, // 233: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
+	163, // 234: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
+	164, // 235: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
+	165, // 236: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
+	166, // 237: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
+	167, // 238: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
+	168, // 239: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
+	169, // 240: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
+	107, // 241: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
+	109, // 242: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
+	114, // 243: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
+	116, // 244: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
+	118, // 245: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
+	120, // 246: spillway.v1.AdminService.ColocateRoute:output_type -> spillway.v1.ColocateRouteResponse
+	111, // 247: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
+	170, // 248: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
+	171, // 249: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
+	172, // 250: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
+	173, // 251: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
+	174, // 252: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
+	175, // 253: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
+	197, // [197:254] is the sub-list for method output_type
+	140, // [140:197] is the sub-list for method input_type
+	140, // [140:140] is the sub-list for extension type_name
+	140, // [140:140] is the sub-list for extension extendee
+	0,   // [0:140] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_admin_service_proto_init() }
@@ -10287,7 +10489,7 @@ func file_spillway_v1_admin_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_spillway_v1_admin_service_proto_rawDesc), len(file_spillway_v1_admin_service_proto_rawDesc)),
 			NumEnums:      10,
-			NumMessages:   117,
+			NumMessages:   120,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -68,6 +68,7 @@ const (
 	AdminService_GetRoute_FullMethodName              = "/spillway.v1.AdminService/GetRoute"
 	AdminService_ListRoutes_FullMethodName            = "/spillway.v1.AdminService/ListRoutes"
 	AdminService_DeleteRoute_FullMethodName           = "/spillway.v1.AdminService/DeleteRoute"
+	AdminService_ColocateRoute_FullMethodName         = "/spillway.v1.AdminService/ColocateRoute"
 	AdminService_ValidateDefinitions_FullMethodName   = "/spillway.v1.AdminService/ValidateDefinitions"
 	AdminService_RotateSigningSecret_FullMethodName   = "/spillway.v1.AdminService/RotateSigningSecret"
 	AdminService_CreateToken_FullMethodName           = "/spillway.v1.AdminService/CreateToken"
@@ -235,6 +236,11 @@ type AdminServiceClient interface {
 	// if tenants have settings on it. NOT_FOUND if the route does not exist; ABORTED if `etag` is
 	// given and differs.
 	DeleteRoute(ctx context.Context, in *DeleteRouteRequest, opts ...grpc.CallOption) (*DeleteRouteResponse, error)
+	// Moves the queues of a route's destinations to the shards of its messages, so that one commit
+	// stores a message and its copies. New destinations lie there from the start. Messages for them
+	// wait for up to 3 s, and keep their order. Tenants that still have messages or dead letters then
+	// stay where they are until the next call. Since 0.6.
+	ColocateRoute(ctx context.Context, in *ColocateRouteRequest, opts ...grpc.CallOption) (*ColocateRouteResponse, error)
 	// Says what would happen if destinations and then routes were created or replaced, one after the
 	// other. Changes nothing. Since 0.5.
 	ValidateDefinitions(ctx context.Context, in *ValidateDefinitionsRequest, opts ...grpc.CallOption) (*ValidateDefinitionsResponse, error)
@@ -765,6 +771,16 @@ func (c *adminServiceClient) DeleteRoute(ctx context.Context, in *DeleteRouteReq
 	return out, nil
 }
 
+func (c *adminServiceClient) ColocateRoute(ctx context.Context, in *ColocateRouteRequest, opts ...grpc.CallOption) (*ColocateRouteResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ColocateRouteResponse)
+	err := c.cc.Invoke(ctx, AdminService_ColocateRoute_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) ValidateDefinitions(ctx context.Context, in *ValidateDefinitionsRequest, opts ...grpc.CallOption) (*ValidateDefinitionsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ValidateDefinitionsResponse)
@@ -993,6 +1009,11 @@ type AdminServiceServer interface {
 	// if tenants have settings on it. NOT_FOUND if the route does not exist; ABORTED if `etag` is
 	// given and differs.
 	DeleteRoute(context.Context, *DeleteRouteRequest) (*DeleteRouteResponse, error)
+	// Moves the queues of a route's destinations to the shards of its messages, so that one commit
+	// stores a message and its copies. New destinations lie there from the start. Messages for them
+	// wait for up to 3 s, and keep their order. Tenants that still have messages or dead letters then
+	// stay where they are until the next call. Since 0.6.
+	ColocateRoute(context.Context, *ColocateRouteRequest) (*ColocateRouteResponse, error)
 	// Says what would happen if destinations and then routes were created or replaced, one after the
 	// other. Changes nothing. Since 0.5.
 	ValidateDefinitions(context.Context, *ValidateDefinitionsRequest) (*ValidateDefinitionsResponse, error)
@@ -1170,6 +1191,9 @@ func (UnimplementedAdminServiceServer) ListRoutes(context.Context, *ListRoutesRe
 }
 func (UnimplementedAdminServiceServer) DeleteRoute(context.Context, *DeleteRouteRequest) (*DeleteRouteResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteRoute not implemented")
+}
+func (UnimplementedAdminServiceServer) ColocateRoute(context.Context, *ColocateRouteRequest) (*ColocateRouteResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ColocateRoute not implemented")
 }
 func (UnimplementedAdminServiceServer) ValidateDefinitions(context.Context, *ValidateDefinitionsRequest) (*ValidateDefinitionsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ValidateDefinitions not implemented")
@@ -2088,6 +2112,24 @@ func _AdminService_DeleteRoute_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_ColocateRoute_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ColocateRouteRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ColocateRoute(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_ColocateRoute_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ColocateRoute(ctx, req.(*ColocateRouteRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AdminService_ValidateDefinitions_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ValidateDefinitionsRequest)
 	if err := dec(in); err != nil {
@@ -2412,6 +2454,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "DeleteRoute",
 			Handler:    _AdminService_DeleteRoute_Handler,
+		},
+		{
+			MethodName: "ColocateRoute",
+			Handler:    _AdminService_ColocateRoute_Handler,
 		},
 		{
 			MethodName: "ValidateDefinitions",

@@ -67,7 +67,7 @@ def test_a_busy_process_gives_up_the_rate_then_the_allowance_then_short_rounds(l
     process = Process(prompt=0.8)
     assert process.run(300, *loads) == ["rate", "allowance", "rest"]
     assert process.state() == pytest.approx({"rate": max(RATE_MIN, 0.8 * FLOOR_PART), "allowance": ALLOWANCE_MIN, "rest": REST_LONG})
-    assert process.run(300, 0.0)[0] == "rest"
+    assert process.run(300, 0.0) == ["rate", "rest", "allowance"]
     assert process.controller.rate > RATE_START and (process.accounts.allowance, process.controller.rest_max) == (ALLOWANCE_MAX, REST_SHORT)
 
 

@@ -1,7 +1,8 @@
 """Sets how much elastic work a process takes while it has quiet tenants. Work is in seconds, by `prices`.
 
-A process that is too busy lowers the rate to its floor, then the allowance, and only then makes its rounds longer. With time to spare it
-goes back in reverse order. The window follows the rate, so it holds the same time's worth of work on a slow machine as on a fast one.
+A process that is too busy lowers the rate to its floor, then the allowance, and only then makes its rounds longer. With time to spare the
+rate rises, and once rounds are short again, the allowance. The window follows the rate, so it holds the same time's worth of work on a
+slow machine as on a fast one.
 
 An event loop that waits for its disk or its peers does not look busy. So late commits lower the rate, too.
 """

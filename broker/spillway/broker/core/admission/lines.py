@@ -7,6 +7,7 @@ from heapq import heappop, heappush
 from typing import Final
 
 CALL_MAX: Final = 0.1  # the slices of a call up to this price follow each other, so that under overload few are stored in part
+SMALL_MAX: Final = 0.03  # only a smaller call passes others, or many such calls would keep a large one waiting for too long
 
 
 class Waiter:
@@ -51,7 +52,7 @@ class Lines:
     def _queue(self, head: Waiter, begun: bool = False) -> None:
         self._order += 1
         start = self._served.setdefault(head.account, self._virtual)
-        place = start + min(head.left, CALL_MAX) / head.weight, self._order, head.account, head.weight
+        place = start + min(head.left, SMALL_MAX) / head.weight, self._order, head.account, head.weight
         heappush(self._early, (start - begun * CALL_MAX / head.weight, place))
         self._weights += head.weight
 

@@ -44,7 +44,7 @@ class Admission:
         self.prompt = self.elastic = self.waited = 0.0  # seconds so far
         self.refused = 0  # calls so far
         self.busy = 0.0
-        """The part of the last step in which the event loop ran, or waited for a core; or a dispatcher's, if that is more."""
+        """The part of the last step in which the event loop ran, or waited for a core."""
         self._on = on
         self._clock = clock
         self._lines = Lines()
@@ -235,12 +235,12 @@ class Admission:
         then, busy, prompt, elastic = self._step
         if (seconds := now - then) >= STEP_SECONDS:
             self._step = now, self._clock.busy(), self.prompt, self._paid
-            own, dispatcher = (self._step[1] - busy) / seconds, self._dispatcher[0] if now - self._dispatcher[1] < HEARD_SECONDS else 0.0
-            self.busy = max(own, dispatcher)
+            self.busy = (self._step[1] - busy) / seconds
             self._note_leases(seconds, now)
             self.accounts.sweep(now)
             self._lines.sweep()
-            self.controller.step(seconds, own, dispatcher, self.prompt - prompt, self._paid - elastic)
+            self.controller.step(seconds, self.busy, self._dispatcher[0] if now - self._dispatcher[1] < HEARD_SECONDS else 0.0,
+                                 self.prompt - prompt, self._paid - elastic)
             for waiter in [one for one, since in self._entered.items() if now - since > STUCK_SECONDS]:
                 self._free(waiter)
         if self.funds.limited != self.limited:

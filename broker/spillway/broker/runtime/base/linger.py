@@ -17,7 +17,7 @@ from spillway.cluster.clock import Clock
 
 REST_SECONDS_MIN: Final = 0.003  # timers are not much finer
 ROUND_OPERATIONS = 1024  # a larger round would save next to nothing
-BUSY_PART = 0.65  # of the time, in which the process or its dispatcher runs or waits for a core; the rest grows above it
+BUSY_PART = 0.65  # of the time, in which the process runs or waits for a core; the rest grows above it
 SPARE_PART = 0.5  # it shrinks below this
 GROWTH = 2.0
 SHRINKING: Final = 0.8

@@ -25,6 +25,7 @@ from spillway.contract.hashing import BULK
 BACKLOG = 1024  # queues that are enough for a destination to lease from; its tenants share them
 READY_MIN, READY_MAX = 4, 256  # of one tenant
 SLICE_MAX = 0.04  # small, so that a saturated process rather stores a burst than delivers it
+SLICE_MIN, TURNS_MAX = 0.008, 0.4  # the slices of many lines are smaller, so that each has its turn soon
 LINE_SECONDS = 1e-4  # between looks, for each line
 LOOK_SECONDS_MIN, LOOK_SECONDS_MAX = 0.01, 1.0
 
@@ -116,7 +117,8 @@ class Releasing:
         admission = self._context.admission
         looks = min(looks, sum(map(len, line.names.values())))
         likely = looks * 2 * (line.price or prices.of_leases(len(line.targets) + 1, 0))  # twice, so that the runs of a key grow
-        waiter = await admission.enter(line.tenant + (IMPORTS if line.bulk else b"") + HELD, min(SLICE_MAX, admission.slice, likely))
+        most = min(SLICE_MAX, admission.slice, likely, max(SLICE_MIN, TURNS_MAX / len(self._lines)))
+        waiter = await admission.enter(line.tenant + (IMPORTS if line.bulk else b"") + HELD, most)
         most, price, copies, applied = min(waiter.price, admission.slice), 0.0, 0, []
         for number in list(line.names):
             holding, names, release = self._shards[number].holding, line.names.pop(number), Release()

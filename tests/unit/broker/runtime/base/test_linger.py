@@ -43,7 +43,7 @@ def test_the_rest_grows_under_load_and_ends_with_it():
     process = Process()
     assert 0 < process.run(0.5, 0.9, MANY) < 0.01
     assert process.run(3, 0.9, MANY) == REST_ALONE
-    assert process.run(3, 0.45, MANY) == REST_ALONE
+    assert process.run(3, 0.55, MANY) == REST_ALONE
     assert process.run(2, 0.2, MANY) == 0
 
 
