@@ -27,6 +27,7 @@ from spillway.broker.runtime.peers.subscription_cache import SubscriptionCache
 from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.runtime.replica import shard as shard_module
 from spillway.broker.runtime.replica.erasing import Erasing
+from spillway.broker.runtime.replica.fanning import Fanning
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.admin import replay
 from spillway.broker.services.rpc.meta_leader import MetaLeader
@@ -280,6 +281,7 @@ SEEN: dict[str, Mutation] = {
     "a switch is confirmed at once": _confirm_at_once,
     "I5, a replay without dedup ids": _replay_again,
     "I1, copies are not sent again": _lose_copies,
+    "I2, copies overtake held ones": lambda: patch.object(Fanning, "_is_behind_held", lambda *_: False),
     "a rest without end": _rest_for_ever,
     "R2, released before it is synced": raft.SEEN["release before sync"],
     "R2, counted before it is synced": raft.SEEN["apply unsynced"],

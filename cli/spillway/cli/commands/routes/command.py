@@ -188,7 +188,7 @@ def _print_changes(old: Sequence[RouteTarget], new: Sequence[RouteTarget]) -> No
                 say(f"  {sign} {_told(target)}")
 
 
-@command(app, "colocate", examples=("spillway route colocate events --dry-run", "spillway route colocate events"))
+@command(app, "colocate", examples=("spillway route colocate events --dry-run", "spillway route colocate events metrics"))
 def colocate(
     source: SourceName,
     target: Annotated[list[str] | None, typer.Argument(help="Only these destinations.", metavar="TARGET")] = None,
