@@ -76,7 +76,7 @@ FAIRNESS = _gauge("spillway_fairness_index", "1", "Jain's index of weighted serv
                   "destination")
 TENANT_BACKLOG = _gauge("spillway_tenant_backlog_messages", "{message}", "Messages of the tenants with the largest backlogs.",
                         "destination", "tenant")
-OUTBOX = _gauge("spillway_outbox_messages", "{message}", "Routed messages not yet copied to all targets.")
+OUTBOX = _gauge("spillway_outbox_messages", "{message}", "Routed messages not yet copied to all targets, also those in holding queues.")
 FOLDED = _gauge("spillway_metrics_destinations_folded", "{destination}", "Destinations aggregated as `other`.")
 
 # Refusals

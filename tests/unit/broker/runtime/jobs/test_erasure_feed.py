@@ -236,6 +236,7 @@ async def test_a_cursor_that_does_not_fit_starts_from_the_beginning(leader, foll
     def lose_an_erasure():
         for shard in leader.node.shards.values():
             shard.reload()
+            shard.follow_moves()
             leader.host.indexes[shard.number] = shard.applied
 
     restart(leader)
