@@ -156,3 +156,13 @@ def test_without_quiet_tenants_the_window_holds_a_bounded_time_of_work():
         for _ in range(100):
             steering.stored(steering.window / speed)
         assert steering.window / speed == pytest.approx(STAY_SECONDS, rel=0.2)
+
+
+def test_processes_that_share_a_dispatcher_come_to_similar_rates():
+    slow, fast = Process(prompt=0.01), Process(prompt=0.01)
+    slow.controller.rate, fast.controller.rate = RATE_MIN, 0.5
+    for step in range(100):
+        load = 2 * (slow.controller.rate + fast.controller.rate) + (0.2 if step % 3 else -0.2)
+        slow.run(1, 0.0, load)
+        fast.run(1, 0.0, load)
+    assert slow.controller.rate > fast.controller.rate / 2

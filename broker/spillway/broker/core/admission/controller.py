@@ -19,6 +19,7 @@ ROUNDS_HIGH, ROUNDS_LOW = 0.6, 0.45  # the same for rounds beyond the short ones
 GAIN: Final = 0.3  # weight of a step in the moving averages
 RATE_MIN = 0.03  # of work in a second
 RATE_START = 0.15  # beyond twice of what is in use, so that a burst does not begin at full speed
+RATE_STEP = 0.025  # at least. By factors alone, a process that is behind never catches up with others that share its dispatcher
 FLOOR_PART: Final = 0.25  # of prompt work, so a fifth of all
 SLICE_SECONDS = 0.08  # of the rate enter together, to share entries
 SLICE_MIN, SLICE_MAX = 0.04, 0.06
@@ -98,7 +99,7 @@ class Controller:
             self.rest_max = min(REST_LONG, 1.25 * self.rest_max)
         if worst < LOW:
             shares.allowance += accounts.ALLOWANCE_MIN * seconds if self.rest_max <= REST_SHORT else 0.0
-            self.rate *= 1.02 if self._wary > 0 else 1.1
+            self.rate += 0.02 * self.rate if self._wary > 0 else max(RATE_STEP, 0.1 * self.rate)
         if late:
             self.rate *= 0.7
         self.rate = max(floor, min(self.rate, 2 * self.elastic + RATE_START))

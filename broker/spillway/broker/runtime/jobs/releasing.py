@@ -118,7 +118,7 @@ class Releasing:
         looks = min(looks, sum(map(len, line.names.values())))
         likely = looks * 2 * (line.price or prices.of_leases(len(line.targets) + 1, 0))  # twice, so that the runs of a key grow
         most = min(SLICE_MAX, admission.slice, likely, max(SLICE_MIN, TURNS_MAX / len(self._lines)))
-        waiter = await admission.enter(line.tenant + (IMPORTS if line.bulk else b"") + HELD, most)
+        waiter = await admission.enter(line.tenant + (IMPORTS if line.bulk else b"") + HELD, most, likely)
         most, price, copies, applied = min(waiter.price, admission.slice), 0.0, 0, []
         for number in list(line.names):
             holding, names, release = self._shards[number].holding, line.names.pop(number), Release()
