@@ -36,6 +36,7 @@ class Usage:
         self.messages = 0  # of all counters
         self.cold_queues = 0  # queues that are only in the store; if this and `held` are 0, all tenants are in memory, too
         self.held = 0  # of all counters
+
         for key, value in view.scan(rows.STATS, rows.prefix_end(rows.STATS)):
             row = rows.decode_row(rows.StatsRow, value)
             decoded("a destination", key[1:])
@@ -50,6 +51,7 @@ class Usage:
                 self._measure(c)
             else:
                 c.size = row.size
+
         self.holdings[:] = [c for c in self.counters.values() if is_holding(c.name)]
         for key, value in view.scan(rows.SHARING, rows.prefix_end(rows.SHARING)):
             if (sharing := self.counters.get(key[2:])) is None:

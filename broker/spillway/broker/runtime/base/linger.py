@@ -16,10 +16,10 @@ from spillway.broker.runtime.base.riders import Riders
 from spillway.cluster.clock import Clock
 
 REST_SECONDS_MIN: Final = 0.003  # timers are not much finer
-ROUND_OPERATIONS = 1024  # a larger round would save next to nothing
-BUSY_PART = 0.65  # of the time, in which the process runs or waits for a core; the rest grows above it
-SPARE_PART = 0.5  # it shrinks below this
-GROWTH = 2.0
+ROUND_OPERATIONS: Final = 1024  # a larger round would save next to nothing
+BUSY_PART: Final = 0.65  # of the time, in which the process runs or waits for a core; the rest grows above it
+SPARE_PART: Final = 0.5  # it shrinks below this
+GROWTH: Final = 2.0
 SHRINKING: Final = 0.8
 OTHER_WEIGHT: Final = 0.125  # what another message or lease costs, in operations
 OPERATIONS_GAIN: Final = 0.3  # weight of a step in the moving average

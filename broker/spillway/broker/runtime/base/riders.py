@@ -1,4 +1,4 @@
-"""Lets what nobody waits for ride along with a shard's next entry. If none comes, all shards of a process propose it in one turn."""
+"""Delays acknowledgements that block nothing until a shard's next entry. If none comes, all shards propose theirs in one turn."""
 from __future__ import annotations
 
 import asyncio

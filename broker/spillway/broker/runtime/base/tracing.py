@@ -112,7 +112,7 @@ class Tracing:
                            _SEQUENCE.number(sequence) + _BODY_SIZE.number(len(body)))
             fan = batch.fans[k] if batch.fans else None
             for i, copy in enumerate(names_of_copies(fan.here, rest_of(name)) if fan is not None and fan.routed else ()):
-                own = traceparent is None and i > 0  # the first copy has the record's sequence, and so its trace
+                own = traceparent is None and i > 0  # the first copy shares the record's sequence and trace
                 if (of_copy := self._own(shard, sequence + i, body) if own else context) is not None and self._allowed(1):
                     self._make("append", of_copy, own, copy, shard, begin, now,
                                _SEQUENCE.number(sequence + i) + _BODY_SIZE.number(len(body)))

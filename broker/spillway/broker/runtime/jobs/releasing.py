@@ -113,7 +113,7 @@ class Releasing:
         return True
 
     async def _release(self, line: _Line, looks: int) -> int:
-        """Releases one slice of at most so many queues, and returns how many copies that made."""
+        """Releases one slice from at most `looks` queues. Returns the number of copies."""
         admission = self._context.admission
         looks = min(looks, sum(map(len, line.names.values())))
         likely = looks * 2 * (line.price or prices.of_leases(len(line.targets) + 1, 0))  # twice, so that the runs of a key grow

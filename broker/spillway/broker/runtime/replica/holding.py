@@ -1,4 +1,4 @@
-"""Proposes to make the copies of a shard's held messages. `jobs.releasing` says when; whoever must see them in their queues can `flush`."""
+"""Proposes releases of a shard's held messages. `jobs.releasing` schedules them, and `flush` releases them on demand."""
 from __future__ import annotations
 
 import asyncio

@@ -71,7 +71,7 @@ class Bodies:
     def _save_gone(self, checkpoint: Checkpoint) -> None:
         keys = [rows.BODY_USERS + event.to_bytes(8, "big") for event in self._gone]
         for key, users, gone in zip(keys, self._view.get_many(keys), self._gone.values(), strict=True):
-            if users is None:  # it was saved with a body of its own
+            if users is None:  # the copy's row contains the body
                 continue
             if (left := int.from_bytes(users[:2], "big") - gone) > 0:
                 checkpoint.puts.append((key, left.to_bytes(2, "big")))
