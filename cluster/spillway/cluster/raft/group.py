@@ -33,8 +33,6 @@ from spillway.contract.backup import META_GROUP
 
 APPLY_BYTES_PER_TURN = 8 << 20  # keeps a long replay from holding up other groups
 APPLY_SECONDS_PER_TURN = 0.02
-LAZY_ENTRIES_MAX = 8  # committed entries that a follower leaves for its next regular tick
-LAZY_BYTES_MAX = 16 << 10  # it leaves none while entries are larger, as that tick would take long
 TRANSFER_SECONDS = 1.0  # a transfer that does not succeed pauses proposals for no longer
 TRANSFER_REPEAT_SECONDS = 0.1
 BUSY_BEATS = 1.6  # times longer from entries to the next heartbeat, at least, so that a busy group needs none
@@ -510,9 +508,7 @@ class RaftGroup:
 
         journal = self.journal
         if message["type"] == "append_entries" and message["entries"] and self.recovery is None:
-            # Nobody waits for a follower's state. It answers first, and applies several entries at a time.
-            waiting = journal.commit - journal.applied
-            return waiting >= LAZY_ENTRIES_MAX or (waiting > 0 and len(message["entries"][0].command) > LAZY_BYTES_MAX)
+            return journal.applied < journal.commit
         if message["type"] == "next_node_idx" and self._transfer is None:
             return journal.applied < journal.last  # else a majority has answered before
         return True
