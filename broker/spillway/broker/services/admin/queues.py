@@ -39,7 +39,8 @@ class Queues:
         after = _place_of_token(request.page_token)
         seen = seen_in(request.destination, context, self._shards.peer)
         found: list[pb.WaitingQueue] = []
-        await self._shards.show_held(led := await self._with_messages(request), subject_of_request(request))
+        led = await self._with_messages(request)
+        response.shards_missing.extend(await self._shards.show_held(led, subject_of_request(request)))
         for runtime in led:
             found += await self._listed(runtime, request, seen, after, size + 1)  # one more tells whether there are others
         elsewhere, more = await self._shards.list_elsewhere("ListQueues", request, response, LIST_SECONDS, seen)

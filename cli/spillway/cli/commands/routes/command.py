@@ -211,7 +211,8 @@ def colocate(
                         [(one.destination, one.source or "(no route)", str(one.tenants_left)) for one in found])
         if dry_run or not any(one.tenants_left or one.source != ("" if undo else source) for one in found):
             return 0
-        remark("spillway: some tenants have messages or dead letters, and were not moved; deliver, redrive or purge those, and repeat")
+        remark("spillway: some tenants have messages or dead letters, and were not moved; deliver, redrive or purge those, and repeat. "
+               "If many destinations have such tenants, name fewer at a time")
         return 1
 
     run_admin(connection, work)
