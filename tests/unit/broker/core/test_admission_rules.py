@@ -76,6 +76,18 @@ def test_elastic_work_neither_starves_nor_lengthens_rounds():
     assert "rest" not in process.run(300, 1.0) and process.controller.rate >= RATE_MIN
 
 
+def test_after_a_peak_of_the_load_the_rate_rises_slowly_for_a_while():
+    def rise(peak):
+        process = Process(prompt=0.001)
+        process.controller.rate = process.controller.elastic = 2.0
+        process.run(1, 0.2, peak)
+        before = process.controller.rate
+        process.run(3, 0.2)
+        return process.controller.rate / before
+
+    assert 1 < rise(0.85) < 1.1 < 1.5 < rise(0.2)
+
+
 def add(lines, account, count, price=0.01, weight=1.0):
     waiters = [Waiter(account, price, price, weight, lambda: None) for _ in range(count)]
     for waiter in waiters:

@@ -15,11 +15,16 @@ from spillway.broker.core.admission import accounts
 
 STEP_SECONDS: Final = 0.1
 HIGH, LOW = 0.88, 0.8  # of the time, in which an event loop runs or waits for a core
+FULL = 0.97  # then the load no longer says by how much the rate is too high
 ROUNDS_HIGH, ROUNDS_LOW = 0.6, 0.45  # the same for rounds beyond the short ones
 GAIN: Final = 0.3  # weight of a step in the moving averages
 RATE_MIN = 0.03  # of work in a second
 RATE_START = 0.15  # beyond twice of what is in use, so that a burst does not begin at full speed
 RATE_STEP = 0.025  # at least. By factors alone, a process that is behind never catches up with others that share its dispatcher
+# In a step, the rate rises by this part of what the last peak of the load has left below LOW. The present load would not do: storing
+# loads nodes and delivering loads dispatchers, so a rate that suits a mix of both is too high once either is alone.
+RISE = 0.35
+PEAK_FALL = 0.15  # in a second
 FLOOR_PART: Final = 0.25  # of prompt work, so a fifth of all
 SLICE_SECONDS = 0.08  # of the rate enter together, to share entries
 SLICE_MIN, SLICE_MAX = 0.04, 0.06
@@ -45,6 +50,7 @@ class Controller:
         self.elastic = 0.0
         self._accounts = accounts_
         self._alone = SLICE_MAX
+        self._peak = 0.0  # of the loads, lately
         self._quickest, self._slowest = inf, 0.0  # of commits: lately, and in this step
         self._wary = self._draining = 0.0  # seconds that are left
 
@@ -83,14 +89,15 @@ class Controller:
         self._wary = WARY_SECONDS if late else self._wary - seconds
         if not shares.quiet:
             self.rate, self.rest_max, shares.allowance = RATE_START, REST_SHORT, accounts.ALLOWANCE_MAX
-            self._wary, self._draining = 0.0, DRAIN_SECONDS
+            self._wary, self._draining, self._peak = 0.0, DRAIN_SECONDS, 0.0
             return
 
         self._alone = SLICE_MAX
         floor, worst = max(RATE_MIN, FLOOR_PART * self.prompt), max(self.load, dispatcher_load)
+        self._peak = max(worst, self._peak - PEAK_FALL * seconds)
         mostly_prompt = self.prompt > 2 * self.elastic
         if worst > HIGH:
-            self.rate = 0.85 * min(self.rate, self.elastic)
+            self.rate = (0.7 if worst > FULL else 0.85) * min(self.rate, self.elastic)
             if self.rate <= floor:
                 shares.allowance *= 0.8
         if worst < ROUNDS_LOW or not mostly_prompt:
@@ -99,7 +106,7 @@ class Controller:
             self.rest_max = min(REST_LONG, 1.25 * self.rest_max)
         if worst < LOW:
             shares.allowance += accounts.ALLOWANCE_MIN * seconds if self.rest_max <= REST_SHORT else 0.0
-            self.rate += 0.02 * self.rate if self._wary > 0 else max(RATE_STEP, 0.1 * self.rate)
+            self.rate += 0.02 * self.rate if self._wary > 0 else max(RATE_STEP, RISE * (LOW - self._peak) * self.rate)
         if late:
             self.rate *= 0.7
         self.rate = max(floor, min(self.rate, 2 * self.elastic + RATE_START))

@@ -8,7 +8,7 @@ from typing import Final
 from spillway.broker.core.access import PRODUCE, Grants
 from spillway.broker.core.admission import accounts, prices
 from spillway.broker.core.policy import tenant_policy
-from spillway.broker.runtime.base.admission import BURSTS, IMPORTS
+from spillway.broker.runtime.base.admission import BURSTS, IMPORTS, JOB_WEIGHT
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.peers.subscription_cache import Reading, SubscriptionCache
 from spillway.broker.services.traffic.fanout import Fanout, Subscriptions
@@ -85,7 +85,7 @@ class Bill:
         # Otherwise a burst could pass as prompt work by spreading over tenants.
         small = [key for key, part in parts.items() if not joined and not key[1] and part.price <= accounts.BURST]
         if len(small) > 1 and admission.is_burst([key[0] for key in small], sum([parts[key].price for key in small])):
-            burst = parts[BURSTS, True] = Part(BURSTS, 1.0)
+            burst = parts[BURSTS, True] = Part(BURSTS, min(JOB_WEIGHT, len(small)))
             for key in small:
                 burst.positions += parts[key].positions
                 burst.price += parts.pop(key).price
