@@ -12,6 +12,7 @@ _PACKAGES = {
     "broker.core.shard": "chores dedup effects fans intake leases queues shard usage",
     "broker.core.shard.routed": "bodies copiers",
     "broker.runtime.base": "calls lease_buffers lease_frames linger",
+    "broker.runtime.jobs": "releasing",
     "broker.runtime.leasing": "bundling granting on_demand pacing runs",
     "broker.runtime.peers": "copies",
     "broker.runtime.replica": "arrivals bundle chores fanning holding id_index inbox leases outbox_copier settling shard side_rows",

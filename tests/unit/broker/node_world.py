@@ -234,6 +234,8 @@ class World:
         task = asyncio.ensure_future(collect() if hasattr(answers, "__aiter__") else answers)
         for _ in range(10_000):
             await asyncio.sleep(0)
+            while self.node.mapping_checks._turn.locked():  # a thread is at work, for which the rounds of this loop do not count
+                await asyncio.sleep(0.001)
             if task.done():
                 return task.result()
             self.host.turn()

@@ -127,7 +127,7 @@ class Node:
         self.settings = scheduler.settings = TenantCache(context, shards, scheduler, gates, leaders, links)
         self.subscribed = SubscriptionCache(context, shards, members, leaders, links)
         self.on_demand = OnDemand(scheduler, meta.get, self._demanded)
-        self.granting = Granting(context, scheduler, shards, unscheduled, self.timers, gates, self.on_demand, linger)
+        self.granting = Granting(context, scheduler, shards, unscheduled, self.timers, gates, self.on_demand, linger, self.releasing)
         self.network = Network(members, links, self.reroute, scheduler)
         self.backlog_sizes = BacklogSizes(shards, meta, context.searches)
         self.reports = PeerReports(context, self.backlog_sizes, scheduler, gates, members, links, news,

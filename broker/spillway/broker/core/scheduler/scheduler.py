@@ -339,6 +339,8 @@ class Scheduler(Demands):
         if tenant.ticket:
             self.funds.balance += tenant.ticket - tenant.next_price()
             tenant.ticket = 0.0
+        elif pick.probe:  # which is no sign of a quiet tenant
+            self.funds.balance -= tenant.price
         elif not subscription.internal:
             self.funds.spend(tenant.name, tenant.price)
         if tenant.failing_until and not pick.probe:

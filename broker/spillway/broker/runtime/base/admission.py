@@ -77,6 +77,11 @@ class Admission:
         """Whether next to no messages come or go."""
         return self.controller.prompt + self.controller.elastic + self._leased < IDLE_WORK
 
+    @property
+    def elastic_alone(self) -> bool:
+        """Whether most work is elastic, and no quiet tenant is there."""
+        return self._on and not self.limited and self.controller.elastic > self.controller.prompt + IDLE_WORK
+
     def waiting(self, account: bytes) -> int:
         """Returns how many slices of an account wait."""
         return len(self._lines.waiting.get(account, ()))

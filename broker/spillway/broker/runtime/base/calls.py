@@ -150,8 +150,11 @@ class Releases(Protocol):
     def add(self, shard: int, name: bytes) -> None:
         """Takes a holding queue that is new, or has messages left after a release."""
 
-    def expect(self, name: bytes, targets: Iterable[str]) -> None:
-        """Notes that a holding queue has got a message for some targets."""
+    def expect(self, name: bytes, targets: Iterable[str], expires: bool) -> None:
+        """Notes that a holding queue has got a message for some targets. `expires`: it has a time to live of its own."""
+
+    def leased(self, tenants: Iterable[bytes]) -> None:
+        """Notes that the scheduler has picked queues of some tenants, which may want more."""
 
     def is_behind(self, tenant: bytes, bulk: bool, targets: Iterable[str]) -> bool:
         """Returns whether all targets have a backlog, also of this tenant and lane. Then further copies would only wait, at more cost."""

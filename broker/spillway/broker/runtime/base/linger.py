@@ -19,6 +19,7 @@ REST_SECONDS_MIN: Final = 0.003  # timers are not much finer
 ROUND_OPERATIONS: Final = 1024  # a larger round would save next to nothing
 BUSY_PART: Final = 0.65  # of the time, in which the process runs or waits for a core; the rest grows above it
 SPARE_PART: Final = 0.5  # it shrinks below this
+ELASTIC_TIMES: Final = 2.5  # for which that time counts if elastic work is alone, as nobody waits for a round then
 GROWTH: Final = 2.0
 SHRINKING: Final = 0.8
 OTHER_WEIGHT: Final = 0.125  # what another message or lease costs, in operations
@@ -50,6 +51,8 @@ class Linger:
         if seconds < STEP_SECONDS:
             return
         part, operations = self._admission.busy, self.operations
+        if self._admission.elastic_alone:
+            part *= ELASTIC_TIMES
         if self.others:
             part *= operations / (operations + OTHER_WEIGHT * self.others)
         self._stepped_at, self.operations, self.others = now, 0, 0

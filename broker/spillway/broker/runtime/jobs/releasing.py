@@ -1,18 +1,21 @@
 """Turns held messages into copies: as elastic work of their tenant, and only as fast as its quickest target takes them.
 
-So the copies of a burst are mostly delivered before a checkpoint would write them. While no target takes any, a chore goes on slowly,
-because times to live, filters and lists of queues see only copies.
+So the copies of a burst are mostly delivered before a checkpoint would write them. Times to live and filters see only copies, so
+messages that they apply to are released without waiting for a target.
 """
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Coroutine, Iterable
 from contextlib import suppress
+from itertools import islice
+from operator import attrgetter
 
 from spillway.broker.core.admission import prices
-from spillway.broker.core.gates import FOR_EVER
-from spillway.broker.core.outbox import parts_of_target
+from spillway.broker.core.gates import FOR_EVER, OPEN
+from spillway.broker.core.outbox import parts_of_target, without_endpoint
 from spillway.broker.core.scheduler import Scheduler
+from spillway.broker.core.scheduler.flows import Destination, Tenant
 from spillway.broker.core.scheduler.names import NameQueue
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.base.admission import HELD, IMPORTS
@@ -22,26 +25,34 @@ from spillway.broker.runtime.replica.shards import Shards
 from spillway.contract.cancelling import cancel_all
 from spillway.contract.hashing import BULK
 
-BACKLOG = 1024  # queues that are enough for a destination to lease from; its tenants share them
-READY_MIN, READY_MAX = 4, 256  # of one tenant
-SLICE_MAX = 0.04  # small, so that a saturated process rather stores a burst than delivers it
+BACKLOG = 1024  # ready queues with which a destination is behind
+STOCK = 512  # that its tenants share. They last for a round or two; more would be written by a checkpoint before they are leased
+READY_MIN, READY_MAX = 2, 256  # of one tenant
+SLICE_MAX = 0.04
+SLICE_DRAINING = 0.12  # without quiet tenants, once the burst has ended
+SATURATED, SATURATED_PART = 0.75, 0.06  # above this load, only that part of a burst is released meanwhile: queueing it comes first
 SLICE_MIN, TURNS_MAX = 0.008, 0.4  # the slices of many lines are smaller, so that each has its turn soon
-LINE_SECONDS = 1e-4  # between looks, for each line
-LOOK_SECONDS_MIN, LOOK_SECONDS_MAX = 0.01, 1.0
+WEIGHT = 2.0  # beside the tenant's new records, which cost a seventh as much and would far outrun them
+CHORE_SECONDS, LOOKS_MAX = 1.0, 256  # it looks at the lines of this many tenants each time
 
 
 class _Line:
     """The holding queues of one source, tenant and lane."""
 
-    def __init__(self, tenant: bytes, bulk: bool) -> None:
-        self.tenant, self.bulk = tenant, bulk
+    def __init__(self, key: tuple[bytes, bool], tenant: bytes) -> None:
+        self.key, self.tenant, self.bulk = key, tenant, key[1]
         self.names: dict[int, NameQueue] = {}  # by shard; the first one is next
         self.targets: set[str] = set()  # as far as they were seen
+        self.expires = False  # a message has a time to live of its own
         self.price = 0.0  # of a queue in the last slice
+        self.arrived = 0  # messages since then
+        self.rests_since = 0.0
 
 
 class Releasing:
-    """Works for all shards that a process leads. Implements calls.Releases."""
+    """Works for all shards that a process leads. Implements calls.Releases.
+
+    A line has a task only while a target wants its messages. Otherwise it rests until one of its tenant's queues is leased."""
 
     def __init__(self, context: Context, shards: Shards, scheduler: Scheduler) -> None:
         self._context = context
@@ -49,7 +60,8 @@ class Releasing:
         self._scheduler = scheduler
         self._lines: dict[tuple[bytes, bool], _Line] = {}
         self._tasks: dict[_Line, asyncio.Task[None]] = {}
-        self._chore_at = 0.0
+        self._resting: dict[bytes, list[_Line]] = {}  # by tenant; the chore goes on with the first
+        self._chore: asyncio.Task[None] | None = None
 
     def add(self, shard: int, name: bytes) -> None:
         """See calls.Releases."""
@@ -58,68 +70,145 @@ class Releasing:
             names[shard] = NameQueue()
         names[shard].append(name)
 
-    def expect(self, name: bytes, targets: Iterable[str]) -> None:
+    def expect(self, name: bytes, targets: Iterable[str], expires: bool) -> None:
         """See calls.Releases."""
-        self._line(name).targets.update(targets)
+        line = self._line(name)
+        line.arrived += 1
+        if expires or not line.targets.issuperset(targets):
+            line.targets.update(targets)
+            line.expires |= expires
+            self._start(line)
+
+    def leased(self, tenants: Iterable[bytes]) -> None:
+        """See calls.Releases."""
+        for tenant in tenants if self._resting else ():
+            self._look(without_endpoint(tenant))
 
     def remove_shard(self, shard: int) -> None:
         """See calls.Releases."""
         for line in self._lines.values():
             line.names.pop(shard, None)
+            self._start(line)  # the scheduler loses that shard's queues
+
+    def is_behind(self, tenant: bytes, bulk: bool, targets: Iterable[str]) -> bool:
+        """See calls.Releases."""
+        for target in targets:
+            destination, flow = self._flows(tenant, target)
+            if destination is None or not (self._is_stopped(destination) or (destination.ready >= BACKLOG and not self._wants(flow, bulk))):
+                return False
+        return True
 
     async def stop(self) -> None:
         """Ends all work."""
-        await cancel_all(list(self._tasks.values()))
+        await cancel_all([*self._tasks.values(), *filter(None, [self._chore])])
 
     def _line(self, name: bytes) -> _Line:
         key = name[:name.rfind(b"\0")], name.endswith(BULK)
         line = self._lines.get(key)
         if line is None:
-            line = self._lines[key] = _Line(name.split(b"\0")[1], key[1])
-            self._tasks[line] = task = asyncio.get_running_loop().create_task(self._run(key, line))
-            task.add_done_callback(self._context.task_done)
+            line = self._lines[key] = _Line(key, name.split(b"\0")[1])
+            self._start(line)
         return line
 
-    async def _run(self, key: tuple[bytes, bool], line: _Line) -> None:
-        now, admission = self._context.clock.monotonic, self._context.admission
-        wanted_at = now()
-        while line.names:
-            if not line.targets or not self._has_enough(line.tenant, line.bulk, line.targets, 0):
-                await self._release(line, _share(len(self._lines)))
-                wanted_at = now()
-            elif now() > max(self._chore_at, wanted_at + LOOK_SECONDS_MAX):
-                self._chore_at = now() + LOOK_SECONDS_MAX
-                copies = await self._release(line, READY_MAX)
-                self._chore_at = now() + admission.rest_after(prices.ENTRY + copies * prices.MESSAGE)
-            else:
-                await asyncio.sleep(min(LOOK_SECONDS_MAX, max(LOOK_SECONDS_MIN, len(self._lines) * LINE_SECONDS, (now() - wanted_at) / 4)))
-        del self._lines[key], self._tasks[line]
+    def _look(self, tenant: bytes) -> None:
+        for line in [line for line in self._resting.get(tenant, ()) if self._wanted(line)]:
+            self._start(line)
 
-    def is_behind(self, tenant: bytes, bulk: bool, targets: Iterable[str]) -> bool:
-        """See calls.Releases."""
-        return self._has_enough(tenant, bulk, targets, BACKLOG)
+    def _start(self, line: _Line, chore: bool = False) -> None:
+        if line in self._tasks:
+            return
+        if others := [one for one in self._resting.pop(line.tenant, ()) if one is not line]:
+            self._resting[line.tenant] = others
+        self._tasks[line] = self._go(self._run(line, chore))
 
-    def _has_enough(self, name: bytes, bulk: bool, targets: Iterable[str], backlog: int) -> bool:
-        """Counts only queues that may be leased, so keys that are stuck hold up no others."""
-        for target in targets:
-            before, between, _ = parts_of_target(target)
-            destination = self._scheduler.destinations.get(before[:-1])
-            if destination is None or destination.ready < backlog or (tenant := destination.tenants.get(name + between[:-1])) is None:
-                return False
-            if tenant.ready.in_lane(bulk) < (_share(len(destination.tenants)) if destination.ready >= READY_MAX else READY_MAX):
-                return False
-            if tenant.waits_until not in (0, FOR_EVER) and tenant.waits_until > self._context.now_ms():  # its batch is not full
-                return False
-        return True
+    def _go(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
+        task = asyncio.get_running_loop().create_task(work)
+        task.add_done_callback(self._context.task_done)
+        return task
 
-    async def _release(self, line: _Line, looks: int) -> int:
-        """Releases one slice from at most `looks` queues. Returns the number of copies."""
+    async def _run(self, line: _Line, chore: bool) -> None:
+        if chore and line.names:
+            await self._release(line, min(READY_MAX, len(next(iter(line.names.values())))))  # one entry
+        while line.names and (queues := self._wanted(line)):
+            await self._release(line, min(queues, _share(len(self._lines))))
+
+        del self._tasks[line]
+        if not line.names:
+            del self._lines[line.key]
+            return
+        line.rests_since = self._context.clock.monotonic()
+        self._resting.setdefault(line.tenant, []).append(line)
+        if self._chore is None:
+            self._chore = self._go(self._do_chore())
+
+    async def _do_chore(self) -> None:
+        """Notices what no lease tells of, such as a new policy. Releases a slice now and then, as a new leader knows the targets of
+        held messages only from those that it has released."""
+        while self._resting:
+            await asyncio.sleep(CHORE_SECONDS)
+            tenants = list(islice(self._resting, LOOKS_MAX))
+            for tenant in tenants:
+                self._resting[tenant] = self._resting.pop(tenant)
+                self._look(tenant)
+            line = min([one for tenant in tenants for one in self._resting.get(tenant, ())], key=attrgetter("rests_since"), default=None)
+            if line is not None and self._context.clock.monotonic() >= line.rests_since + CHORE_SECONDS:
+                self._start(line, chore=True)
+        self._chore = None
+
+    def _wanted(self, line: _Line) -> int:
+        """Returns how many queues to release from now."""
+        most = READY_MAX if line.expires or not line.targets else 0
+        for target in line.targets:
+            destination, flow = self._flows(line.tenant, target)
+            if destination is not None and self._is_stopped(destination) and not (flow is not None and flow.choosy):
+                if flow is None or not flow.ready.in_lane(line.bulk):
+                    most = max(most, 1)  # for a probe, and for the lease that wakes this line
+            elif self._wants(flow, line.bulk):
+                return READY_MAX
+        return most
+
+    def _flows(self, tenant: bytes, target: str) -> tuple[Destination | None, Tenant | None]:
+        """Returns what the scheduler has of a target. Returns nothing if it has a time to live, which sees only copies."""
+        before, between, _ = parts_of_target(target)
+        destination = self._scheduler.destinations.get(before[:-1])
+        if destination is None or destination.policy.ttl_ms:
+            return None, None
+        return destination, destination.tenants.get(tenant + between[:-1])
+
+    def _is_stopped(self, destination: Destination) -> bool:
+        """Returns whether a destination is down or held, and has enough queues to probe with."""
+        return destination.ready >= READY_MAX and (destination.gate != OPEN or destination.hold == FOR_EVER or (
+            destination.hold > 0 and destination.hold > self._context.now_ms()))
+
+    def _wants(self, flow: Tenant | None, bulk: bool) -> bool:
+        """Counts only queues that may be leased, so keys that are stuck hold up no others. Filters see only copies."""
+        if flow is None or flow.choosy:
+            return True
+        destination = flow.destination
+        enough = _share(len(destination.tenants)) * max(1.0, flow.weight) if destination.ready >= READY_MAX else READY_MAX
+        if flow.ready.in_lane(bulk) < enough:
+            return True
+        return flow.waits_until not in (0, FOR_EVER) and flow.waits_until > self._context.now_ms()  # its batch is not full
+
+    def _slice_max(self, line: _Line) -> float:
+        admission = self._context.admission
+        if admission.limited:
+            return SLICE_MAX
+        if not line.arrived:
+            return SLICE_DRAINING
+        if admission.controller.load < SATURATED:
+            return SLICE_MAX
+        return min(SLICE_MAX, max(SLICE_MIN, SATURATED_PART * line.arrived * line.price))
+
+    async def _release(self, line: _Line, looks: int) -> None:
+        """Releases one slice from at most `looks` queues."""
         admission = self._context.admission
         looks = min(looks, sum(map(len, line.names.values())))
         likely = looks * 2 * (line.price or prices.of_leases(len(line.targets) + 1, 0))  # twice, so that the runs of a key grow
-        most = min(SLICE_MAX, admission.slice, likely, max(SLICE_MIN, TURNS_MAX / len(self._lines)))
-        waiter = await admission.enter(line.tenant + (IMPORTS if line.bulk else b"") + HELD, most, likely)
-        most, price, copies, applied = min(waiter.price, admission.slice), 0.0, 0, []
+        most = min(self._slice_max(line), admission.slice, likely, max(SLICE_MIN, TURNS_MAX / len(self._lines)))
+        line.arrived = 0
+        waiter = await admission.enter(line.tenant + (IMPORTS if line.bulk else b"") + HELD, most, likely, WEIGHT)
+        most, price, applied = min(waiter.price, admission.slice), 0.0, []
         for number in list(line.names):
             holding, names, release = self._shards[number].holding, line.names.pop(number), Release()
             while names and looks and release.has_room(most - price):
@@ -131,7 +220,8 @@ class Releasing:
                 applied.append(holding.propose(release))
                 line.price = release.price / len(release.queues)
                 line.targets |= release.targets
-                price, copies = price + release.price, copies + release.copies
+                line.expires |= release.expires
+                price += release.price
             if price >= most or not looks:
                 break
         admission.reprice(waiter, price)
@@ -140,8 +230,7 @@ class Releasing:
             with suppress(Unavailable):  # the next leader goes on
                 await done
         admission.leave(waiter, single=price > 2 * SLICE_MAX)
-        return copies
 
 
 def _share(among: int) -> int:
-    return max(READY_MIN, min(READY_MAX, BACKLOG // among))
+    return max(READY_MIN, min(READY_MAX, STOCK // among))

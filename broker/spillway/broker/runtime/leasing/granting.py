@@ -11,6 +11,7 @@ import asyncio
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.scheduler import Pick, Scheduler
 from spillway.broker.core.scheduler.demands import LEASE_BYTES
+from spillway.broker.runtime.base.calls import Releases
 from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.lease_buffers import LeaseStreams, is_over, stream_of
 from spillway.broker.runtime.base.linger import Linger
@@ -39,7 +40,7 @@ class Granting:
     """Works for all shards that this node leads."""
 
     def __init__(self, context: Context, scheduler: Scheduler, shards: Shards, unscheduled: list[ShardRuntime], timers: Timers,
-                 gates: Gates, on_demand: OnDemand, linger: Linger) -> None:
+                 gates: Gates, on_demand: OnDemand, linger: Linger, releases: Releases) -> None:
         """`unscheduled`: see shard.Surroundings."""
         self._context = context
         self._scheduler = scheduler
@@ -49,6 +50,8 @@ class Granting:
         self._gates = gates
         self._on_demand = on_demand
         self._linger = linger
+        self._releases = releases
+        self._picked: dict[bytes, None] = {}  # the tenants of this turn
         self._rested = False  # a rest has ended since the last turn
         self._untold = False  # the last turn announced nothing
         self._shard_count = context.config.shards
@@ -94,6 +97,9 @@ class Granting:
                 shard.foresee_successors()
             self.hints.look(now)
             self._pick_some(now)
+            if self._picked:
+                self._releases.leased(self._picked)
+                self._picked = {}
             if self._scheduler.unsifted.tenants and not linger.resting:
                 self._sifting.take_turn(now)
             if self._scheduler.lacks_funds():
@@ -155,6 +161,7 @@ class Granting:
                     if pick is None:
                         break
                     runs.work += 1
+                    self._picked[pick.tenant.name] = None
                     self._grant(pick, now)
                 else:
                     hungry.append(subscription)

@@ -63,16 +63,17 @@ class Fanning:
         return batch.copies is not None and any(self._colocation.shard_of(name, self._shard_count) != self._number for name in batch.names)
 
     def decide(self, batches: list[RecordBatch]) -> int:
-        """Sets the `fans` of an entry's batches. Returns how many copies it makes."""
+        """Sets the `fans` of an entry's batches. Returns how many copies it makes, or holds for prompt records."""
         self._holds = any(one.messages for one in self._state.holdings)
-        copies = size = 0
+        copies = size = later = 0
         for batch in batches:
             batch.fans = None
             if not batch.promised and not self._colocation.records:
                 continue
             for i, name in enumerate(batch.names):
                 targets = batch.promised.get(i) if batch.promised else None
-                fan = self._direct(name) if targets is None else self._routed(name, targets, batch.held is not None and i in batch.held)
+                elastic = batch.held is not None and i in batch.held
+                fan = self._direct(name) if targets is None else self._routed(name, targets, elastic)
                 if fan is None:
                     continue
                 if batch.fans is None:
@@ -81,11 +82,13 @@ class Fanning:
                 if not fan.holding:
                     copies += len(fan.here)
                     size += len(fan.here) * len(batch.bodies[i])
+                elif not elastic:
+                    later += len(fan.here)
         self._fans.clear()
         self._holdings.clear()
         if copies:
             self._context.admission.funds.balance += prices.of_leases(copies, size)
-        return copies
+        return copies + later
 
     def _direct(self, name: bytes) -> Fan | None:
         if destination_of(name) not in self._colocation.records:

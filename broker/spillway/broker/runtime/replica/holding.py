@@ -31,6 +31,7 @@ class Release:
         self.copies = 0
         self.price = 0.0  # of storing and delivering them
         self.targets: set[str] = set()
+        self.expires = False  # a message has a time to live of its own
 
     def has_room(self, price: float) -> bool:
         """Returns whether it is below a price, and an entry takes more."""
@@ -64,6 +65,7 @@ class Holding:
             release.price += 2 * len(promise.targets) * prices.of_leases(1, len(promise.body))
             release.targets.update(promise.targets)
             if promise.expire:
+                release.expires = True
                 for copy in names_of_copies(promise.targets, promise.rest):
                     self._chores.note(copy)
             if release.price >= price:

@@ -217,7 +217,8 @@ class ShardRuntime:
         elif batch.promised is None or len(batch.promised) < len(batch.names):
             self.due = True
             self._linger.others += len(batch.names)
-        if self.inbox.size > ENOUGH_BYTES:
+        # The senders of a burst wait for each response, so rounds would limit how fast it is queued.
+        if self.inbox.size > ENOUGH_BYTES or (batch.held and not self._context.admission.limited):
             self.due = True
 
     def wake(self) -> None:
@@ -375,7 +376,6 @@ class ShardRuntime:
         if notes is not None or self.erasing.waiting:
             notes = self.erasing.add_to(notes, self._barriers)
         if self.holding.waiting:
-            self._linger.operations += sum([release.copies for release, _ in self.holding.waiting])
             notes = self.holding.add_to(notes, self._barriers)
         if self._colocation.revision > self.state.placed or self._floor[0]:
             notes = notes or e.Notes([], [], [])
@@ -605,10 +605,11 @@ class ShardRuntime:
             if fan is None:
                 continue
             away = away or bool(fan.away)
+            option = batch.options.get(i) if batch.options else None
+            expires = option is not None and option.expire_ms > 0
             if fan.holding:
-                if i == 0 or fan is not fans[i - 1]:
-                    self._shared.releases.expect(holding_of(fan.holding, batch.names[i]), fan.here)
-            elif batch.options and (option := batch.options.get(i)) is not None and option.expire_ms:
+                self._shared.releases.expect(holding_of(fan.holding, batch.names[i]), fan.here, expires)
+            elif expires:
                 for name in names_of_copies(fan.here, rest_of(batch.names[i])):
                     self.chores.note(name)
         return away

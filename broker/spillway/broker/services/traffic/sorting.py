@@ -67,6 +67,7 @@ class Sorter:
         self._batch_bytes_max = batch_bytes_max
         self._shard_count = context.config.shards
         self._payload_max = context.config.payload_bytes_max
+        self._now_ms = context.now_ms()
         self._charges: Charges | None = None
         self._chosen: list[CopyTo] | None = None
         self._targets: Targets = (), ()
@@ -152,7 +153,7 @@ class Sorter:
         if not (record.dedup_id or record.HasField("delay") or record.HasField("ttl") or record.HasField("deliver_at")):
             return None
         policy = rule.policy if rule is not PLAIN else self._context.policy(record.destination.encode())
-        return option_of(record, i, self._context.now_ms(), policy.dedup_ms)
+        return option_of(record, i, self._now_ms, policy.dedup_ms)
 
     def _is_bulk(self, i: int, lane: int) -> bool:
         if lane not in (LANE_LIVE, LANE_BULK):
@@ -219,7 +220,7 @@ class Sorter:
     def _charge(self, i: int, record: ProduceRecordView, runtime: ShardRuntime, name: bytes, size: int, option: Option | None,
                 limited: list[tuple[CopyTo, Policy]], prefix: str) -> list[str] | None:
         """Charges a record to budgets. Returns the targets that are skipped for lack of room, or None if the record is refused."""
-        charges = self._charges = self._charges or Charges(self._budgets, self._call, self._context.now_ms())
+        charges = self._charges = self._charges or Charges(self._budgets, self._call, self._now_ms)
         if not limited and name not in charges.held:
             return []
         digest = option.digest if option is not None else b""

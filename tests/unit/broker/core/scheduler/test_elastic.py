@@ -54,6 +54,15 @@ def test_an_import_gets_what_live_work_leaves_of_the_funds():
     assert node.run(2) == {"live": 100, "bulk": 1000}
 
 
+def test_the_probe_of_a_destination_is_not_counted_as_its_tenants_live_work():
+    node = Node(*LIVE)
+    node.scheduler.funds.live.clear()
+    node.scheduler.set_gate(b"d", HALF_OPEN)
+    pick = node.scheduler.pick(node.consumer.subscription, node.now)
+    node.scheduler.charge(pick, 1, 0, node.now)
+    assert pick.probe and not node.scheduler.funds.live
+
+
 def test_live_work_needs_no_funds():
     assert +Node(*LIVE, *IMPORT).run(2, 0.0) == {"live": 100}
 

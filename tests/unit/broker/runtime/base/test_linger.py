@@ -1,6 +1,8 @@
 """Tests how long a process rests between rounds."""
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 from spillway.broker.core.admission.accounts import QUIET_SECONDS
 from spillway.broker.core.admission.controller import REST_ALONE, REST_SHORT
@@ -66,6 +68,15 @@ def test_a_process_that_is_busy_with_other_work_does_not_rest():
 def test_a_flood_to_a_plain_destination_begins_no_rest():
     assert Process().run(10, 1.0, MANY, others=30_000) == 0
     assert Process().run(10, 1.0, MANY, others=2_000) == REST_ALONE
+
+
+def test_elastic_work_begins_rounds_sooner_unless_a_quiet_tenant_would_wait():
+    process = Process()
+    with patch.object(process.admission.controller, "step"):
+        process.admission.controller.elastic = 1.0
+        assert process.run(5, 0.4, MANY) == REST_ALONE
+        assert process.admission.is_prompt(b"quiet", 0.0)
+        assert process.run(QUIET_SECONDS - 1, 0.4, MANY) == 0
 
 
 def test_the_rest_is_short_beside_a_quiet_tenant():

@@ -2,10 +2,13 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 from spillway.broker.core import rows
+from spillway.broker.core.admission import prices
 from spillway.broker.runtime.jobs import releasing
+from spillway.broker.services.rpc.shard_leaders import SHOW_SECONDS
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.erasure_pb2 import EraseRequest, GetErasuresRequest
 from spillway.v1.message_pb2 import Message
@@ -52,6 +55,42 @@ async def test_without_any_consumer_they_are_released_in_the_end(hub, time, rece
     assert hub.totals("a").held == 3
     await time.run(3)
     assert (hub.totals("a").held, hub.totals("a").messages) == (0, 4)
+
+
+async def test_a_tenant_that_no_target_wants_has_no_task_and_goes_on_with_the_first_lease(hub, time, receipts):
+    await time.run(0.1)
+    assert not hub.node.releasing._tasks
+    consumer = hub.consumer(100, 1 << 20, "a")
+    await time.run(0.05)
+    assert hub.totals("a").held == 0 and payloads(await time.finish(hub.drain(consumer))) == [b"first", *HELD]
+
+
+async def test_events_are_not_held_for_a_target_with_a_time_to_live(hub, time, receipts):
+    await hub.ask("UpdateDestination", pb.UpdateDestinationRequest(destination={
+        "name": "a", "policy": {"ttl": {"seconds": 60}, "tenant_endpoints_max": 2}}))
+    await hub.put("s", b"later", key="next")
+    assert (hub.totals("a").held, hub.totals("a").messages) == (3, 5)
+
+
+async def test_a_message_with_its_own_time_to_live_is_released_at_once(hub, time, receipts):
+    await time.finish(hub.ingest(ProduceRecord(destination="s", ttl={"seconds": 60}, **QUEUE)).done)
+    await time.run(0.1)
+    assert (hub.totals("a").held, hub.totals("a").messages) == (0, 5)
+
+
+async def test_a_list_names_the_shards_whose_held_messages_it_lacks(hub, receipts):
+    with patch.object(hub.node.context.admission, "turn", lambda _, price=0: asyncio.sleep(2 * SHOW_SECONDS * (price == prices.ENTRY))):
+        listed = await hub.ask("ListQueues", pb.ListQueuesRequest(destination="a"))
+    assert list(listed.shards_missing) == [HOME]
+
+
+async def test_events_for_targets_that_are_all_paused_are_held_from_a_small_backlog_on(hub, time, monkeypatch):
+    monkeypatch.setattr(releasing, "READY_MAX", 2)
+    for name in "ab":
+        await hub.ask("PauseDelivery", pb.PauseDeliveryRequest(destination=name))
+    for key in "vwxyz":
+        await hub.put("s", b"event", key=key)
+    assert (hub.totals("a").held, hub.totals("a").messages) == (3, 5)
 
 
 async def test_budgets_count_them(hub, receipts):
