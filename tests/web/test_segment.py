@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 from base64 import b64encode
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
@@ -72,6 +73,18 @@ def test_a_library_of_segment_needs_only_the_host_and_the_write_key(server, requ
     assert run(*program, f"http://{server.address}", key_for(server, language)) == ""
     assert check_one_of_each_type(server, language) == list(TYPES)
     assert ("UNAUTHENTICATED" if language == "python" else "401") in run(*program, f"http://{server.address}", "wrong")
+
+
+def test_importers_that_use_the_library_for_python_at_full_speed_drop_nothing(server):
+    tools, count = [f"burst{n}" for n in range(5)], 10_000  # as many as the library's queue holds
+    for name in tools:
+        server.call("CreateDestination", destination={"name": name})
+    server.call("CreateRoute", route={"source": "burst", "targets": [{"destination": name} for name in tools]})
+    keys = [server.make_token("produce", destinations="burst", tenants=f"importer{n}") for n in range(3)]
+    with ThreadPoolExecutor(len(keys)) as threads:
+        dropped = threads.map(lambda key: run(sys.executable, SENDERS / "burst.py", f"http://{server.address}", key, str(count)), keys)
+    assert list(dropped) == [""] * len(keys)
+    assert [int(server.stats(name)["messages"]) for name in tools] == [count * len(keys)] * len(tools)
 
 
 @pytest.mark.skipif(not CHROMIUM, reason="chromium is not installed")
