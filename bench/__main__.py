@@ -189,9 +189,9 @@ WORKLOADS: dict[str, Callable[[Path, bool], Any]] = {
     "f": picks, "g": isolations, "h": all_changes, "i": transfers, "j": tracings,
     "k": slow_neighbour, "l": dispatches, "m": filtered, "n": several_processes, "o": large_clusters, "p": own_urls, "q": batches,
     "r": http_calls, "s": console.measure, "t": real_job, "u": slow_urls, "w": hot_tenant, "x": subscriptions,
-    "y": customers_token, "z": mappings, "archive": archive.measure}
+    "y": customers_token, "z": mappings, "archive": archive.measure, "backlog": neighbours.backlog}
 REPEATED = ("a", "b", "c", "n", "p", "q", "r", "peers")  # the workloads that --rounds repeats; v and go have rounds of their own
-WITHOUT_LIMITS = {"s", "v", "w", "x", "y", "z", "go", "archive", "neighbours", "floors", "path"}  # they bring their own
+WITHOUT_LIMITS = {"s", "v", "w", "x", "y", "z", "go", "archive", "neighbours", "floors", "path", "backlog"}  # they bring their own
 
 
 def main(argv: list[str]) -> int:
@@ -203,8 +203,8 @@ def main(argv: list[str]) -> int:
                              "p own URLs, q batches, r HTTP calls, s console, t the real job, u slow URLs, "
                              "v beside the last release, w hot tenant, x subscriptions, y customer's token, z mappings, "
                              "go the Go client, archive archivers and replays, neighbours quiet customers beside troublemakers, "
-                             "floors speed and latency beside 0.5.0, path single events, bursts and backlogs beside it;"
-                             " default: all of these. "
+                             "floors speed and latency beside 0.5.0, path single events, bursts and backlogs beside it, "
+                             "backlog ten million waiting copies; default: all of these. "
                              "peers compares Spillway with other systems, and soak watches memory for an hour")
     parser.add_argument("--minutes", type=float, default=60.0, metavar="N", help="how long the workload soak runs; default: 60")
     parser.add_argument("--peers", metavar="NAMES", help=f"the systems for the workload peers; default: {','.join(comparison.PEERS)}")
@@ -301,7 +301,7 @@ def main(argv: list[str]) -> int:
         if failures := errors(results["peers"]):
             results["failed"]["peers"] = "\n".join(failures)
 
-    for letter in ("s", "v", "w", "x", "go", "neighbours", "floors", "path"):
+    for letter in ("s", "v", "w", "x", "go", "neighbours", "floors", "path", "backlog"):
         if failures := results.get(letter, {}).get("errors"):
             results["failed"][letter] = "\n".join(failures)
 

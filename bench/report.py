@@ -9,7 +9,7 @@ from bench.console.report import render_console
 from bench.go.report import render_go
 from bench.job_report import render_hot_tenant, render_job, render_slow_urls, render_soak, render_subscriptions
 from bench.mapping_report import render_mapping
-from bench.neighbours.report import render_floors, render_neighbours, render_path
+from bench.neighbours.report import render_backlog, render_floors, render_neighbours, render_path
 from bench.peers.report import render_peers
 from bench.release_report import render_release
 from bench.table import table
@@ -25,6 +25,7 @@ def render(results: dict[str, Any]) -> str:
                             ("u", render_slow_urls), ("v", render_release), ("w", render_hot_tenant), ("x", render_subscriptions),
                             ("y", _customer), ("z", render_mapping), ("go", render_go), ("archive", render_archive),
                             ("neighbours", render_neighbours), ("floors", render_floors), ("path", render_path),
+                            ("backlog", render_backlog),
                             ("soak", render_soak), ("peers", render_peers)):
         if letter in results:
             rounds = results.get("rounds", {}).get(letter)

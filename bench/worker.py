@@ -32,7 +32,7 @@ ROLES = {
     **dict.fromkeys(("send_singly", "receive_and_settle"), "bench.roles.simple_calls"),
     "map_alone": "bench.roles.mapping_cost", **dict.fromkeys(("mapped_backlogs", "beside_mappings"), "bench.roles.mapping"),
     **dict.fromkeys(("beside_troubles", "at_each_load"), "bench.neighbours.roles"),
-    "along_the_path": "bench.neighbours.path_roles",
+    "along_the_path": "bench.neighbours.path_roles", "at_each_depth": "bench.neighbours.backlog_role",
     "live_events": "bench.archive.load",
     "traced": "bench.roles.tracing", "collector": "bench.roles.tracing",
     **dict.fromkeys(("peer_produce", "peer_consume", "peer_rounds"), "bench.peers.load"),

@@ -11,7 +11,7 @@ from bench.neighbours.troubles import Trouble
 from bench.roles.company import SOURCE
 from bench.roles.receivers import event
 
-CONNECTIONS, CUSTOMERS = 500, 200
+CONNECTIONS, CUSTOMERS = 900, 200
 STEP_SECONDS = 0.002
 
 

@@ -13,7 +13,7 @@ from spillway.client import Client
 from bench.harness.counters import Counters
 from bench.harness.stats import summary
 from bench.neighbours.calls import Calls
-from bench.neighbours.roles import LEAD_IN_SECONDS, SET_UP_SECONDS_MAX, measure
+from bench.neighbours.roles import FORGOTTEN_SECONDS, LEAD_IN_SECONDS, SET_UP_SECONDS_MAX, measure
 from bench.neighbours.scene import Scene
 from bench.neighbours.troubles import Flood
 from bench.roles.plain_job import SENDERS, TOOLS, USERS, Job, Shape
@@ -49,9 +49,6 @@ async def _singles(scene: Scene, rate: float, seconds: float) -> dict[str, Any]:
 
 
 async def _calls(scene: Scene, port: int, seconds: float) -> dict[str, Any]:
-    """Pauses the tools, as two cores cannot also deliver 10,000 copies a second."""
-    for tool in scene.tools.all:
-        await scene.client.admin.pause(tool.name)
     calls = Calls(scene)
     await calls.connect(port)
     cpu, since = scene.cpu_seconds(), time.monotonic() + LEAD_IN_SECONDS
@@ -69,6 +66,7 @@ async def _full(scene: Scene, job: Job, seconds: float) -> dict[str, Any]:
 
 
 async def _flood(scene: Scene, rate: float, seconds: float) -> dict[str, Any]:
+    await asyncio.sleep(0 if rate else FORGOTTEN_SECONDS - LEAD_IN_SECONDS)
     found = await measure(scene, {"flood": Flood(scene)}, rate, seconds)
     return {**found["done"]["flood"], "quiet": found["quiet"], "cores": found["cores"]}
 

@@ -1,4 +1,4 @@
-"""Formats the results of the workloads neighbours, floors and path for people."""
+"""Formats the results of the workloads neighbours, floors, path and backlog for people."""
 from __future__ import annotations
 
 from collections import Counter
@@ -52,6 +52,14 @@ def render_path(results: dict[str, Any]) -> str:
     """Returns the table of both versions."""
     found = results["path"]
     return "\n".join([f"path  Beside {found['release']}", pairs_table(found["release"], "today", found["rows"]), *found["interpreted"]])
+
+
+def render_backlog(results: dict[str, Any]) -> str:
+    """Returns a row for each depth."""
+    found = results["backlog"]
+    rows = [(one["copies"], round(one["stored_us"], 1), round(one["drained_us"], 1)) for one in found["depths"]]
+    return "\n".join(["backlog  The node's CPU time for a copy", table(("waiting", "us to store", "us to deliver"), rows),
+                      f"Quiet customers alone: {_latency(found['quiet']['alone'])} ms. Beside the last backlog: {line_of(found['quiet'])}"])
 
 
 def _latency(quiet: dict[str, Any]) -> str:

@@ -20,7 +20,7 @@ from bench.roles.plain_job import AFTER_SECONDS, NEIGHBOURS_SHARE, TOOLS, Job, S
 
 LEAD_IN_SECONDS = 1.5
 GRACE_SECONDS = 2.0  # after the counted time, under the same load, for the copies that were due in it
-FORGOTTEN_SECONDS = 3.0  # with the lead-in, until nodes no longer expect the other customers back
+FORGOTTEN_SECONDS = 4.5  # until nodes no longer expect the other customers back
 SET_UP_SECONDS_MAX = 180.0
 LIGHT_RATE = 40.0  # of the quiet customers, in events a second
 BACKLOG_PER_SECOND = 4_000  # of counted time, on one node; half of it on several

@@ -21,6 +21,7 @@ from bench.harness.usage import machine_seconds
 from bench.neighbours.report import line_of
 from bench.neighbours.rule import judged
 from bench.neighbours.troubles import TROUBLES
+from bench.workloads import round_trip, throughput
 from bench.workloads.job import Running
 
 ROWS = (*TROUBLES, "all")
@@ -35,14 +36,18 @@ _SINGLES = (Figure("40 events/s, p50 ms to confirmation", "light.confirmed.p50_m
             Figure("200 events/s, p50 ms to arrival", "busy.arrived.p50_ms", 0.35))
 _BACKLOG = (Figure("tools down, then back: nodes' us/copy", "outage.nodes_us", 0.7), Figure("bytes on disk/copy", "outage.bytes", 0.5),
             Figure("a burst, events accepted/s", "burst.accepted_per_second", at_least=4))
+_PLAIN = (Figure("plain messages, nodes' us/message", "a.brokers_cpu_us_per_message", 1.05),
+          Figure("one at a time, nodes' us/message", "b.brokers_cpu_us_per_message", 1.05),
+          Figure("one at a time, p50 ms to delivery", "b.delivered.p50_ms", 1.05))
+DEPTHS, QUICK_DEPTHS = (100_000, 10_000_000), (20_000, 200_000)
 # By whether there are several nodes: the loads of each cluster, and their figures.
-PATH = {False: ((("light", "busy", "calls"), ("outage", "burst")),
+PATH = {False: ((("light", "busy", "calls"), ("outage", "burst"), ("a", "b")),
                 (*_SINGLES, Figure("of 2,000 calls/s, accepted", "calls.per_second"), Figure("their p99 ms", "calls.confirmed.p99_ms"),
-                 *_BACKLOG)),
-        True: ((("light", "busy", "full", "importer"), ("outage", "burst")),
+                 *_BACKLOG, *_PLAIN)),
+        True: ((("light", "busy", "full", "importer"), ("outage", "burst"), ("a", "b")),
                (*_SINGLES, Figure("40 events/s, nodes' cores", "light.cores.nodes", 0.65),
                 Figure("full speed, nodes' us/copy", "full.nodes_us", 0.75),
-                Figure("an importer beside 40 events/s, copies/s", "importer.per_second", at_least=0.8), *_BACKLOG))}
+                Figure("an importer beside 40 events/s, copies/s", "importer.per_second", at_least=0.8), *_BACKLOG, *_PLAIN))}
 
 
 class Plan(NamedTuple):
@@ -122,7 +127,15 @@ def path(directory: Path, _quick: bool, plan: Plan, say: Callable[[str], None]) 
     return {"release": sides[0].name, "rows": rows, "interpreted": interpreted, "errors": errors}
 
 
+def backlog(directory: Path, quick: bool) -> dict[str, Any]:
+    """Measures one node with a small backlog and with a large one."""
+    return _run(directory, 1, TODAY, "at_each_depth", depths=QUICK_DEPTHS if quick else DEPTHS, seconds=QUICK_SECONDS if quick else 30.0)
+
+
 def _along(loads: Sequence[str], nodes: int, checkout: Checkout, seconds: float, directory: Path) -> dict[str, Any]:
+    if loads == ("a", "b"):
+        return {"a": throughput.measure(directory / "a", nodes, 1_000, seconds / 2, checkout=checkout, ramp=1.0),
+                "b": round_trip.measure(directory / "b", nodes, 500, checkout)}
     return _run(directory, nodes, checkout, "along_the_path", folder=str(directory), seconds=seconds, loads=loads)
 
 
