@@ -130,6 +130,16 @@ def test_a_small_call_passes_large_ones():
     assert add(lines, b"small", 1, CALL_MAX / 100) == [lines.pop()]
 
 
+def test_a_call_that_has_waited_in_vain_goes_first_when_it_is_repeated_but_only_once():
+    lines = Lines()
+    for i in range(20):
+        add(lines, b"%d" % i, 50, 0.02)
+    lines.remove(*add(lines, b"large", 1, CALL_MAX))
+    served(lines, 100)
+    again, later = add(lines, b"large", 2, CALL_MAX)
+    assert lines.pop() is again and later not in [lines.pop() for _ in range(40)]
+
+
 def test_a_line_keeps_its_order_but_a_call_that_has_begun_goes_first():
     lines = Lines()
     first, given_up, last = add(lines, b"a", 3)

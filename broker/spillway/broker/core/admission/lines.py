@@ -7,7 +7,8 @@ from heapq import heappop, heappush
 from typing import Final
 
 CALL_MAX: Final = 0.1  # the slices of a call up to this price follow each other, so that under overload few are stored in part
-SMALL_MAX: Final = 0.03  # only a smaller call passes others, or many such calls would keep a large one waiting for too long
+SMALL_MAX: Final = 0.01  # only a smaller call passes others, or many such calls would keep a large one waiting for too long
+GIVEN_UP_MAX: Final = 16_384
 
 
 class Waiter:
@@ -28,7 +29,9 @@ class Lines:
     large ones, and an account with many small slices does not."""
 
     def __init__(self) -> None:
-        self.waiting: dict[bytes, deque[Waiter]] = {}  # a line is in a heap once, and stays until its turn even if all have left it
+        self.waiting: dict[bytes, deque[Waiter]] = {}
+        self._places: dict[bytes, tuple[int, float]] = {}  # order and weight of each line's entry in a heap; other entries are void
+        self._given_up: set[bytes] = set()  # accounts that left before their turn
         self._heap: list[tuple[float, int, bytes, float]] = []
         self._early: list[tuple[float, tuple[float, int, bytes, float]]] = []  # by when they may enter that heap
         self._weights = 0.0  # of the lines in both
@@ -42,7 +45,10 @@ class Lines:
         if line is None:
             self.waiting[waiter.account] = deque([waiter])
             if not first:
-                self._served[waiter.account] = max(self._virtual, self._served.get(waiter.account, 0.0))
+                # A call that has waited in vain goes first when it is repeated. Otherwise it could miss every turn.
+                earliest = self._virtual - (SMALL_MAX / waiter.weight if waiter.account in self._given_up else 0.0)
+                self._served[waiter.account] = max(earliest, self._served.get(waiter.account, 0.0))
+            self._given_up.discard(waiter.account)
             self._queue(waiter, first)
         elif first:
             line.appendleft(waiter)
@@ -54,11 +60,20 @@ class Lines:
         start = self._served.setdefault(head.account, self._virtual)
         place = start + min(head.left, SMALL_MAX) / head.weight, self._order, head.account, head.weight
         heappush(self._early, (start - begun * CALL_MAX / head.weight, place))
+        self._places[head.account] = self._order, head.weight
         self._weights += head.weight
 
     def remove(self, waiter: Waiter) -> None:
         """Takes work out that was given up."""
         self.waiting[waiter.account].remove(waiter)
+        if not self.waiting[waiter.account]:
+            self._take_out(waiter.account)
+            self._given_up.add(waiter.account)
+
+    def _take_out(self, account: bytes) -> deque[Waiter]:
+        _, weight = self._places.pop(account)
+        self._weights = self._weights - weight if self._places else 0.0
+        return self.waiting.pop(account)
 
     def pop(self) -> Waiter | None:
         """Removes and returns the work that goes next."""
@@ -67,11 +82,10 @@ class Lines:
                 self._virtual = max(self._virtual, self._early[0][0])
             while self._early and self._early[0][0] <= self._virtual:
                 heappush(self._heap, heappop(self._early)[1])
-            _, _, account, weight = heappop(self._heap)
-            self._weights = self._weights - weight if len(self.waiting) > 1 else 0.0
-            line = self.waiting.pop(account)
-            if not line:
+            _, order, account, weight = heappop(self._heap)
+            if self._places.get(account) != (order, weight):
                 continue
+            line = self._take_out(account)
             waiter = line.popleft()
             self._served[account] += waiter.price / waiter.weight
             self._virtual += waiter.price / (waiter.weight + self._weights)
@@ -84,6 +98,8 @@ class Lines:
     def sweep(self) -> None:
         """Forgets the accounts that have left, and are not ahead of those that wait."""
         if not self.waiting:
-            self._served.clear()
+            self._served, self._given_up, self._heap, self._early = {}, set(), [], []
         elif len(self._served) > 2 * len(self.waiting):
             self._served = {account: at for account, at in self._served.items() if at > self._virtual or account in self.waiting}
+        if len(self._given_up) > GIVEN_UP_MAX:
+            self._given_up.clear()

@@ -206,6 +206,8 @@ class Releasing:
         looks = min(looks, sum(map(len, line.names.values())))
         likely = looks * 2 * (line.price or prices.of_leases(len(line.targets) + 1, 0))  # twice, so that the runs of a key grow
         most = min(self._slice_max(line), admission.slice, likely, max(SLICE_MIN, TURNS_MAX / len(self._lines)))
+        if not line.price and len(self._lines) * SLICE_MIN > TURNS_MAX:  # a turn takes long, so a new line begins with one message
+            most = likely = prices.ENTRY
         line.arrived = 0
         waiter = await admission.enter(line.tenant + (IMPORTS if line.bulk else b"") + HELD, most, likely, WEIGHT)
         most, price, applied = min(waiter.price, admission.slice), 0.0, []
