@@ -47,7 +47,9 @@ class Searcher(Operator):
         waited, found = sequence not in observer.gone, None
         complete = not world.options.faults and not world.options.erasures and not world.options.drains and not world.options.changes
         while (page := await self._call("SearchMessages", request)) is not None:
-            found = next((one for one in page.messages if (one.shard, one.sequence) == (observer.shard, sequence)), found)
+            # An event's entry in the outbox has the sequence of its first colocated copy.
+            found = next((one for one in page.messages if (one.shard, one.sequence) == (observer.shard, sequence)
+                          and (one.fate != pb.MESSAGE_FATE_COPYING or one.destination == destination)), found)
             complete = complete and not page.shards_missing
             request.page_token = page.next_page_token
             if not request.page_token:
