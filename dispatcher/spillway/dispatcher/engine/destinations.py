@@ -35,6 +35,7 @@ class ActiveDestination:
     def __init__(self, name: str, now: float) -> None:
         self.name = name
         self.etag = ""  # of the version in use; empty until it was read
+        self.told = ""  # the etag that a node has named last
         self.courier: Courier | None = None  # None until it has had a target that can be used
         self.batching: BatchCourier | None = None  # None: each request has one message
         self.delivered = False  # it has a target that can be used
@@ -108,6 +109,7 @@ class Destinations:
     def refresh(self, name: str, etag: str) -> None:
         """Reads a destination unless the version with this etag is in use."""
         one = self.get(name)
+        one.told = etag
         if one.etag != etag:
             self._read(one)
 
@@ -144,7 +146,10 @@ class Destinations:
                     one.etag = etag
                     self._use(one, target)
                     self._changed(one)
-                if not one.read_again:
+                if _is_older(etag, one.told):  # the node that responded is behind, and nobody may tell of the change again
+                    await asyncio.sleep(pause)
+                    pause = min(2 * pause, READ_SECONDS_MAX)
+                elif not one.read_again:
                     return
         except Exception:
             log.exception("destination=%s cannot be used", one.name)
@@ -214,3 +219,8 @@ class Destinations:
 def _needed(courier: Courier | None) -> bool:
     """Returns whether a courier has requests under way, or knows of an outage that the next one would have to find again."""
     return courier is not None and (courier.in_flight > 0 or courier.blame.doubts)
+
+
+def _is_older(etag: str, other: str) -> bool:
+    """An etag is the number of the change that made a version."""
+    return etag.isdecimal() and other.isdecimal() and int(etag) < int(other)
