@@ -339,7 +339,7 @@ class Scheduler(Demands):
         if tenant.ticket:
             self.funds.balance += tenant.ticket - tenant.next_price()
             tenant.ticket = 0.0
-        elif pick.probe:  # which is no sign of a quiet tenant
+        elif pick.probe:  # a probe does not make its tenant count as quiet
             self.funds.balance -= tenant.price
         elif not subscription.internal:
             self.funds.spend(tenant.name, tenant.price)

@@ -210,6 +210,7 @@ class Releasing:
             most = likely = prices.ENTRY
         line.arrived = 0
         waiter = await admission.enter(line.tenant + (IMPORTS if line.bulk else b"") + HELD, most, likely, WEIGHT)
+
         most, price, applied = min(waiter.price, admission.slice), 0.0, []
         for number in list(line.names):
             holding, names, release = self._shards[number].holding, line.names.pop(number), Release()
@@ -226,6 +227,7 @@ class Releasing:
                 price += release.price
             if price >= most or not looks:
                 break
+
         admission.reprice(waiter, price)
         admission.funds.balance += price / 2
         for done in applied or [asyncio.ensure_future(asyncio.sleep(0))]:
