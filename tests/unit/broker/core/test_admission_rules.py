@@ -122,12 +122,13 @@ def test_a_latecomer_is_neither_owed_anything_nor_behind(weights):
     assert served(lines, 200)[b"late"] == pytest.approx(2 / (1 + sum(weights)), rel=0.15)
 
 
-def test_a_small_call_passes_large_ones():
+@pytest.mark.parametrize(("turns", "passes"), [(1, True), (3, False)])
+def test_a_small_call_passes_large_ones_unless_they_have_waited_for_long(turns, passes):
     lines = Lines()
     for i in range(20):
         add(lines, b"%d" % i, 5, CALL_MAX)
-    served(lines, 3)
-    assert add(lines, b"small", 1, CALL_MAX / 100) == [lines.pop()]
+    served(lines, turns)
+    assert (add(lines, b"small", 1, CALL_MAX / 100) == [lines.pop()]) == passes
 
 
 def test_a_call_that_has_waited_in_vain_goes_first_when_it_is_repeated_but_only_once():
