@@ -30,7 +30,7 @@ from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
 PICKS_PER_TURN_MAX = 512  # leases granted in one turn: a turn stays a few milliseconds
 PICKS_IN_A_ROW = 16  # of them for one subscription before the next one gets some
 REBUILD_PER_TURN = 2048  # queues that a new leader schedules per turn
-FOLLOW_SECONDS = 0.002  # an update of the scheduler that takes longer is a chore
+FOLLOW_MAX = 2000  # with more destinations and operators' gates, an update of the scheduler is a chore
 BACKLOG_MS = 1000  # a message that has been due for so long is part of a backlog
 TIMERS_PER_TICK_MAX = 2048  # many may be due at one moment, midnight for one; the rest follows a tick later
 NO_STREAM = 1 << 64  # higher than the number of any stream
@@ -269,7 +269,7 @@ class Granting:
         self.meta_changed = False
         clock = self._context.clock
         begin = clock.monotonic()
-        self._gates.follow_operators()
+        holds = self._gates.follow_operators()
         policies = {}
         for name in self._scheduler.destinations:
             policy = policies[name] = self._context.policy(name)
@@ -277,8 +277,9 @@ class Granting:
                 self._scheduler.policy_changed(name)
                 self._on_demand.changed(name)
         self._policies = policies
-        now = clock.monotonic()
-        self._follow_after = now + self._context.admission.rest_after(now - begin) if now - begin > FOLLOW_SECONDS else 0.0
+        # Not by the time alone: a process that was kept from running would go on delivering long after a pause.
+        now, many = clock.monotonic(), len(policies) + holds > FOLLOW_MAX
+        self._follow_after = now + self._context.admission.rest_after(now - begin) if many else 0.0
 
     def fire_timers(self, now: int) -> None:
         """Gives queues and gates that are due back to the scheduler, a limited number at a time."""

@@ -206,8 +206,8 @@ class Gates:
 
     # Operators
 
-    def follow_operators(self) -> None:
-        """Tells the scheduler which operators' gates have changed."""
+    def follow_operators(self) -> int:
+        """Tells the scheduler which operators' gates have changed. Returns how many there are."""
         holds = self._holds()
         for subject in self._followed.keys() | holds.keys():
             if self._followed.get(subject) != (hold := holds.get(subject)):
@@ -215,6 +215,7 @@ class Gates:
                     self._scheduler.hold_endpoints(subject, 0 if hold is None else hold.parked_until if hold.paused is None else FOR_EVER)
                 self._hold(subject)
         self._followed = dict(holds)
+        return len(holds)
 
     def _hold(self, subject: bytes) -> None:
         hold = self._holds().get(subject)

@@ -2,7 +2,9 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from itertools import count
 from pathlib import Path
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -11,6 +13,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from spillway.broker.core.policy import Nack, Policy, Retention, TenantPolicy
 from spillway.broker.core.redaction import told
 from spillway.cluster.machine import Role
+from spillway.v1.admin_service_pb2 import PauseDeliveryRequest
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_OVER_BUDGET, Message
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_EXTEND, OUTCOME_REJECT, OUTCOME_RETRY, AckRequest, ProduceRecord, Settlement
 
@@ -366,3 +369,12 @@ async def test_a_call_whose_pieces_are_joined_for_the_next_leader_is_answered(wo
     assert [len(batch.names) for batch in passed_on] == [8] and not call.done.done()
     call.release()
     assert call.done.done()
+
+
+async def test_a_pause_holds_at_once_though_the_process_stood_still_in_the_last_change(world: World) -> None:
+    world.know("d")
+    await world.put("d", b"x")
+    with patch.object(world, "monotonic", count(world.monotonic(), 0.03).__next__):
+        world.know("e")
+    await world.admin("PauseDelivery", PauseDeliveryRequest(destination="d"))
+    assert not await world.take(world.consumer(10))
