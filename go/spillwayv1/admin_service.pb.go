@@ -4082,7 +4082,7 @@ type ListQueuesResponse struct {
 	Queues []*WaitingQueue `protobuf:"bytes,1,rep,name=queues,proto3" json:"queues,omitempty"`
 	// Empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// Shards whose queues are missing, wholly or in part: they did not respond, or still hold messages of a burst.
+	// Shards that did not respond and are not included; empty if all responded.
 	ShardsMissing []uint32 `protobuf:"varint,3,rep,packed,name=shards_missing,json=shardsMissing,proto3" json:"shards_missing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -2362,7 +2362,7 @@ class ListQueuesResponse(_message.Message):
 
     @_builtins.property
     def shards_missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Shards whose queues are missing, wholly or in part: they did not respond, or still hold messages of a burst."""
+        """Shards that did not respond and are not included; empty if all responded."""
 
     def __init__(
         self,

@@ -265,8 +265,7 @@ class Admin(ErasureCalls, OverviewCalls, PortalCalls, SearchCalls, SigningCalls,
             for one in page.queues:
                 yield one
         if missing:
-            raise Unavailable(f"shards {', '.join(map(str, sorted(missing)))} did not respond, or still hold messages of a burst; "
-                              "their queues are missing, so try again")
+            raise Unavailable(f"shards {', '.join(map(str, sorted(missing)))} did not respond; their queues are missing")
 
     # Stuck queues
 

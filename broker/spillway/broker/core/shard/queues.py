@@ -357,11 +357,19 @@ class Queues:
 
     def messages(self, queue: Queue) -> list[Message]:
         """Returns all messages of a queue, oldest first. For tests, audits and small queues."""
-        found = list(queue.front)
-        if queue.cold:
+        return self.first_messages(queue, 1 << 62, 1 << 62)
+
+    def first_messages(self, queue: Queue, limit: int, size_max: int) -> list[Message]:
+        """Returns up to `limit` messages, and does not keep them in memory. Stops reading rows once they pass `size_max` bytes."""
+        found = queue.front[:limit]
+        if queue.cold and len(found) < limit:
             start = rows.message_key(queue.key, queue.first_cold)
-            found += [self.bodies.read(k, v) for k, v in self._view.scan(start, rows.message_end(queue.key), queue.cold)]
-        return found + queue.tail
+            for key, value in self._view.scan(start, rows.message_end(queue.key), min(queue.cold, limit - len(found))):
+                found.append(self.bodies.read(key, value))
+                size_max -= len(found[-1].body)
+                if size_max < 0:
+                    return found
+        return found + queue.tail[:limit - len(found)]
 
     def save(self, checkpoint: Checkpoint) -> None:
         """Adds the rows of queues, messages and leases that changed, and forgets what they hold now."""

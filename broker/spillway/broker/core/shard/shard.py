@@ -84,7 +84,7 @@ class Shard:
         self.tenant, self.top_tenants, self.waiting = self._usage.tenant, self._usage.top_tenants, self._usage.waiting
         self.messages_of, self.tenants_after = self._usage.messages_of, self._usage.tenants_after
         self.holdings, self.read = self._usage.holdings, self._queues.bodies.read
-        self.ensure, self.messages = self._queues.ensure, self._queues.messages
+        self.ensure, self.messages, self.first_messages = self._queues.ensure, self._queues.messages, self._queues.first_messages
         self.settled, self.settled_before = self._leases.settled, self._leases.settled_before
         self.dead_letter, self.dead_letters = self._dead_letters.get, self._dead_letters.page
         self.dead_rows, self.with_dead_letters = self._dead_letters.scan, self._dead_letters.among

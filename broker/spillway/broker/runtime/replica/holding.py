@@ -98,14 +98,14 @@ class Holding:
     def count(self, queue: bytes) -> int:
         """Returns how many messages are held that may have a copy for a queue."""
         destination, tenant, key = queue.split(b"\0")
-        return sum([one.count for name in self._prefixes(destination, tenant, key) if (one := self._state.open(name)) is not None])
+        return sum([one.count for name in self.prefixes(destination, tenant, key) if (one := self._state.open(name)) is not None])
 
     def has(self, destination: bytes, tenant: bytes | None) -> bool:
         """Returns whether messages are held that may have a copy for a destination, or for a tenant of it."""
-        return any(tenant is None or self._state.tenant(prefix[:-1])[0] for prefix in self._prefixes(destination, tenant, None))
+        return any(tenant is None or self._state.tenant(prefix[:-1])[0] for prefix in self.prefixes(destination, tenant, None))
 
-    def _prefixes(self, destination: bytes | None, tenant: bytes | None, key: bytes | None) -> list[bytes]:
-        """With a key, these are whole names."""
+    def prefixes(self, destination: bytes | None, tenant: bytes | None, key: bytes | None) -> list[bytes]:
+        """Returns how the holding queues begin that may have a copy for something; None means all. With a key, these are whole names."""
         sources = [one.name for one in self._state.holdings if one.messages]
         if sources and destination is not None:
             counters, record = self._state.counters.get(destination), self._context.colocation.records.get(destination)
@@ -121,7 +121,7 @@ class Holding:
     async def flush(self, destination: bytes | None, tenant: bytes | None, key: bytes | None, account: bytes = SCANS) -> None:
         """Releases what is held now for a destination, tenant or key; None means all. Raises Unavailable."""
         end = self._next_sequence()
-        for prefix in self._prefixes(destination, tenant, key):
+        for prefix in self.prefixes(destination, tenant, key):
             start = prefix if key is None or self._state.open(prefix) is not None else b""
             while start:
                 await self._context.admission.turn(account, prices.ENTRY)

@@ -5,15 +5,17 @@ page.
 """
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from typing import Any
 
 from spillway.broker.runtime.base.spare_time import SCAN_PAGE
+from spillway.broker.runtime.replica.held_queues import held_for, next_held
 from spillway.broker.runtime.replica.shard import ShardRuntime
 from spillway.broker.services.admin.messages import PEEK_PARTS_MAX
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import no_token, page_size, token, token_bytes
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
-from spillway.broker.services.rpc.subjects import parts_of, subject_of_request
+from spillway.broker.services.rpc.subjects import parts_of
 from spillway.broker.services.rpc.visible_tenants import Seen, seen_in
 from spillway.contract.hashing import PART, queue_key
 from spillway.v1 import admin_service_pb2 as pb
@@ -39,9 +41,7 @@ class Queues:
         after = _place_of_token(request.page_token)
         seen = seen_in(request.destination, context, self._shards.peer)
         found: list[pb.WaitingQueue] = []
-        led = await self._with_messages(request)
-        response.shards_missing.extend(await self._shards.show_held(led, subject_of_request(request)))
-        for runtime in led:
+        for runtime in await self._with_messages(request):
             found += await self._listed(runtime, request, seen, after, size + 1)  # one more tells whether there are others
         elsewhere, more = await self._shards.list_elsewhere("ListQueues", request, response, LIST_SECONDS, seen)
         found += elsewhere
@@ -97,7 +97,44 @@ class Queues:
             if (following := last + _AFTER_PARTS if seen.has(last) else seen.next_from(last)) is None:
                 break
             start = following
+        if (counters := runtime.state.counters.get(request.destination.encode())) is not None and counters.held:
+            async for subject in self._tenants(runtime, request, b"" if by_age else after[1]):
+                if not by_age and len(found) == size and subject > found[-1][1]:
+                    break
+                if seen.has(subject):
+                    await self._add_held(found, runtime, subject, by_age, after, size)
         return found
+
+    async def _tenants(self, runtime: ShardRuntime, request: pb.ListQueuesRequest, first_queue: bytes) -> AsyncIterator[bytes]:
+        """Yields the subjects of the request's tenants in order, from that of a queue on."""
+        if request.HasField("tenant"):
+            yield f"{request.destination}\0{request.tenant}".encode()
+            return
+        if after := first_queue.rpartition(b"\0")[0]:
+            yield after
+        while True:
+            async with self._shards.page():
+                page, after = runtime.state.tenants_after(request.destination.encode(), after, SCAN_PAGE)
+            for subject in sorted(subject for _, _, subject in page):
+                yield subject
+            if not after:
+                return
+
+    async def _add_held(self, found: list[Place], runtime: ShardRuntime, subject: bytes, by_age: bool, after: Place, size: int) -> None:
+        """Adds the places of a tenant's queues that may have only held messages, and keeps the first `size` of all."""
+        start = after[1] + _AFTER_PARTS if after[1] and not by_age else b""
+        while True:
+            async with self._shards.page():
+                page = next_held(runtime, subject, start, SCAN_PAGE) if runtime.leading else {}
+                places = {(runtime.state.head_ms(holding) if by_age else 0, name) for name, holding in page.items()}
+                places = {place for place in places if place > after and (len(found) < size or place < found[-1])}
+                # A queue that exists has its place by its own first message.
+                found[:] = sorted({*found, *(place for place in places if not by_age or not parts_of(runtime, place[1], 1))})[:size]
+            if not page:
+                return
+            start = next(reversed(page)) + _AFTER_PARTS
+            if not by_age and len(found) == size and start > found[-1][1]:
+                return
 
 
 def _described(runtime: ShardRuntime, name: bytes, since: int) -> pb.WaitingQueue | None:
@@ -105,12 +142,13 @@ def _described(runtime: ShardRuntime, name: bytes, since: int) -> pb.WaitingQueu
     yet."""
     state = runtime.state
     parts = [queue for part in parts_of(runtime, name, PEEK_PARTS_MAX) if (queue := state.open(part)) is not None]
-    if not parts:
+    held = held_for(runtime, name)
+    if not parts and not held.messages:
         return None
     _, tenant, key = name.decode().split("\0")
-    one = pb.WaitingQueue(tenant=tenant, key=key, messages=sum(part.count for part in parts),
-                          message_bytes=sum(part.size for part in parts))
-    one.enqueue_time.FromMilliseconds(since or state.head_ms(parts[0].key))
+    one = pb.WaitingQueue(tenant=tenant, key=key, messages=held.messages + sum(part.count for part in parts),
+                          message_bytes=held.size + sum(part.size for part in parts))
+    one.enqueue_time.FromMilliseconds(since or (state.head_ms(parts[0].key) if parts else held.since_ms))
     return one
 
 

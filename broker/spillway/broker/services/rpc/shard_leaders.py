@@ -51,17 +51,14 @@ class ShardLeaders:
         return self._searches.page(patient=UNHURRIED.get())
 
     async def show_held(self, led: list[ShardRuntime], subject: tuple[str, str | None, str | None],
-                        seconds: float | None = SHOW_SECONDS) -> list[int]:
-        """Brings the held messages of a destination, tenant or key into their queues, for at most `seconds`. Returns the shards for
-        which that was too short. Raises Unavailable."""
+                        seconds: float | None = SHOW_SECONDS) -> None:
+        """Brings the held messages of a destination, tenant or key into their queues, for at most `seconds`. Raises Unavailable."""
         destination, tenant, key = (None if name is None else name.encode() for name in subject)
-        if left := [one for one in led if one.state.holdings]:
+        if led := [one for one in led if one.state.holdings]:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
-                    while left:
-                        await left[-1].holding.flush(destination, tenant, key)
-                        left.pop()
-        return [one.number for one in left if destination is None or one.holding.has(destination, tenant)]
+                    for runtime in led:
+                        await runtime.holding.flush(destination, tenant, key)
 
     # Who leads what
 
@@ -209,7 +206,6 @@ class ShardLeaders:
         for leader, answer in zip(leaders, answers, strict=True):
             if isinstance(answer, type(response)):
                 found += answer.queues
-                response.shards_missing.extend(answer.shards_missing)
                 more = more or bool(answer.next_page_token)
             elif isinstance(answer, grpc.aio.AioRpcError | Unavailable):
                 self.note_silent(leader, response)

@@ -2,13 +2,10 @@
 from __future__ import annotations
 
 import asyncio
-from unittest.mock import patch
 
 import pytest
 from spillway.broker.core import rows
-from spillway.broker.core.admission import prices
 from spillway.broker.runtime.jobs import releasing
-from spillway.broker.services.rpc.shard_leaders import SHOW_SECONDS
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.erasure_pb2 import EraseRequest, GetErasuresRequest
 from spillway.v1.message_pb2 import Message
@@ -78,12 +75,6 @@ async def test_a_message_with_its_own_time_to_live_is_released_at_once(hub, time
     assert (hub.totals("a").held, hub.totals("a").messages) == (0, 5)
 
 
-async def test_a_list_names_the_shards_whose_held_messages_it_lacks(hub, receipts):
-    with patch.object(hub.node.context.admission, "turn", lambda _, price=0: asyncio.sleep(2 * SHOW_SECONDS * (price == prices.ENTRY))):
-        listed = await hub.ask("ListQueues", pb.ListQueuesRequest(destination="a"))
-    assert list(listed.shards_missing) == [HOME]
-
-
 async def test_events_for_targets_that_are_all_paused_are_held_from_a_small_backlog_on(hub, time, monkeypatch):
     monkeypatch.setattr(releasing, "READY_MAX", 2)
     for name in "ab":
@@ -116,6 +107,43 @@ async def test_they_are_found_and_explained(hub, receipts, where):
 async def test_they_are_listed(hub, receipts):
     listed = await hub.ask("ListQueues", pb.ListQueuesRequest(destination="a"))
     assert {one.key: one.messages for one in listed.queues} == {KEY: 3, "other": 1}
+    assert hub.totals("a").held == 3
+
+
+@pytest.mark.parametrize("tenant", [None, "t"])
+@pytest.mark.parametrize("by_age", [False, True])
+async def test_a_list_is_the_same_whether_they_are_held_or_not(hub, time, monkeypatch, tenant, by_age):
+    async def listed():
+        queues, request = [], pb.ListQueuesRequest(destination="a", tenant=tenant, longest_waiting_first=by_age, page_size=7)
+        while True:
+            page = await hub.ask("ListQueues", request)
+            queues += page.queues
+            request.page_token = page.next_page_token
+            if not page.next_page_token:
+                return queues
+
+    for name, value in (("READY_MAX", 2), ("CHORE_SECONDS", 1e6)):
+        monkeypatch.setattr(releasing, name, value)
+    for name in "ab":
+        await hub.ask("PauseDelivery", pb.PauseDeliveryRequest(destination=name))
+    await hub.ask("UpdateRoute", pb.UpdateRouteRequest(route={"source": "s", "targets": [
+        {"destination": "a", "filter": "key != '7'"}, {"destination": "b"}]}))
+    for n in range(900):
+        await hub.put("s", b"%03d" % n, tenant=("t", "t u", "s")[n % 3], key=str(n % 157), lane=LANE_BULK * (n % 5 == 0))
+        hub.now += 1
+    await hub.put("s", *[b"long"] * 200, key="long")
+    for shard in hub.node.shards.values():
+        shard.checkpoint()
+
+    held, before = hub.totals("a").held, await listed()
+    assert hub.totals("a").held == held > 1000
+    for shard in hub.node.shards.values():
+        await time.finish(shard.holding.flush(None, None, None))
+    after = await listed()
+    assert hub.totals("a").held == 0 and len(after) == (157 if tenant else 3 * 156 + 1)
+    assert sorted((one.tenant, one.key, one.messages, one.message_bytes) for one in before) == sorted(
+        (one.tenant, one.key, one.messages, one.message_bytes) for one in after)
+    assert by_age or [one.key for one in before] == [one.key for one in after]
 
 
 @pytest.mark.parametrize(("where", "count"), [({}, 4), (QUEUE, 3)])

@@ -1,0 +1,49 @@
+"""Shows held messages as part of the queues that their copies will enter. It releases none, as that would make a backlog expensive."""
+from __future__ import annotations
+
+from math import ceil
+from typing import NamedTuple
+
+from spillway.broker.core.outbox import decode_promise
+from spillway.broker.core.shard.fans import LOADED_BYTES, names_of_copies
+from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.contract.hashing import PART
+
+SAMPLE = 64  # messages of a holding queue that are read; the rest is taken to be like them
+
+
+class Held(NamedTuple):
+    """What is held for one queue."""
+
+    messages: int = 0
+    size: int = 0
+    since_ms: int = 0
+
+
+def next_held(shard: ShardRuntime, subject: bytes, start: bytes, limit: int) -> dict[bytes, bytes]:
+    """Returns up to `limit` queues of a tenant for which messages may be held, sorted, from the name `start` on. Each comes with one of
+    its holding queues."""
+    destination, tenant = subject.split(b"\0")
+    own = subject + b"\0"
+    key = start[len(own):] if start.startswith(own) else b""
+    names = sorted((own + name[len(prefix):].partition(PART)[0], name) for prefix in shard.holding.prefixes(destination, tenant, None)
+                   for name in shard.state.queue_names(prefix, prefix + key, limit))
+    return dict(names[:limit])
+
+
+def held_for(shard: ShardRuntime, name: bytes) -> Held:
+    """Returns what is held for a queue, in both lanes."""
+    messages, size, times = 0, 0, []
+    destination, tenant, key = name.split(b"\0")
+    for holding in shard.holding.prefixes(destination, tenant, key):
+        if (queue := shard.state.open(holding)) is None:
+            continue
+        sample, sizes = shard.state.first_messages(queue, SAMPLE, LOADED_BYTES), []
+        for message in sample:
+            promise = decode_promise(message.body)
+            if any(copy.partition(PART)[0] == name for copy in names_of_copies(promise.targets, promise.rest)):
+                sizes.append(len(promise.body))
+                times.append(message.enqueue_ms)
+        messages += ceil(len(sizes) * queue.count / len(sample))
+        size += sum(sizes) * queue.count // len(sample)
+    return Held(messages, size, min(times, default=0))
