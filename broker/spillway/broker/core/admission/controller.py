@@ -21,6 +21,7 @@ GAIN: Final = 0.3  # weight of a step in the moving averages
 RATE_MIN = 0.03  # of work in a second
 RATE_START = 0.15  # beyond twice of what is in use, so that a burst does not begin at full speed
 RATE_STEP = 0.025  # at least. By factors alone, a process that is behind never catches up with others that share its dispatcher
+NEAR = 0.25  # to HIGH, where that step shrinks: the load follows late, and all processes of a machine rise at once
 # In a step, the rate rises by this part of what the last peak of the load has left below LOW. The present load would not do: storing
 # loads nodes and delivering loads dispatchers, so a rate that suits a mix of both is too high once either is alone.
 RISE = 0.35
@@ -35,7 +36,7 @@ LATE_SECONDS, LATE_TIMES = 0.05, 3  # a commit is late if it takes that much lon
 QUICKEST_DRIFT: Final = 1.001  # at each step, so that a slower disk is learned in minutes
 WARY_SECONDS = 3.0  # after a late commit, the rate rises slowly
 DRAIN_SECONDS = 1.0  # after the first quiet tenant, late commits come from what entered before, and say nothing of the rate
-REST_SHORT, REST_LONG = 0.05, 0.12  # between rounds
+REST_SHORT, REST_LONG = 0.03, 0.12  # between rounds
 REST_ALONE = 0.08  # without quiet tenants. Slices wait for rounds, so longer ones would shrink the window until cores stand idle
 
 
@@ -106,7 +107,8 @@ class Controller:
             self.rest_max = min(REST_LONG, 1.25 * self.rest_max)
         if worst < LOW:
             shares.allowance += accounts.ALLOWANCE_MIN * seconds if self.rest_max <= REST_SHORT else 0.0
-            self.rate += 0.02 * self.rate if self._wary > 0 else max(RATE_STEP, RISE * (LOW - self._peak) * self.rate)
+            room = min(1.0, (HIGH - max(worst, load)) / NEAR) if load < HIGH else 0.0
+            self.rate += 0.02 * self.rate if self._wary > 0 else max(RATE_STEP * room, RISE * (LOW - self._peak) * self.rate)
         if late:
             self.rate *= 0.7
         self.rate = max(floor, min(self.rate, 2 * self.elastic + RATE_START))
