@@ -154,6 +154,7 @@ class Replays(Trouble):
     """Customers replay their history at one of the five tools, again and again."""
 
     TENANTS, EVENTS = 4, 1_000
+    SECONDS = 9.0  # a replay takes as long as its caller allows
 
     async def prepare(self) -> None:
         """See Trouble."""
@@ -169,11 +170,13 @@ class Replays(Trouble):
             self.scene.start(self._replay(self.tenant(number)))
 
     async def _replay(self, tenant: str) -> None:
+        admin, number = self.scene.client.admin, 0
         while True:
             try:
                 with self.scene.call():
-                    count = await self.scene.client.admin.replay(ANALYTICS.name, tenant)
+                    count = await admin.replay(ANALYTICS.name, tenant, request_id=f"{tenant}-{number}", timeout=self.SECONDS)
                 self.accepted += count
+                number += 1
             except ResourceExhausted:
                 self.scene.calls["throttled"] += 1
                 await asyncio.sleep(1)

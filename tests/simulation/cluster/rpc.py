@@ -189,6 +189,7 @@ class Call:
             if request is not None:
                 self._send_request(request)
                 self._send_request(EOF)
+        self.deadline = None if timeout is None else network.loop.time() + timeout
         if timeout is not None:
             self._timer = network.loop.call_later(timeout, self._late)
 
@@ -424,6 +425,10 @@ class ServerContext:
     def invocation_metadata(self) -> Any:
         """See grpc.aio."""
         return self._call.metadata
+
+    def time_remaining(self) -> float | None:
+        """See grpc.aio."""
+        return None if self._call.deadline is None else self._call.deadline - asyncio.get_running_loop().time()
 
     def peer(self) -> str:
         """Returns who calls."""

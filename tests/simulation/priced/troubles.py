@@ -148,6 +148,7 @@ class Replays(Trouble):
     """Customers replay their history at one of the five tools, again and again."""
 
     TENANTS, EVENTS = 4, 1_000
+    SECONDS = 9.0  # a replay takes as long as its caller allows
 
     async def prepare(self, backlog: int) -> None:
         """See Trouble."""
@@ -161,8 +162,9 @@ class Replays(Trouble):
         return [self._replay(tenant) for tenant in self._tenants(self.TENANTS)]
 
     async def _replay(self, tenant: str) -> None:
-        while True:
-            await self._call(self.admin.replay(TOOLS[0], tenant))
+        for number in itertools.count():
+            while not await self._call(self.admin.replay(TOOLS[0], tenant, request_id=f"{tenant}-{number}", timeout=self.SECONDS)):
+                pass
 
 
 class Outage(Trouble):

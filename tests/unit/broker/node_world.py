@@ -145,6 +145,10 @@ class Context:
         """Returns the caller's metadata."""
         return ()
 
+    def time_remaining(self) -> float | None:
+        """See grpc.aio."""
+        return None
+
     def peer(self) -> str:
         """Returns the caller's address."""
         return "ipv4:127.0.0.1:1"

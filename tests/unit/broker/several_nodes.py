@@ -56,6 +56,10 @@ class PeersContext(Context):
         """See grpc.aio."""
         self.trailing = trailing
 
+    def time_remaining(self) -> float | None:
+        """See grpc.aio."""
+        return None
+
     def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
         """See grpc.aio."""
         return self.metadata

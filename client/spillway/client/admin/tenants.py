@@ -191,8 +191,8 @@ class TenantCalls(Calls):
         """Queues delivered messages again, in their original order, and returns how many. `dry_run` only counts.
 
         Takes those that the broker accepted from `since` and before `until`, or those with a `message_id`. Raises InvalidArgument unless
-        the destination's policy has `keep_delivered`. Raises ResourceExhausted if it stops at a budget: a call with the same
-        `request_id` within an hour queues only the rest."""
+        the destination's policy has `keep_delivered`. Raises ResourceExhausted if it stops at a budget or at `timeout`: a call with the
+        same `request_id` within an hour queues only the rest."""
         request = history_pb2.ReplayMessagesRequest(destination=destination, tenant=tenant, key=key, message_id=message_id,
                                                     validate_only=dry_run, request_id=request_id or unique_id())
         _set_times(request, since, until)

@@ -442,8 +442,8 @@ class Admin:
         """Queues delivered messages again, in their original order, and returns how many. `dry_run` only counts.
 
         Takes those that the broker accepted from `since` and before `until`, or those with a `message_id`. Raises InvalidArgument unless
-        the destination's policy has `keep_delivered`. Raises ResourceExhausted if it stops at a budget: a call with the same `request_id`
-        within an hour queues only the rest."""
+        the destination's policy has `keep_delivered`. Raises ResourceExhausted if it stops at a budget or at `timeout`: a call with the
+        same `request_id` within an hour queues only the rest."""
         return self._loop.run(self._admin.replay(destination, tenant, key, since=since, until=until, message_id=message_id, dry_run=dry_run,
                                                  request_id=request_id, timeout=timeout))
 

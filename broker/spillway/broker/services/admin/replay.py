@@ -39,6 +39,7 @@ from spillway.v1.message_pb2 import Message
 PAGE, PAGE_BYTES = 256, 64 << 10  # that are read and queued at a time
 PILE_BYTES_MAX = 32 << 20  # of a tenant's backlog and dead letters in one shard, to which a customer's replay adds nothing
 REMEMBER_MS = 3_600_000
+EARLY_SECONDS, EARLY_PART = 1.0, 0.1  # by the less of which a replay ends before the caller's deadline, to say how to go on
 STREAM = -1 << 32  # replays take turns with producers as one more stream
 
 
@@ -79,7 +80,13 @@ class Replay:
             if refused is not None:
                 raise refused
 
-        await self._shards.insist(once)
+        left = None if self._shards.peer or request.validate_only else context.time_remaining()
+        try:
+            async with asyncio.timeout(left and left - min(EARLY_SECONDS, EARLY_PART * left)):
+                await self._shards.insist(once)
+        except TimeoutError:
+            raise TooMuch("the replay is incomplete: it takes longer than the call's deadline allows. The copies so far stay queued. "
+                          f"Repeat it {_how_to_go_on(request)}") from None
         note(messages=total.messages)
         return total
 
@@ -144,7 +151,7 @@ class Replay:
 
         if refusal:
             raise TooMuch(f"the replay is incomplete: {refusal}. The copies that fit stay queued. When they are delivered, repeat it "
-                          f"within an hour with request_id (--request-id) {request.request_id!r} to queue only the rest")
+                          f"{_how_to_go_on(request)}")
         evicted_ms = self._shards.led_here(number).state.kept.dropped_ms(gate_of(request))
         expired_ms = self._context.now_ms() - self._context.policy(request.destination.encode()).keep_delivered_ms
         if evicted_ms > max(0, expired_ms, _ms(request.start_time) - 1):  # what was accepted later was also delivered later
@@ -218,6 +225,10 @@ class Replay:
         await batch.call.done
         if batch.call.errors:
             raise Unavailable(f"shard {number}: the leader changed; retry")
+
+
+def _how_to_go_on(request: pb.ReplayMessagesRequest) -> str:
+    return f"within an hour with request_id (--request-id) {request.request_id!r} to queue only the rest"
 
 
 def _add(total: pb.ReplayMessagesResponse, part: pb.ReplayMessagesResponse) -> None:

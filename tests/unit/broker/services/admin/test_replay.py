@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 from spillway.broker.services.auth.quotas import enter_quota
@@ -12,7 +13,7 @@ from spillway.broker.serving import admin_service
 from spillway.v1.history_pb2 import ReplayMessagesRequest
 from spillway.v1.queue_service_pb2 import LANE_BULK, OUTCOME_REJECT
 
-from tests.unit.broker.node_world import Refused, payloads
+from tests.unit.broker.node_world import Context, Refused, payloads
 
 START = 1_000_000_000  # of a World's clock, in seconds
 
@@ -50,6 +51,26 @@ async def test_a_copy_is_marked_and_keeps_its_id_and_lane(leader, consumer):
     assert int(message.id.split("-")[1]) < run.messages[0].sequence
     assert await replay(leader, message_id=message.id) == 1
     assert await replay(leader, tenant="u") == 1  # the copy is not kept
+
+
+async def test_a_replay_that_waits_until_its_deadline_says_how_to_go_on(leader, consumer, time):
+    time.world = leader
+    many = [b"%d" % i for i in range(700)]
+    await leader.put("d", *many, tenant="v")
+    await time.finish(leader.drain(consumer))
+    admission, request = leader.node.context.admission, ReplayMessagesRequest(destination="d", tenant="v", request_id="slow")
+    enter = admission.enter
+
+    async def slowly(*arguments):
+        await asyncio.sleep(6)
+        return await enter(*arguments)
+
+    with (patch.object(admission, "enter", slowly), patch.object(Context, "time_remaining", lambda _: 10.0),
+          pytest.raises(Refused, match=r"RESOURCE_EXHAUSTED.*deadline.*'slow'")):
+        await time.finish(admin_service(leader.node).ReplayMessages(request, Context()))
+    first = payloads(await time.finish(leader.drain(consumer)))
+    assert 0 < len(first) < 700 == await replay(leader, tenant="v", request_id="slow")
+    assert first + payloads(await time.finish(leader.drain(consumer))) == many
 
 
 async def test_a_repeated_call_queues_nothing_twice(leader, consumer):
@@ -172,7 +193,7 @@ async def test_copies_count_towards_the_rate_of_the_caller(leader, consumer, mon
     async def at(self, node, method, request, timeout, metadata):
         async def there():
             enter_quota(None)
-            return await admin_service(leader.node).ReplayMessages(request, parse_shards(metadata[0][1]))
+            return await admin_service(leader.node, peer=True).ReplayMessages(request, parse_shards(metadata[0][1]))
         return await asyncio.create_task(there())
 
     await leader.put("d", *[b"x"] * 700, tenant="v")
