@@ -9,8 +9,8 @@ from spillway.broker.core.admission.controller import (
     FLOOR_PART,
     RATE_MIN,
     RATE_START,
+    REST_BESIDE,
     REST_LONG,
-    REST_SHORT,
     STAY_SECONDS,
     STEP_SECONDS,
     Controller,
@@ -68,12 +68,25 @@ def test_a_busy_process_gives_up_the_rate_then_the_allowance_then_short_rounds(l
     assert process.run(300, *loads) == ["rate", "allowance", "rest"]
     assert process.state() == pytest.approx({"rate": max(RATE_MIN, 0.8 * FLOOR_PART), "allowance": ALLOWANCE_MIN, "rest": REST_LONG})
     assert process.run(300, 0.0) == ["rate", "rest", "allowance"]
-    assert process.controller.rate > RATE_START and (process.accounts.allowance, process.controller.rest_max) == (ALLOWANCE_MAX, REST_SHORT)
+    assert process.controller.rate > RATE_START
+    assert (process.accounts.allowance, process.controller.rest_max) == (ALLOWANCE_MAX, REST_BESIDE)
 
 
 def test_elastic_work_neither_starves_nor_lengthens_rounds():
     process = Process(prompt=0.001)
     assert "rest" not in process.run(300, 1.0) and process.controller.rate >= RATE_MIN
+    assert process.controller.rest_max == REST_BESIDE
+
+
+def test_near_the_limit_the_rate_rises_more_slowly_and_not_in_a_step_beyond_it():
+    def rise(load, last):
+        process = Process(prompt=0.001)
+        process.run(30, load)
+        process.controller.rate = process.controller.elastic = 0.1
+        process.run(1, last)
+        return process.controller.rate - 0.1
+
+    assert rise(0.5, 0.5) > 2 * rise(0.78, 0.78) > 0.01 > rise(0.7, 0.95)
 
 
 def test_after_a_peak_of_the_load_the_rate_rises_slowly_for_a_while():

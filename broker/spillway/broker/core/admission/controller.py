@@ -36,7 +36,8 @@ LATE_SECONDS, LATE_TIMES = 0.05, 3  # a commit is late if it takes that much lon
 QUICKEST_DRIFT: Final = 1.001  # at each step, so that a slower disk is learned in minutes
 WARY_SECONDS = 3.0  # after a late commit, the rate rises slowly
 DRAIN_SECONDS = 1.0  # after the first quiet tenant, late commits come from what entered before, and say nothing of the rate
-REST_SHORT, REST_LONG = 0.03, 0.12  # between rounds
+REST_SHORT, REST_LONG = 0.05, 0.12  # between rounds
+REST_BESIDE = 0.03  # unless most work is prompt. Quiet tenants must not wait for what makes elastic work cheaper
 REST_ALONE = 0.08  # without quiet tenants. Slices wait for rounds, so longer ones would shrink the window until cores stand idle
 
 
@@ -102,9 +103,11 @@ class Controller:
             if self.rate <= floor:
                 shares.allowance *= 0.8
         if worst < ROUNDS_LOW or not mostly_prompt:
-            self.rest_max = max(REST_SHORT, self.rest_max * 0.85 ** (seconds / STEP_SECONDS))
+            self.rest_max = max(REST_SHORT if mostly_prompt else REST_BESIDE, self.rest_max * 0.85 ** (seconds / STEP_SECONDS))
         elif worst > ROUNDS_HIGH and shares.allowance <= shares.allowance_min:
             self.rest_max = min(REST_LONG, 1.25 * self.rest_max)
+        else:
+            self.rest_max = max(REST_SHORT, self.rest_max)
         if worst < LOW:
             shares.allowance += accounts.ALLOWANCE_MIN * seconds if self.rest_max <= REST_SHORT else 0.0
             room = min(1.0, (HIGH - max(worst, load)) / NEAR) if load < HIGH else 0.0
