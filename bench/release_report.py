@@ -3,27 +3,19 @@ from __future__ import annotations
 
 from typing import Any
 
-from bench.harness.capacity import BUSY, CORES, SHARDS
 from bench.table import table
 
 _VERDICTS = {True: "yes", False: "NO", None: None}
-_CAPACITY = (("balance", "balance"), ("copies_per_second", "copies/s"), ("events_per_second", "events/s"),
-             ("terabytes_per_day", "TB of events a day"), ("dispatcher_cores", "further cores for dispatchers"),
-             ("web_cores", "further cores for web servers"))
 
 
 def render_release(results: dict[str, Any]) -> str:
-    """Returns the table of both versions, and that of what machines carry."""
+    """Returns the table of both versions."""
     v = results["v"]
     shape = v["shape"]
     lines = [f"v  Beside commit {v['commit']}. The job has {shape['tenants']:,} tenants, requests of {shape['batch']}, and "
              f"{'batched' if shape['batched_deliveries'] else 'single'} deliveries",
              pairs_table(v["commit"], "today", v["rows"]),
              *(f"NOT FOR COMPARISON: {why}" for why in v["interpreted"])]
-    if carried := v["capacity"]:
-        lines += ["", f"v  What machines of {CORES} cores carry, calculated from the job on 3 nodes: {SHARDS:,} shards, {BUSY:.0%} busy",
-                  table(("machines", *(str(one["machines"]) for one in carried)),
-                        [(what, *(one[key] for one in carried)) for key, what in _CAPACITY])]
     return "\n".join(lines)
 
 

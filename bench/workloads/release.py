@@ -8,11 +8,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from bench.harness import capacity
 from bench.harness.checkout import TODAY, Checkout, build
-from bench.harness.medians import medians
 from bench.harness.pairs import Figure, compare, faults
-from bench.roles.plain_job import TOOLS, Shape
+from bench.roles.plain_job import Shape
 from bench.workloads import backlog, plain_job, round_trip, simple_calls, throughput
 
 COMMIT = "ddbff2f"  # 0.4.0
@@ -125,12 +123,9 @@ def measure(directory: Path, quick: bool, names: Sequence[str], rounds: int | No
 
 
 def summarize(pairs: dict[str, list[Any]]) -> dict[str, Any]:
-    """Returns the rows that come of each case's (earlier, today) results, and what machines carry if the job ran on three nodes."""
-    job = medians([today for _, today in pairs.get("job3", ())])
+    """Returns the rows that come of each case's (earlier, today) results."""
     return {"rows": [{"case": name, "title": CASES[name].what, **compare(figure, some)}
                      for name, some in pairs.items() if some for figure in CASES[name].figures],
-            "capacity": [capacity.carried(machines, TOOLS, job["nodes_us"], job["dispatcher_us"], job["web_us"])
-                         for machines in capacity.MACHINES if job],
             "pairs": pairs}
 
 

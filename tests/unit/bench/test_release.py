@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from bench.harness.capacity import carried
 from bench.harness.checkout import ROOT, TODAY, Checkout, build
 from bench.harness.pairs import Figure, compare
 from bench.job_report import render_hot_tenant, render_subscriptions
@@ -29,13 +28,6 @@ def test_the_ratio_is_that_of_the_medians(bar: dict[str, float], met: bool | Non
     assert [found[key] for key in ("earlier", "today", "ratio", "lowest", "highest", "met")] == [200, 50, 0.25, 0.1, 0.5, met]
 
 
-def test_the_busiest_process_limits_a_cluster() -> None:
-    """Of 800 processes, some lead two of 1,024 shards. So the cluster carries 512 times what one process does."""
-    assert carried(50, 5, nodes_us=700, dispatcher_us=70, web_us=7) == {
-        "machines": 50, "balance": 0.64, "copies_per_second": 512_000, "events_per_second": 102_400, "terabytes_per_day": 9.06,
-        "dispatcher_cores": 52, "web_cores": 6}
-
-
 @pytest.fixture
 def runs(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Replaces the job by one that costs today a tenth. Its third run loses a copy, its fourth is interpreted, and its sixth
@@ -55,15 +47,13 @@ def runs(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 def test_versions_take_turns_and_faults_show(runs: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A failed run costs only its round, and the capacity comes of today's figures."""
+    """A failed run costs only its round."""
     monkeypatch.setattr(Checkout, "why_interpreted", lambda _: "")
     found = release.measure(tmp_path, False, ["job3"], 3, Shape(), print)
     assert runs == ["earlier", "today", "today", "earlier", "earlier", "today"]
     assert found["errors"] == ["job3, today, round 2: 1 lost", "job3, earlier, round 2: web ran INTERPRETED",
                                "job3, today, round 3: too slow"]
     assert [(row["ratio"], row["rounds"], row["met"]) for row in found["rows"][:2]] == [(0.1, 2, True), (10, 2, True)]
-    assert found["capacity"][0] == carried(3, 5, 100, 100, 100)
-    assert "325,818" in render_release({"v": found})
 
 
 def test_interpreted_programs_give_no_figures(runs: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
