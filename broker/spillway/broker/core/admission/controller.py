@@ -32,6 +32,7 @@ SLICE_MIN, SLICE_MAX = 0.04, 0.06
 SLICE_ALONE = 0.25  # at most, without quiet tenants
 STAY_SECONDS = 0.3  # for which such a slice may be in the window, beyond its commits. The first quiet event waits about as long
 WINDOW_SLICES = 2
+TIGHT = 0.75  # above this load the window has one slice. That acts at once if the kind of work changes, while the rate takes some steps
 LATE_SECONDS, LATE_TIMES = 0.05, 3  # a commit is late if it takes that much longer than this many times the quickest
 QUICKEST_DRIFT: Final = 1.001  # at each step, so that a slower disk is learned in minutes
 WARY_SECONDS = 3.0  # after a late commit, the rate rises slowly
@@ -52,6 +53,7 @@ class Controller:
         self.elastic = 0.0
         self._accounts = accounts_
         self._alone = SLICE_MAX
+        self._tight = False
         self._peak = 0.0  # of the loads, lately
         self._quickest, self._slowest = inf, 0.0  # of commits: lately, and in this step
         self._wary = self._draining = 0.0  # seconds that are left
@@ -64,7 +66,7 @@ class Controller:
     @property
     def window(self) -> float:
         """How much may have entered that is not stored yet. It holds without quiet tenants, too, because one may come."""
-        return WINDOW_SLICES * self.slice
+        return self.slice * (1 if self._tight else WINDOW_SLICES)
 
     def committed(self, seconds: float) -> None:
         """Notes how long an entry took."""
@@ -89,6 +91,7 @@ class Controller:
         late = self._draining <= 0 and self._slowest > LATE_SECONDS + LATE_TIMES * self._quickest
         self._quickest, self._slowest = self._quickest * QUICKEST_DRIFT, 0.0
         self._wary = WARY_SECONDS if late else self._wary - seconds
+        self._tight = bool(shares.quiet) and max(load, self.load) > TIGHT
         if not shares.quiet:
             self.rate, self.rest_max, shares.allowance = RATE_START, REST_SHORT, accounts.ALLOWANCE_MAX
             self._wary, self._draining, self._peak = 0.0, DRAIN_SECONDS, 0.0

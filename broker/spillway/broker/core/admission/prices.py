@@ -4,7 +4,7 @@ from __future__ import annotations
 
 RECORD = 30e-6  # that is stored as it is, and leased in a run with others
 MESSAGE = 120e-6  # to store a copy, and again to deliver one
-HELD = 220e-6  # on top of a record that goes into a holding queue; more than it takes, as no dispatcher shares that work
+HELD = 190e-6  # on top of a record that goes into a holding queue; a little high, as no dispatcher shares that work
 BYTE = 20e-9  # as MESSAGE
 FAILURE = 1e-3  # on top of a lease that will probably fail: its gate, its timer and its attempt
 ENTRY = 1e-3  # of a job, in a shard's log

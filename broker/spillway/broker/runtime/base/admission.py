@@ -11,7 +11,16 @@ from collections.abc import Callable, Iterable
 from math import inf
 
 from spillway.broker.core.admission.accounts import JOB, Accounts
-from spillway.broker.core.admission.controller import REST_ALONE, REST_LONG, SLICE_ALONE, SLICE_MAX, STEP_SECONDS, WINDOW_SLICES, Controller
+from spillway.broker.core.admission.controller import (
+    HIGH,
+    REST_ALONE,
+    REST_LONG,
+    SLICE_ALONE,
+    SLICE_MAX,
+    STEP_SECONDS,
+    WINDOW_SLICES,
+    Controller,
+)
 from spillway.broker.core.admission.lease_funds import LeaseFunds
 from spillway.broker.core.admission.lines import Lines, Waiter
 from spillway.cluster.clock import Clock
@@ -200,6 +209,12 @@ class Admission:
         """Charges a job for work that it has done."""
         self.accounts.charge(account, price, self._clock.monotonic())
 
+    def spent(self, seconds: float) -> None:
+        """Lets elastic work that could not wait take the place of what can."""
+        self.look()
+        if self.limited:
+            self._debt = max(self._debt, min(self._debt + seconds, self.controller.slice * WINDOW_SLICES))
+
     def is_over(self, account: bytes) -> bool:
         """Returns whether a job has to wait for its `turn`."""
         now = self.look()
@@ -250,6 +265,8 @@ class Admission:
                 self._free(waiter)
         if self.funds.limited != self.limited:
             self.funds.limited, self.funds.balance = self.limited, 0.0
+            if self.limited and self.controller.load > HIGH:  # what has entered at full speed is still being worked off
+                self._debt = self.controller.slice
         return now
 
     def _note_leases(self, seconds: float, now: float) -> None:

@@ -1,7 +1,7 @@
 """Saves shards one at a time, so that checkpoints do not pile up in a turn.
 
 Shards fill alike, and saving all in a row would hold quiet tenants up. Memory depends on checkpoints, so they cannot wait in a line of
-admission. They rest instead.
+admission. They rest instead, and their time counts against its rate.
 """
 from __future__ import annotations
 
@@ -56,6 +56,7 @@ class Checkpoints:
             began = self._context.clock.monotonic()
             shard.checkpoint()
             now = self._context.clock.monotonic()
+            self._context.admission.spent(now - began)
             self._rested_at = now + min(REST_SECONDS_MAX, REST_TIMES * (now - began))
 
     def save_next(self) -> None:

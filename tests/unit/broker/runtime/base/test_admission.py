@@ -69,6 +69,37 @@ async def test_beside_a_quiet_tenant_the_rate_follows_the_load(time, admission, 
     assert least < admission.elastic / 4 < most
 
 
+@pytest.mark.parametrize(("load", "waits"), [(1.0, True), (0.5, False)])
+async def test_a_saturated_process_takes_no_slice_right_after_its_first_quiet_tenant(time, admission, load, waits):
+    time.load = load
+    await time.run(1)
+    admission.look()
+    admission.is_prompt(b"quiet", 0.0)
+    entering = asyncio.create_task(admission.enter(b"t", admission.slice))
+    await time.run(STEP_SECONDS)
+    assert entering.done() != waits
+    await time.finish(entering, 2)
+
+
+async def test_work_that_could_not_wait_delays_the_next_slice_but_not_for_long(time, admission):
+    admission.is_prompt(b"quiet", 0.0)
+    admission.spent(60.0)
+    entering = asyncio.create_task(admission.enter(b"t", admission.slice))
+    await time.run(STEP_SECONDS)
+    assert not entering.done()
+    await time.finish(entering, 1)
+
+
+async def test_near_saturation_the_window_is_smaller(time, admission):
+    windows = []
+    for time.load in (0.3, 0.85):
+        admission.is_prompt(b"quiet", 0.0)
+        await time.run(2 * STEP_SECONDS)
+        admission.look()
+        windows.append(admission.controller.window / admission.slice)
+    assert windows == [2, 1]
+
+
 async def test_nothing_waits_if_admission_is_off(time):
     admission = Admission(time, on=False)
     admission.funds.spend(b"quiet", 0.0)
