@@ -204,8 +204,8 @@ type AdminServiceClient interface {
 	GetHistory(ctx context.Context, in *GetHistoryRequest, opts ...grpc.CallOption) (*GetHistoryResponse, error)
 	// Appends copies of delivered messages to the bulk lanes of their queues, in their original order.
 	// INVALID_ARGUMENT unless the destination's policy has `keep_delivered`. RESOURCE_EXHAUSTED if
-	// some did not fit into their tenant's budget or half of the destination's. The others stay
-	// queued, and a call with the same `request_id` queues the rest.
+	// some did not fit into their tenant's budget or half of the destination's, or if the deadline is
+	// near. The others stay queued, and a call with the same `request_id` queues the rest.
 	ReplayMessages(ctx context.Context, in *ReplayMessagesRequest, opts ...grpc.CallOption) (*ReplayMessagesResponse, error)
 	// Stores one message with the header `spillway-test` in a destination, past all routes. It expires
 	// after a minute. ListAttempts shows what the receiver answered. A repeated call sends another
@@ -977,8 +977,8 @@ type AdminServiceServer interface {
 	GetHistory(context.Context, *GetHistoryRequest) (*GetHistoryResponse, error)
 	// Appends copies of delivered messages to the bulk lanes of their queues, in their original order.
 	// INVALID_ARGUMENT unless the destination's policy has `keep_delivered`. RESOURCE_EXHAUSTED if
-	// some did not fit into their tenant's budget or half of the destination's. The others stay
-	// queued, and a call with the same `request_id` queues the rest.
+	// some did not fit into their tenant's budget or half of the destination's, or if the deadline is
+	// near. The others stay queued, and a call with the same `request_id` queues the rest.
 	ReplayMessages(context.Context, *ReplayMessagesRequest) (*ReplayMessagesResponse, error)
 	// Stores one message with the header `spillway-test` in a destination, past all routes. It expires
 	// after a minute. ListAttempts shows what the receiver answered. A repeated call sends another

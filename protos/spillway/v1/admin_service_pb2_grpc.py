@@ -646,8 +646,8 @@ class AdminServiceServicer:
     def ReplayMessages(self, request, context):
         """Appends copies of delivered messages to the bulk lanes of their queues, in their original order.
         INVALID_ARGUMENT unless the destination's policy has `keep_delivered`. RESOURCE_EXHAUSTED if
-        some did not fit into their tenant's budget or half of the destination's. The others stay
-        queued, and a call with the same `request_id` queues the rest.
+        some did not fit into their tenant's budget or half of the destination's, or if the deadline is
+        near. The others stay queued, and a call with the same `request_id` queues the rest.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

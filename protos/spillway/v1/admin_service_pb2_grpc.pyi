@@ -187,8 +187,8 @@ class AdminServiceStub:
     ReplayMessages: _grpc.UnaryUnaryMultiCallable[_history_pb2.ReplayMessagesRequest, _history_pb2.ReplayMessagesResponse]
     """Appends copies of delivered messages to the bulk lanes of their queues, in their original order.
     INVALID_ARGUMENT unless the destination's policy has `keep_delivered`. RESOURCE_EXHAUSTED if
-    some did not fit into their tenant's budget or half of the destination's. The others stay
-    queued, and a call with the same `request_id` queues the rest.
+    some did not fit into their tenant's budget or half of the destination's, or if the deadline is
+    near. The others stay queued, and a call with the same `request_id` queues the rest.
     """
     SendTestEvent: _grpc.UnaryUnaryMultiCallable[_portal_pb2.SendTestEventRequest, _portal_pb2.SendTestEventResponse]
     """Stores one message with the header `spillway-test` in a destination, past all routes. It expires
@@ -410,8 +410,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     ReplayMessages: _aio.UnaryUnaryMultiCallable[_history_pb2.ReplayMessagesRequest, _history_pb2.ReplayMessagesResponse]  # type: ignore[assignment]
     """Appends copies of delivered messages to the bulk lanes of their queues, in their original order.
     INVALID_ARGUMENT unless the destination's policy has `keep_delivered`. RESOURCE_EXHAUSTED if
-    some did not fit into their tenant's budget or half of the destination's. The others stay
-    queued, and a call with the same `request_id` queues the rest.
+    some did not fit into their tenant's budget or half of the destination's, or if the deadline is
+    near. The others stay queued, and a call with the same `request_id` queues the rest.
     """
     SendTestEvent: _aio.UnaryUnaryMultiCallable[_portal_pb2.SendTestEventRequest, _portal_pb2.SendTestEventResponse]  # type: ignore[assignment]
     """Stores one message with the header `spillway-test` in a destination, past all routes. It expires
@@ -864,8 +864,8 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_history_pb2.ReplayMessagesResponse, _abc.Awaitable[_history_pb2.ReplayMessagesResponse]]:
         """Appends copies of delivered messages to the bulk lanes of their queues, in their original order.
         INVALID_ARGUMENT unless the destination's policy has `keep_delivered`. RESOURCE_EXHAUSTED if
-        some did not fit into their tenant's budget or half of the destination's. The others stay
-        queued, and a call with the same `request_id` queues the rest.
+        some did not fit into their tenant's budget or half of the destination's, or if the deadline is
+        near. The others stay queued, and a call with the same `request_id` queues the rest.
         """
 
     @_abc_1.abstractmethod

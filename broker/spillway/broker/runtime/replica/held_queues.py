@@ -20,15 +20,15 @@ class Held(NamedTuple):
     since_ms: int = 0
 
 
-def next_held(shard: ShardRuntime, subject: bytes, start: bytes, limit: int) -> dict[bytes, bytes]:
-    """Returns up to `limit` queues of a tenant for which messages may be held, sorted, from the name `start` on. Each comes with one of
-    its holding queues."""
+def next_held(shard: ShardRuntime, subject: bytes, start: bytes, limit: int) -> list[tuple[bytes, bytes]]:
+    """Returns about `limit` holding queues of a tenant, each after the name of the queue that it may have copies for. They are sorted by
+    that name, from `start` on."""
     destination, tenant = subject.split(b"\0")
     own = subject + b"\0"
     key = start[len(own):] if start.startswith(own) else b""
     names = sorted((own + name[len(prefix):].partition(PART)[0], name) for prefix in shard.holding.prefixes(destination, tenant, None)
-                   for name in shard.state.queue_names(prefix, prefix + key, limit))
-    return dict(names[:limit])
+                   for name in shard.state.queue_names(prefix, prefix + key, limit + 1))
+    return [one for one in names if one[0] <= names[:limit][-1][0]]
 
 
 def held_for(shard: ShardRuntime, name: bytes) -> Held:
@@ -46,4 +46,4 @@ def held_for(shard: ShardRuntime, name: bytes) -> Held:
                 times.append(message.enqueue_ms)
         messages += ceil(len(sizes) * queue.count / len(sample))
         size += sum(sizes) * queue.count // len(sample)
-    return Held(messages, size, min(times, default=0))
+    return Held(messages, size, times[0] if times else 0)

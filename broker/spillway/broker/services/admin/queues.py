@@ -5,12 +5,12 @@ page.
 """
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
 from typing import Any
 
 from spillway.broker.runtime.base.spare_time import SCAN_PAGE
-from spillway.broker.runtime.replica.held_queues import held_for, next_held
+from spillway.broker.runtime.replica.held_queues import held_for
 from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.broker.services.admin.held_places import AFTER_PARTS, HeldPlaces, Place, merged
 from spillway.broker.services.admin.messages import PEEK_PARTS_MAX
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import no_token, page_size, token, token_bytes
@@ -21,9 +21,6 @@ from spillway.contract.hashing import PART, queue_key
 from spillway.v1 import admin_service_pb2 as pb
 
 LIST_SECONDS = 120.0  # for another node's answer: a million queues take most of a minute, with the pauses
-_AFTER_PARTS = bytes([PART[0] + 1])  # appended to a queue's name, this sorts after all its parts and before the next queue
-
-Place = tuple[int, bytes]  # when the first message came, or 0 in a list by name; the queue's name
 
 
 class Queues:
@@ -78,9 +75,19 @@ class Queues:
 
     async def _places(self, runtime: ShardRuntime, request: pb.ListQueuesRequest, seen: Seen, after: Place, size: int) -> list[Place]:
         """Returns up to `size` places after a given one, in the order of the request."""
+        counters = runtime.state.counters.get(request.destination.encode())
+        holds = counters is not None and counters.held
+        found = await self._of_copies(runtime, request, seen, after, size)
+        if not holds:
+            return found
+        found = await HeldPlaces(self._shards, runtime, request, after, size).among(found, seen)
+        return merged(found, await self._of_copies(runtime, request, seen, after, size), size)  # with those released meanwhile
+
+    async def _of_copies(self, runtime: ShardRuntime, request: pb.ListQueuesRequest, seen: Seen, after: Place, size: int) -> list[Place]:
+        """Does the same without held messages."""
         prefix = request.destination.encode() + b"\0" + (request.tenant.encode() + b"\0" if request.HasField("tenant") else b"")
         by_age = request.longest_waiting_first
-        start = after[1] + _AFTER_PARTS if after[1] and not by_age else b""
+        start = after[1] + AFTER_PARTS if after[1] and not by_age else b""
         found: list[Place] = []
         while by_age or len(found) < size:
             async with self._shards.page():
@@ -94,47 +101,10 @@ class Queues:
             if not page:
                 break
             last = next(reversed(page))
-            if (following := last + _AFTER_PARTS if seen.has(last) else seen.next_from(last)) is None:
+            if (following := last + AFTER_PARTS if seen.has(last) else seen.next_from(last)) is None:
                 break
             start = following
-        if (counters := runtime.state.counters.get(request.destination.encode())) is not None and counters.held:
-            async for subject in self._tenants(runtime, request, b"" if by_age else after[1]):
-                if not by_age and len(found) == size and subject > found[-1][1]:
-                    break
-                if seen.has(subject):
-                    await self._add_held(found, runtime, subject, by_age, after, size)
         return found
-
-    async def _tenants(self, runtime: ShardRuntime, request: pb.ListQueuesRequest, first_queue: bytes) -> AsyncIterator[bytes]:
-        """Yields the subjects of the request's tenants in order, from that of a queue on."""
-        if request.HasField("tenant"):
-            yield f"{request.destination}\0{request.tenant}".encode()
-            return
-        if after := first_queue.rpartition(b"\0")[0]:
-            yield after
-        while True:
-            async with self._shards.page():
-                page, after = runtime.state.tenants_after(request.destination.encode(), after, SCAN_PAGE)
-            for subject in sorted(subject for _, _, subject in page):
-                yield subject
-            if not after:
-                return
-
-    async def _add_held(self, found: list[Place], runtime: ShardRuntime, subject: bytes, by_age: bool, after: Place, size: int) -> None:
-        """Adds the places of a tenant's queues that may have only held messages, and keeps the first `size` of all."""
-        start = after[1] + _AFTER_PARTS if after[1] and not by_age else b""
-        while True:
-            async with self._shards.page():
-                page = next_held(runtime, subject, start, SCAN_PAGE) if runtime.leading else {}
-                places = {(runtime.state.head_ms(holding) if by_age else 0, name) for name, holding in page.items()}
-                places = {place for place in places if place > after and (len(found) < size or place < found[-1])}
-                # A queue that exists has its place by its own first message.
-                found[:] = sorted({*found, *(place for place in places if not by_age or not parts_of(runtime, place[1], 1))})[:size]
-            if not page:
-                return
-            start = next(reversed(page)) + _AFTER_PARTS
-            if not by_age and len(found) == size and start > found[-1][1]:
-                return
 
 
 def _described(runtime: ShardRuntime, name: bytes, since: int) -> pb.WaitingQueue | None:

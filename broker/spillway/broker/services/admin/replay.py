@@ -228,7 +228,7 @@ class Replay:
 
 
 def _how_to_go_on(request: pb.ReplayMessagesRequest) -> str:
-    return f"within an hour with request_id (--request-id) {request.request_id!r} to queue only the rest"
+    return f"within an hour of its start with request_id (--request-id) {request.request_id!r} to queue only the rest"
 
 
 def _add(total: pb.ReplayMessagesResponse, part: pb.ReplayMessagesResponse) -> None:

@@ -6,6 +6,8 @@ import asyncio
 import pytest
 from spillway.broker.core import rows
 from spillway.broker.runtime.jobs import releasing
+from spillway.broker.services.admin.held_places import HeldPlaces
+from spillway.broker.services.rpc.pages import token
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.erasure_pb2 import EraseRequest, GetErasuresRequest
 from spillway.v1.message_pb2 import Message
@@ -129,7 +131,8 @@ async def test_a_list_is_the_same_whether_they_are_held_or_not(hub, time, monkey
     await hub.ask("UpdateRoute", pb.UpdateRouteRequest(route={"source": "s", "targets": [
         {"destination": "a", "filter": "key != '7'"}, {"destination": "b"}]}))
     for n in range(900):
-        await hub.put("s", b"%03d" % n, tenant=("t", "t u", "s")[n % 3], key=str(n % 157), lane=LANE_BULK * (n % 5 == 0))
+        bulk = n % 157 < 20 or n > 800  # so some keys have both lanes
+        await hub.put("s", b"%03d" % n, tenant=("t", "t u", "s")[n % 3], key=str(n % 157), lane=LANE_BULK * bulk)
         hub.now += 1
     await hub.put("s", *[b"long"] * 200, key="long")
     for shard in hub.node.shards.values():
@@ -141,9 +144,28 @@ async def test_a_list_is_the_same_whether_they_are_held_or_not(hub, time, monkey
         await time.finish(shard.holding.flush(None, None, None))
     after = await listed()
     assert hub.totals("a").held == 0 and len(after) == (157 if tenant else 3 * 156 + 1)
-    assert sorted((one.tenant, one.key, one.messages, one.message_bytes) for one in before) == sorted(
-        (one.tenant, one.key, one.messages, one.message_bytes) for one in after)
-    assert by_age or [one.key for one in before] == [one.key for one in after]
+    assert before == after
+
+
+@pytest.mark.parametrize("name", [b"b\0t\0", b"a\0t\0x\0y", b"x"])
+async def test_a_page_token_shows_nothing_of_another_destination(hub, receipts, name):
+    await hub.ask("UpdateRoute", pb.UpdateRouteRequest(route={"source": "s", "targets": [{"destination": "b"}]}))
+    await hub.put("s", b"only for b", key=KEY)
+    listed = await hub.ask("ListQueues", pb.ListQueuesRequest(destination="a", page_token=token(bytes(8) + name)))
+    assert not listed.queues
+
+
+@pytest.mark.parametrize("by_age", [False, True])
+async def test_a_queue_that_is_released_during_a_list_is_in_it(hub, receipts, monkeypatch, by_age):
+    among = HeldPlaces.among
+
+    async def after_a_release(*arguments):
+        await hub.node.shards[HOME].holding.flush(None, None, None)
+        return await among(*arguments)
+
+    monkeypatch.setattr(HeldPlaces, "among", after_a_release)
+    listed = await hub.ask("ListQueues", pb.ListQueuesRequest(destination="a", longest_waiting_first=by_age))
+    assert sorted((one.key, one.messages) for one in listed.queues) == [(KEY, 3), ("other", 1)]
 
 
 @pytest.mark.parametrize(("where", "count"), [({}, 4), (QUEUE, 3)])
