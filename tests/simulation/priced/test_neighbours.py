@@ -1,6 +1,7 @@
 """The neighbour's rule holds where work takes time, and the checker notices when a part of admission is broken."""
 from __future__ import annotations
 
+from contextlib import ExitStack
 from unittest.mock import patch
 
 import pytest
@@ -21,7 +22,8 @@ MUTANTS = {  # each with the row that shows it
     "copies cost nothing": ("fanout", ONE, patch.object(prices, "of_records", lambda records, size, copies: OF_RECORDS(records, size, 0))),
     "a backlog is live work": ("archiver", THREE._replace(seconds=4.0, price="message", factor=2.0),
                                patch.object(granting, "BACKLOG_MS", 1 << 40)),
-    "shards are saved in a row": ("all", THREE._replace(cores=None, price="row", factor=2.0), patch.object(checkpoints, "REST_TIMES", 0)),
+    "shards are saved in a row, and for free": ("all", THREE._replace(cores=None, price="row", factor=2.0),
+                                                patch.object(checkpoints, "REST_TIMES", 0), patch.object(Admission, "spent")),
 }
 
 
@@ -40,9 +42,11 @@ def test_the_rule_holds_on_three_nodes_that_share_two_cores(name):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_broken_rule_is_noticed(name):
-    trouble, setting, mutant = MUTANTS[name]
+    trouble, setting, *patches = MUTANTS[name]
     alone(setting)
-    with mutant:
+    with ExitStack() as stack:
+        for one in patches:
+            stack.enter_context(one)
         found = row(trouble, setting)
     assert "p99" in found.missed, str(found)
 
