@@ -56,6 +56,7 @@ class Eraser(Operator):
         self._filed: dict[User, int] = {}  # the number of the last erasure
         self._erased: set[bytes] = set()  # payloads
         self._suppressed: set[User] = set()  # in all shards
+        self._running: set[User] = set()  # filed, and not finished
         self._told: list[Told] = []
         self._replaced: dict[str, int] = {}  # tenant -> the last entry that may have removed the records of its users
         self._erasing = True
@@ -150,6 +151,7 @@ class Eraser(Operator):
             for key in step.keys:
                 user = self._asked[step.tenant, digest_of(step.tenant, key)]
                 self._filed[user] = index
+                self._running.add(user)
                 if not key:  # which takes the suppressions of its users along
                     self._suppressed = {one for one in self._suppressed if one[0] != user[0]}
                 if user not in self._open:
@@ -164,7 +166,13 @@ class Eraser(Operator):
             for order, _, _ in step.results:
                 if not order.digest:
                     self._replaced[step.tenant.decode()] = index
-                if self._open.get(user := self._asked[step.tenant, order.digest]) == (order.number, False):
+                user = self._asked[step.tenant, order.digest]
+                if user in self._running and self._open[user][0] == order.number:
+                    self._running.remove(user)
+                    if not order.digest:  # the finished records of its users go, so their next erasures inherit no suppression
+                        self._open |= {one: (number, False) for one, (number, _) in self._open.items()
+                                       if one[0] == user[0] and one[1] and one not in self._running}
+                if self._open.get(user) == (order.number, False):
                     del self._open[user]
                     self._spans[user][-1][1] = now
                 elif self._open.get(user) == (order.number, True) and (not user[1] or (user[0], "") not in self._open):
