@@ -18,7 +18,7 @@ Place = tuple[int, bytes]  # when the first message came, or 0 in a list by name
 
 
 class HeldPlaces:
-    """Works for one page of one shard."""
+    """Searches one shard for the queues that belong on one page of a list."""
 
     def __init__(self, shards: ShardLeaders, runtime: ShardRuntime, request: ListQueuesRequest, after: Place, size: int) -> None:
         self._shards, self._runtime, self._request, self._after, self._size = shards, runtime, request, after, size
