@@ -10,8 +10,8 @@ from typing import Any
 from spillway.broker.runtime.base.spare_time import SCAN_PAGE
 from spillway.broker.runtime.replica.held_queues import held_for
 from spillway.broker.runtime.replica.shard import ShardRuntime
-from spillway.broker.services.admin.held_places import AFTER_PARTS, HeldPlaces, Place, merged
 from spillway.broker.services.admin.messages import PEEK_PARTS_MAX
+from spillway.broker.services.rpc.held_places import AFTER_PARTS, HeldPlaces, Place, merged
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import no_token, page_size, token, token_bytes
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders

@@ -6,7 +6,7 @@ import asyncio
 import pytest
 from spillway.broker.core import rows
 from spillway.broker.runtime.jobs import releasing
-from spillway.broker.services.admin.held_places import HeldPlaces
+from spillway.broker.services.rpc.held_places import HeldPlaces
 from spillway.broker.services.rpc.pages import token
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.erasure_pb2 import EraseRequest, GetErasuresRequest
