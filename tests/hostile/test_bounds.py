@@ -48,7 +48,8 @@ async def test_streams_are_bounded(tmp_path: Path) -> None:
 async def _answer(channel: grpc.aio.Channel) -> grpc.StatusCode:
     """Opens a stream whose only request is garbage. Returns its status, which complains about the garbage only if the stream was
     accepted."""
-    stream = channel.stream_stream("/spillway.v1.QueueService/Produce")(iter([b"\xff"]))
+    # With a stream of requests, grpc.aio says INTERNAL in place of the node's status if the refusal overtakes the write.
+    stream = channel.unary_stream("/spillway.v1.QueueService/Produce")(b"\xff")
     return await stream.code()  # type: ignore[no-any-return]
 
 
