@@ -70,13 +70,13 @@ class LeasedRun(Lease):
     `skip` and `extend` end the lease: the rest of the run goes back to the head of its queue.
     """
 
-    __slots__ = ("_consumer", "_destination", "_later", "_messages", "_pb", "_tenant", "in_parts", "told", "traced")
+    __slots__ = ("_consumer", "_destination", "_key", "_later", "_messages", "_pb", "_tenant", "in_parts", "told", "traced")
 
     def __init__(self, consumer: Holder, run: pb.LeasedRun, count: int, bytes: int) -> None:
         super().__init__(run.shard, run.fencing_token, count, bytes, run.expire_unix_ms, run.lease_ms)
         self._consumer = consumer
         self._pb = run
-        self._destination = self._tenant = ""  # once they were read, which makes a new text each time
+        self._destination = self._tenant = self._key = ""  # once they were read, which makes a new text each time
         self._messages: Sequence[LeasedMessage] | None = None
         self._later: dict[int, Settlement] | None = None  # position -> settlement that waits for those before it
         self.in_parts = False  # whether `ack` or `skip` was called more than once
@@ -115,7 +115,9 @@ class LeasedRun(Lease):
     @property
     def key(self) -> str:
         """The queue's key."""
-        return self._pb.key
+        if not self._key:
+            self._key = self._pb.key
+        return self._key
 
     @property
     def lane(self) -> str:
@@ -321,13 +323,14 @@ class LeasedMessage:
     A message that was settled inside the block stays as it is. The settlement is committed in the background.
     """
 
-    __slots__ = ("_content", "_pb", "position", "processing", "run")
+    __slots__ = ("_content", "_pb", "_sequence", "position", "processing", "run")
 
     def __init__(self, run: LeasedRun, position: int, message: pb.LeasedMessage) -> None:
         self.run = run
         self.position = position  # in the run
         self._pb = message
         self._content: Message | None = None
+        self._sequence = 0  # once it was read
         self.processing: Any = None  # its span, while it is handled
 
     def __repr__(self) -> str:
@@ -369,7 +372,9 @@ class LeasedMessage:
     @property
     def sequence(self) -> int:
         """Its place in the shard; shard and sequence together identify the message."""
-        return self._pb.sequence
+        if not self._sequence:
+            self._sequence = self._pb.sequence
+        return self._sequence
 
     @property
     def attempt(self) -> int:

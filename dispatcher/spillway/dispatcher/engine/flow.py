@@ -34,6 +34,7 @@ class Flow:
         self.stopping = False  # it asks for nothing more, and gives back what comes
         self.runs: dict[Run, asyncio.Task[None]] = {}  # that are being worked on
         self._monotonic = clocks.monotonic
+        self._loop: asyncio.AbstractEventLoop | None = None  # asking for it costs a system call
         self._on_demand = True
 
         self._slots = Slots(slots_max)
@@ -136,7 +137,8 @@ class Flow:
 
     def _start(self, destination: ActiveDestination, courier: Courier, lease: Lease) -> asyncio.Task[None]:
         self.destinations.unreported.add(destination)
-        task = asyncio.get_running_loop().create_task(self._deliver(destination, courier, lease))
+        loop = self._loop = self._loop or asyncio.get_running_loop()
+        task = loop.create_task(self._deliver(destination, courier, lease))
         for run in lease.runs:
             self.runs[run] = task
         return task

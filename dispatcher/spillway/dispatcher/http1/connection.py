@@ -14,7 +14,7 @@ from spillway.dispatcher.http1.tls import Tls
 from spillway.dispatcher.http1.url import Origin
 
 JOINED_BYTES_MAX = 64 << 10  # up to this size, copying a payload behind its headers costs less than a second write
-TOGETHER_MAX = 8  # requests; with more, the receiver would wait while they are made
+TOGETHER_MAX = 32  # requests; with more, the receiver would wait while they are made
 USUAL_BYTES_MAX = 1024  # a first read up to this size is not worth measuring
 READ_SECONDS = 0.00002  # that the event loop and the system take for a read, beside what is measured
 HANDSHAKE_SECONDS = 0.01  # of CPU time for a TLS handshake, which are not charged; it takes one or two thousandths
@@ -57,8 +57,8 @@ class Outbox:
 class Connection(asyncio.BufferedProtocol):
     """A connection that is open, or about to be. It is the protocol of its transport, and reads only as far as its share allows."""
 
-    __slots__ = ("_last_look", "_lost", "_outbox", "_own_seconds", "_paused", "_reserved", "_responded", "_response", "_ticks", "_tls",
-                 "_transport", "_until", "error", "made_at", "origin", "share", "usable_until")
+    __slots__ = ("_last_look", "_loop", "_lost", "_outbox", "_own_seconds", "_paused", "_reserved", "_responded", "_response", "_ticks",
+                 "_tls", "_transport", "_until", "error", "made_at", "origin", "share", "usable_until")
 
     def __init__(self, origin: Origin, made_at: float, outbox: Outbox, ticks: Ticks, share: Share,
                  lost: Callable[[Connection], None]) -> None:
@@ -76,6 +76,7 @@ class Connection(asyncio.BufferedProtocol):
         self.usable_until = 0.0  # while it is idle, by the clock of `Connections`; 0: it was never used
         self.error: Exception | None = None  # why it was lost, if there was an error
         self.share = share  # of the receiver that it serves now; set only between requests
+        self._loop = asyncio.get_running_loop()  # which costs a system call each time
         self._tls: Tls | None = None
         self._outbox = outbox
         self._ticks = ticks
@@ -101,7 +102,7 @@ class Connection(asyncio.BufferedProtocol):
 
     async def handshake(self, context: ssl.SSLContext) -> None:
         """Does the TLS handshake. Raises OSError."""
-        self._responded = asyncio.get_running_loop().create_future()
+        self._responded = self._loop.create_future()
         try:
             tls = self._tls = Tls(context, self.origin.host.rstrip("."))
             if self.usable:
@@ -123,7 +124,7 @@ class Connection(asyncio.BufferedProtocol):
         if transport is None:
             return End.CLOSED
         self._until, self._own_seconds = until, OWN_SECONDS
-        responded = self._responded = asyncio.get_running_loop().create_future()
+        responded = self._responded = self._loop.create_future()
 
         if len(payload) > JOINED_BYTES_MAX:
             self.send(response, head)
