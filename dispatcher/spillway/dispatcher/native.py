@@ -10,7 +10,7 @@ _PACKAGES = {
     "client": "held_leases leases",
     "client.consumer": "consumer gathering on_demand settlements",
     "dispatcher": "fair_share",
-    "dispatcher.engine": "attempts batch batch_courier blame courier destinations flow line pace slots",
+    "dispatcher.engine": "attempts batch batch_courier blame courier culprits destinations flow line pace slots",
     "dispatcher.http": "batch_request delivery headers mapped recent sender statuses tenant_senders tenant_target",
     "dispatcher.mapping": "body_memory expression json_values mapper reads runner writing",
     "dispatcher.http1": "connection pool response timeouts",

@@ -14,7 +14,9 @@ _OF_REQUESTS = ("HTTP ", "no connection", "connect timeout", "timeout", "broken 
 _OF_MAPPINGS = ("mapping.", "mapping:")
 _THROTTLED = ", throttled"
 _THROTTLING = re.compile(rf"HTTP (?:429|\d{{3}}{_THROTTLED})")
-_KIND = re.compile("|".join((rf"HTTP \d{{3}}(?:{_THROTTLED})?", *_OF_REQUESTS[1:])))
+_FOR_KEY = ", only its key waits"
+_STATUS = re.compile(rf"HTTP \d{{3}}(?:{_THROTTLED})?")
+_KIND = re.compile("|".join((_STATUS.pattern, *_OF_REQUESTS[1:])))
 PATTERN_CHARACTERS_MAX = 120  # reasons are cut at different places if their ids differ in length
 _VARIES = re.compile(r"""(?x) (?<![\w…-]) (?:
     ((?:HTTP(?:/[\d.]{1,3})? | [Ss]tatus(?:[ _]?[Cc]ode)?) ["':= ]{1,4} \d{3} (?![\w-]))  # stays
@@ -25,6 +27,17 @@ _GAPS = re.compile(r"…(?:[-+.,:/@ ]?…)+")
 def of_status(status: int, throttled: bool) -> str:
     """Returns how the reason for a response begins. A rule can make any status mean `throttled`."""
     return f"HTTP {status}{_THROTTLED if throttled and status != 429 else ''}"
+
+
+def for_key(reason: str) -> str:
+    """Marks the reason of a response that would park or throttle, but is meant for one key."""
+    end = found.end() if (found := _STATUS.match(reason)) else 0
+    return f"{reason[:end]}{_FOR_KEY}{reason[end:]}" if end else reason
+
+
+def is_for_key(reason: str) -> bool:
+    """Returns whether a reason has that mark. Such a failure never makes a dead letter, as it would not if the tenant waited."""
+    return (found := _STATUS.match(reason)) is not None and reason.startswith(_FOR_KEY, found.end())
 
 
 def is_throttling(reason: str) -> bool:

@@ -25,6 +25,7 @@ WARM_SECONDS, WARM_SECONDS_AUTO = 2.0, 10.0
 SAMPLES = 240  # of the slots; a few would fall in step with the rounds of a busy node
 ROUNDING_SECONDS = 1e-6
 PATIENCE_SECONDS = 0.5  # for a lease to come, or a gate to close
+CRAWL_SECONDS = 5.0  # enough for a few waits, if the receiver names a time
 UNCOUNTED_BYTES = 100  # of a message, which a bundle counts with its payload
 SUSPECTS_MAX = 20  # failed requests of a tenant that it may take to halve a batch and find the tenant dead
 
@@ -66,13 +67,13 @@ def no_loss(world: DispatcherWorld) -> None:
 
 
 def dead_letters(world: DispatcherWorld) -> None:
-    """Only an event that failed alone is given up, and good ones only in an outage, ever more rarely. A broken mapping is an
-    outage. A lease that expired is not the dispatcher's verdict."""
+    """Only an event that failed alone or was named is given up, never a throttled one, and good ones only in an outage, ever more rarely.
+    A broken mapping is an outage. A lease that expired is not the dispatcher's verdict."""
     requests = sorted((*world.receivers.requests, *world.unmapped()), key=lambda one: one.began)
     alone: defaultdict[str, list[Request]] = defaultdict(list)
     for request in requests:
-        if len(request.events) == 1 or request.status == 207:
-            for event in request.refused:
+        for event in request.refused:
+            if len(request.events) == 1 or request.status == 207 or (request.tenant.site.lists and event.bad):
                 alone[event.name].append(request)
 
     lost: Counter[Tenant] = Counter()
@@ -81,6 +82,8 @@ def dead_letters(world: DispatcherWorld) -> None:
             continue
         if not alone[name]:
             raise Violation("dead letter", f"{name} ({tenant.kind}) is given up, and never failed alone")
+        if event.bad == 429:
+            raise Violation("dead letter", f"{name} is given up, and was only throttled")
         if event.bad or event.unmappable:
             continue
         if not any(request.in_spell for request in alone[name]):
@@ -142,6 +145,17 @@ def only_probed(world: DispatcherWorld) -> None:
         if late > allowed:
             raise Violation("hammered", f"{site.name}/{name or '*'} gets {late} requests in {seconds:.0f} s without a success; "
                             f"{allowed:.0f} would do")
+
+
+def no_crawl(world: DispatcherWorld) -> None:
+    """A few events that get whole batches refused hold up only their own keys."""
+    for tenant in world.scene.tenants:
+        if tenant.kind.startswith("culprit"):
+            held = {event.key for event in tenant.events if event.bad}
+            others = [event for event in tenant.events if event.key not in held]
+            soon = sum(world.receivers.taken.get(event.name, math.inf) <= event.at + CRAWL_SECONDS for event in others)
+            if soon < KEPT_PART * len(others):
+                raise Violation("crawl", f"only {soon} of {len(others)} events of the other keys of {tenant.name} are taken in time")
 
 
 def concurrency(world: DispatcherWorld) -> None:

@@ -20,13 +20,14 @@ from spillway.dispatcher.engine import slots
 from spillway.dispatcher.engine.batch import Batches
 from spillway.dispatcher.engine.blame import Blame
 from spillway.dispatcher.engine.courier import Courier
+from spillway.dispatcher.engine.culprits import Patience
 from spillway.dispatcher.engine.line import Line
 from spillway.dispatcher.engine.pace import Pace
 from spillway.dispatcher.fair_share import FREE_EACH
 from spillway.dispatcher.http.mapped import TenantMapping
 from spillway.dispatcher.ports import DELIVERED, Action, Outcome
 
-from tests.simulation.dispatcher.scenes import AUTO, FAR_SECONDS, HANG, Event, Scene, Site, Spell, Tenant
+from tests.simulation.dispatcher.scenes import AUTO, FAR_SECONDS, HANG, REFUSE, Event, Scene, Site, Spell, Tenant
 
 
 def _tenant(site: Site, name: str, keys: int, count: int, status: int = 0, until: float = 0.0) -> Tenant:
@@ -54,6 +55,14 @@ def _poison(keys: int = 1, lists: bool = False) -> Scene:
     tenant = _tenant(site, "t", keys, 8)
     events = tuple(replace(one, bad=400) if i == 5 else one for i, one in enumerate(tenant.events))
     return Scene("poison", 1.0, (site,), (replace(tenant, kind="poison 400", events=events),))
+
+
+def _culprit(status: int, lists: bool = False, retry_after: bool = False) -> Scene:
+    """Has a backlog whose oldest event gets every batch with it refused. A failed attempt makes a dead letter."""
+    site = Site("h", False, 1, (0.02, 0.02), batch=100, wait=0.3, attempts=1, backoff=(0.5, 2.0), lists=lists)
+    tenant = _tenant(site, "t", 80, 80)
+    events = (replace(tenant.events[0], bad=status), *tenant.events[1:])
+    return Scene("culprit", 8.0, (site,), (replace(tenant, kind=f"culprit {status}", events=events, retry_after=retry_after),))
 
 
 def _outage(status: int, batch: int = 0) -> Scene:
@@ -111,7 +120,10 @@ def one_slow() -> Scene:
 
 SCENES = {"slow": _slow(), "far": _far(), "far, then hanging": _far(hangs_from=1.0),
           "throttled": _throttled(), "poison": _poison(), "listed poison": _poison(8, lists=True),
+          "firewall": _culprit(403), "hot key": _culprit(429), "named hot key": _culprit(429, lists=True),
+          "hot key with a time": _culprit(429, retry_after=True),
           "all 400": _outage(400), "all 502": _outage(502), "batches get 429": _outage(429, batch=100),
+          "batches find nobody": _outage(REFUSE, batch=100),
           "broken mapping": _broken(0), "broken mapping of batches": _broken(8),
           "429 behind skipped events": _throttled_behind_skips(),
           "inflated": _inflated(0), "inflated batches": _inflated(8)}
@@ -212,9 +224,12 @@ SEEN = {
                                                       "held"),
     "some tenants' failures lower the limit of all": Mutation(_all_fail_together, "throttled", "neighbour"),
     "a failed batch is not halved": Mutation(_no_halves, "poison", "dead letter"),
+    "a batch that parks is not searched": Mutation(lambda: patch.object(Patience, "searches", lambda *_: False), "hot key", "crawl"),
+    "a throttled key counts its attempts": Mutation(
+        lambda: patch("spillway.broker.runtime.replica.settling.is_for_key", lambda _: False), "named hot key", "dead letter"),
     "400 for everything makes dead letters of all": Mutation(_credulous, "all 400", "dead letter"),
     "502 for everything never parks": Mutation(_credulous, "all 502", "hammered"),
-    "a failed batch is a step for each key": Mutation(_step_for_each_lease, "batches get 429", "steps"),
+    "a failed batch is a step for each key": Mutation(_step_for_each_lease, "batches find nobody", "steps"),
     "the second half of a batch goes first": Mutation(_second_half_first, "poison", "order"),
     "what a refusal does not list counts as stored": Mutation(
         lambda: patch("tests.simulation.dispatcher.world.Batch", partial(Batch, stores_rest=True)), "listed poison", "loss"),

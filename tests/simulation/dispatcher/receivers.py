@@ -14,7 +14,7 @@ from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.ports import Target
 
 from tests.simulation.dispatcher import mappings
-from tests.simulation.dispatcher.scenes import HANG, REFUSE, TIMEOUT_SECONDS, Event, Scene, Tenant
+from tests.simulation.dispatcher.scenes import HANG, REFUSE, STOPPING, TIMEOUT_SECONDS, Event, Scene, Tenant
 
 REFUSAL_SECONDS = 0.01  # a refusal at the door comes much sooner than a success
 
@@ -79,6 +79,8 @@ class Receivers:
                 refused = [event for event, one in zip(events, statuses, strict=True) if one != 200]
             elif (status := max(statuses)) == 200:
                 refused = []
+            if status == 429 and tenant.retry_after:
+                said = {"Retry-After": "1"}
             if tenant.site.lists:
                 results = json.dumps({"errors": [i for i, one in enumerate(statuses) if one != 200]}).encode()
 
@@ -123,4 +125,4 @@ class Receivers:
 
 def is_hopeless(tenant: Tenant, event: Event) -> bool:
     """Returns whether an event must end as a dead letter."""
-    return event.bad == 400 or bool(event.bad and tenant.site.attempts)
+    return event.bad == 400 or bool(event.bad and event.bad not in STOPPING and tenant.site.attempts)

@@ -10,6 +10,8 @@ from spillway.contract.limits import CONCURRENCY_MAX
 HANG, REFUSE = -1, -2  # in place of a status: no response, and no connection
 STATUSES = (400, 400, 401, 404, 429, 500, 502, 503, HANG)
 KINDS = ("shared", "own", "outage", "far", "wide", "capacity")  # of scenes without faults
+CULPRITS_FROM = 1_000_000  # the first seed that may have them, so that earlier ones stay as they are
+STOPPING = (403, 429)  # statuses of a bad event that seem to mean its tenant
 AUTO = 0
 TIMEOUT_SECONDS = 3.0
 FAR_SECONDS = 0.012  # of the network
@@ -154,6 +156,38 @@ def with_lists(scene: Scene, seed: int) -> Scene:
     site = Site("l", False, 4, (0.001, 0.1), batch=rnd.choice((8, 100)), wait=0.3, attempts=rnd.choice((0, 1, 3)), lists=True)
     tenants = [_troublemaker(rnd, site, f"x{i}", "poison", rnd.choice((3, 12)), 16, scene.seconds) for i in range(2)]
     return replace(scene, sites=(*scene.sites, site), tenants=(*scene.tenants, *tenants))
+
+
+def with_culprits(scene: Scene, seed: int) -> Scene:
+    """Adds a destination with culprits to half of the small scenes."""
+    rnd = random.Random(f"culprits {seed}")
+    if seed < CULPRITS_FROM or rnd.random() < 1 / 2:
+        return scene
+    site = _site_of_culprits(rnd, "c")
+    tenants = [_with_culprits(rnd, site, f"x{i}", rnd.choice((3, 12)), 24, scene.seconds / 2) for i in range(2)]
+    return replace(scene, sites=(*scene.sites, site), tenants=(*scene.tenants, *tenants))
+
+
+def culprits(seed: int) -> Scene:
+    """Draws a large scene in which single events make the receiver refuse whole batches."""
+    rnd = random.Random(f"culprits {seed}")
+    site = replace(_site_of_culprits(rnd, "h"), batch=100, backoff=(0.5, 2.0))
+    tenants = [Tenant(site, f"t{i}", "healthy", _events(rnd, site, f"t{i}", 10, 40, 20.0)) for i in range(2)]
+    return Scene("culprits", 25.0, (site,), (*tenants, _with_culprits(rnd, site, "x", 200, 400, 15.0)))
+
+
+def _site_of_culprits(rnd: random.Random, name: str) -> Site:
+    form = rnd.choice(("whole", "whole", "lists", "partial"))
+    return Site(name, False, 16, (0.005, 0.05), rnd.choice((8, 100)), form == "partial", rnd.choice((0.0, 0.3)), rnd.choice((0, 1, 3)),
+                lists=form == "lists")
+
+
+def _with_culprits(rnd: random.Random, site: Site, name: str, keys: int, count: int, spread: float) -> Tenant:
+    """Returns a tenant with a few bad events, or a key of which all are."""
+    events, status = _events(rnd, site, name, keys, count, rnd.choice((0.0, spread))), rnd.choice((*STOPPING, *STOPPING, 400))
+    bad = range(rnd.randrange(keys), count, keys) if status == 429 else rnd.sample(range(count), rnd.choice((1, 3)))
+    events = tuple(replace(one, bad=status) if i in bad else one for i, one in enumerate(events))
+    return Tenant(site, name, f"culprit {status}", events, retry_after=status == 429 and rnd.random() < 0.3)
 
 
 def large(seed: int, kind: str) -> Scene:

@@ -43,6 +43,7 @@ from tests.simulation.dispatcher.receivers import Receivers, Request
 from tests.simulation.dispatcher.scenes import Scene, Site
 
 EVERY, SEALED_EVERY, PAIRED_EVERY = 3, 9, 30  # seeds that leave 1 when divided by these
+CULPRITS_EVERY = 7  # of the paired seeds
 AWS_EVERY = 15  # the same, unless they are paired
 LOGINS_EVERY, LOGINS_FIRST = 27, 22
 MAPPED_LEFT = 4  # the small scenes of seeds that leave this when divided by SEALED_EVERY have mappings
@@ -62,6 +63,8 @@ def is_paired(seed: int) -> bool:
 def world_of(seed: int, show: Callable[[str], None] | None = None, nodes: int = 0) -> World:
     """Returns what `make sim` runs for a seed."""
     if is_paired(seed) and not nodes:
+        if seed >= scenes.CULPRITS_FROM and seed // PAIRED_EVERY % CULPRITS_EVERY == 0:
+            return QuietWorld(seed, scenes.culprits(seed), show)
         return QuietWorld(seed, scenes.large(seed, scenes.KINDS[seed // PAIRED_EVERY % len(scenes.KINDS)]), show)
     if seed % LOGINS_EVERY == LOGINS_FIRST:
         from tests.simulation.dispatcher.logins import LoginWorld  # which imports this module
@@ -79,7 +82,7 @@ class DispatcherWorld(World):
     scene: Scene
 
     def _draw_scene(self) -> Scene:
-        scene = scenes.with_lists(scenes.small(self.seed, self.options.seconds), self.seed)
+        scene = scenes.with_culprits(scenes.with_lists(scenes.small(self.seed, self.options.seconds), self.seed), self.seed)
         return scenes.with_mappings(scene, self.seed) if self.seed % SEALED_EVERY == MAPPED_LEFT else scene
 
     def _plan(self) -> None:
@@ -119,6 +122,8 @@ class DispatcherWorld(World):
         self.counts["requests"] += 1
         if request.tenant.site.lists and request.status == 400 and len(request.events) > 1:
             self.counts["batches refused with a list"] += 1
+        if request.tenant.kind.startswith("culprit") and request.status in scenes.STOPPING and len(request.events) > 1:
+            self.counts["batches stopped by a culprit"] += 1
         self.trace("request", request.events[0].name, f"{len(request.events)} {request.status}")
         try:
             checkers.mapped(request)
@@ -227,6 +232,7 @@ class QuietWorld(DispatcherWorld):
             checkers.concurrency(self)
             checkers.memory(self)
             checkers.only_probed(self)
+            checkers.no_crawl(self)
             checkers.no_idle_slot(self)
         except Violation as violation:
             violation.add_note("\n".join(notes))

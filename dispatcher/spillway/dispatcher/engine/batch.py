@@ -12,6 +12,7 @@ Runs of the live lane come first, and need not stay leased while the bulk of the
 
 A receiver that fails a whole batch does not say which message it means. So the halves are sent, and their halves, until single messages
 fail: only these count an attempt or become dead letters. They do not spoil the next batch, because retries go in a batch of their own.
+If it names them, the others are sent again at once, and their success confirms it. For responses that park or throttle, see `culprits`.
 """
 from __future__ import annotations
 
@@ -66,19 +67,21 @@ class Batches:
         self._frame_bytes = delivery.frame_bytes
         self._halves: list[list[Item]] = []  # the next one last
         self._stopped = False
+        self._blamed: list[tuple[Progress, Outcome]] = []  # by a refusal that no success has followed yet
         self._retried = [one for one in self.progress if one.events and one.run.message_at(0).attempt > 1]
         self._whole: list[Item] = []  # the last batch of messages that have not failed before
 
     @property
     def halving(self) -> bool:
         """Whether it has yet to find the first message that a receiver refuses. To stop now would waste that work."""
-        return bool(self._halves) and not any(one.failure for one in self.progress)
+        return bool(self._halves) and (bool(self._blamed) or not any(one.failure for one in self.progress))
 
     def remove_finished_live(self) -> list[Progress]:
         """Removes and returns the live runs with nothing more to send, if there are bulk runs that they would have to wait for."""
         if self.progress[-1].run.lane == LIVE:
             return []
-        finished = [one for one in self.progress if one.run.lane == LIVE and (one.failure or one.done == len(one.events))]
+        finished = [one for one in self.progress if one.run.lane == LIVE and (one.failure or one.done == len(one.events))
+                    and one.failure is not RELEASED]
         if finished:
             gone = set(finished)
             self.progress = [one for one in self.progress if one not in gone]
@@ -140,8 +143,32 @@ class Batches:
         if self.repeats(items, outcome):
             self._halves.append(list(items))
         else:
-            self._halves += items[len(items) // 2:], items[:len(items) // 2]
+            self.halve(items)
         return True
+
+    def halve(self, items: list[Item]) -> None:
+        """Has a batch sent again in halves."""
+        self._halves += items[len(items) // 2:], items[:len(items) // 2]
+
+    def probe(self, items: list[Item]) -> None:
+        """Has one message of a batch sent again, and then the halves of the rest. It is of the last run: a culprit is usually old."""
+        chosen = max([at for at, (one, position) in enumerate(items) if position == one.done])
+        self.halve(items[:chosen] + items[chosen + 1:])
+        self._halves.append([items[chosen]])
+
+    def blame(self, items: list[Item], failures: Mapping[int, Outcome]) -> None:
+        """Has a batch sent again without the messages at some positions. These are given back, unless `confirm` follows."""
+        for at in sorted(failures):
+            items[at][0].failure = RELEASED
+            self._blamed.append((items[at][0], failures[at]))
+        self._halves.append(list(items))
+
+    def confirm(self) -> list[Outcome]:
+        """Lets the blamed messages fail, as others were taken. Returns their outcomes."""
+        blamed, self._blamed = self._blamed, []
+        for one, outcome in blamed:
+            one.failure = outcome
+        return [outcome for _, outcome in blamed]
 
     def repeats(self, items: list[Item], outcome: Outcome) -> bool:
         """Returns whether a batch gets a second try as a whole: it has failed for the first time, soon, and in a way that may pass."""

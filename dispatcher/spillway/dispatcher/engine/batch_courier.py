@@ -12,6 +12,7 @@ from spillway.contract.trial import TEST_KEY_PREFIX
 from spillway.dispatcher.engine.batch import Batches, Item, Progress
 from spillway.dispatcher.engine.blame import Event
 from spillway.dispatcher.engine.courier import LATENCY_GAIN, Courier, Sent
+from spillway.dispatcher.engine.culprits import Patience, Search, for_its_key
 from spillway.dispatcher.ports import PARKING, RELEASED, Action, BatchDelivery, Outcome, Run, message_of
 from spillway.v1.queue_service_pb2 import BundleDemand
 
@@ -54,7 +55,7 @@ class BatchCourier:
         courier = self._courier
         # A mapping that fails is older than the bundle's requests. So if one of them succeeds, the failure is the event's own.
         mapped = courier.blame.next_number() if delivery.maps else 0
-        batches = Batches(runs, self._settings, delivery)
+        batches, search = Batches(runs, self._settings, delivery), Search()
         everything = batches.progress  # also what is removed from it
         if delivery.maps and (events := sum([len(one.events) for one in everything])):
             self._passing += LATENCY_GAIN * (1 - sum([one.events.count(b"") for one in everything]) / events - self._passing)
@@ -67,7 +68,7 @@ class BatchCourier:
                     shortest = min(runs, key=lambda run: run.seconds_left())
                 if any(run.ended for run in runs):
                     break
-                await self._send(delivery, batches, items)
+                await self._send(delivery, batches, search, items)
                 if self._monotonic() > until and not batches.halving:
                     break
 
@@ -82,10 +83,9 @@ class BatchCourier:
             pass  # a lease could not be extended
 
         self._settle(delivery, batches.progress, mapped)
-        for one in everything:
-            if one.failure is not None and one.failure.action in PARKING:
-                return one.failure.action
-        return Action.ACK
+        parking = [one.failure.action for one in everything if one.failure is not None and one.failure.action in PARKING]
+        search.end(bool(parking))
+        return parking[0] if parking else Action.ACK
 
     async def _prepare(self, delivery: BatchDelivery, runs: Sequence[Run]) -> bool:
         """Maps a bundle. Gives it back and returns False if the target has changed meanwhile."""
@@ -120,12 +120,12 @@ class BatchCourier:
                     outcome = RELEASED  # the new target's mapping decides
             courier.settle(one.run, one.done, outcome, one.skipped)
 
-    async def _send(self, delivery: BatchDelivery, batches: Batches, items: list[Item]) -> None:
+    async def _send(self, delivery: BatchDelivery, batches: Batches, search: Search, items: list[Item]) -> None:
         courier, noted = self._courier, 0
         sent = await self._exchange(delivery, items)
         report, outcome = sent.report, sent.report.outcome
         if outcome.action is not Action.ACK:
-            await self._failed(sent, batches, items)
+            await self._failed(sent, batches, search, items)
             return
 
         failures = dict(report.refused)
@@ -133,6 +133,9 @@ class BatchCourier:
         batches.taken(items, failures)
         if len(failures) < len(items):
             courier.count(outcome, report.code, len(items) - len(failures))
+            search.told_apart()
+            for blamed in batches.confirm():
+                courier.count(blamed, 0)
         for position in sorted(failures, reverse=True):
             noted, outcome = position, failures[position]
             courier.count(outcome, report.code)
@@ -157,29 +160,87 @@ class BatchCourier:
             if processing is not None:
                 processing.end(None, why)
 
-    async def _failed(self, sent: Sent, batches: Batches, items: list[Item]) -> None:
+    async def _failed(self, sent: Sent, batches: Batches, search: Search, items: list[Item]) -> None:
         """Handles a batch of which nothing was taken."""
-        courier, first = self._courier, items[0]
-        outcome = courier.judge(sent, sent.report.outcome, _event(first) if len(items) == 1 else None)
-        if len(items) > 1 and outcome.action is Action.RETRY and outcome.delay is not None:
-            outcome = replace(outcome, action=Action.PARK)  # the receiver has said when to come back, and halves would come sooner
+        courier, outcome, named = self._courier, sent.report.outcome, sent.report.refused
+        again, repeats, noted = True, False, 0
+        current = sent.request is not None
+        if current and outcome.action is Action.THROTTLED and (all(map(_has_failed, items)) or (len(items) == 1 and bool(named))):
+            outcome, again = for_its_key(outcome), False
+            batches.taken(items, dict.fromkeys(range(len(items)), outcome))
+        elif current and 0 < len(named) < len(items) and search.bears_refusal():
+            batches.blame(items, {at: for_its_key(one) if one.action in PARKING else one for at, one in named.items()})
+            noted = min(named)
+        else:
+            outcome = self._judged(sent, search, items)
+            if outcome.action not in PARKING or not _splits(sent, batches, search, items):
+                again = batches.failed(items, outcome)
+                repeats = again and batches.repeats(items, outcome)
 
-        again = batches.failed(items, outcome)
         courier.count(outcome, sent.report.code, 0 if again else len(items))
-        for one in [first] + [items[position] for position in _tests(items, 0)]:
+        for one in [items[position] for position in [noted, *_tests(items, noted)]]:
             courier.attempts.note(sent.report, sent.seconds, one[0].run, message_of(one),
                                   replace(outcome, action=Action.RETRY) if again else outcome, len(items), len(items))
-        if again and batches.repeats(items, outcome):
+        if repeats:
             await asyncio.sleep(AGAIN_SECONDS)
 
+    def _judged(self, sent: Sent, search: Search, items: list[Item]) -> Outcome:
+        """Returns the outcome of a batch that was refused as a whole."""
+        guess = sent.report.outcome
+        if len(items) > 1:
+            outcome = self._courier.judge(sent, guess, None)
+            # If the receiver has said when to come back, halves would come sooner.
+            return replace(outcome, action=Action.PARK) if outcome.action is Action.RETRY and outcome.delay is not None else outcome
+
+        outcome = self._courier.judge(sent, guess, _event(items[0]))
+        if outcome.action not in PARKING:
+            if guess.action in PARKING:
+                search.told_apart()
+        elif guess.responded and guess.action in PARKING and search.blames_key():
+            return for_its_key(guess)
+        return outcome
+
     def _judge_each(self, sent: Sent, items: list[Item], failures: dict[int, Outcome]) -> None:
-        """Notes what a batch's response says of each message. If the receiver took some, the others' failures are their own."""
+        """Notes what a batch's response says of each message. If the receiver took some, the others' failures are their own. The tenant is
+        throttled only if most messages are, of those that have not failed before."""
+        throttled = [at for at, one in failures.items() if one.action is Action.THROTTLED]
+        fresh = [at for at in throttled if not _has_failed(items[at])]
+        keys = set(throttled).difference(fresh if 2 * len(fresh) > len(items) else ())
+        for at in keys:
+            failures[at] = for_its_key(failures[at])
+
         if len(failures) < len(items):
             events = [_event(item) for position, item in enumerate(items) if position not in failures] if sent.follows_failures else []
             self._courier.taken(sent, events)
+            if sent.request is not None and (patience := sent.request.account.patience) is not None:
+                patience.taken(len(items))
         else:
-            for position in sorted(failures):
+            for position in sorted(failures.keys() - keys):
                 failures[position] = self._courier.judge(sent, failures[position], _event(items[position]))
+
+
+def _splits(sent: Sent, batches: Batches, search: Search, items: list[Item]) -> bool:
+    """Has a batch that parks or throttles sent again in parts, if that may find a culprit. Returns whether it did."""
+    guess = sent.report.outcome
+    if len(items) == 1 or sent.request is None or not guess.responded or (guess.action not in PARKING and guess.delay is None):
+        return False
+    if search.patience is not None:
+        if not search.proven or not search.bears_refusal():
+            return False
+        batches.halve(items)
+        return True
+
+    account = sent.request.account
+    patience = account.patience = account.patience or Patience()
+    if not patience.searches(guess.delay is not None):
+        return False
+    search.patience = patience
+    batches.probe(items)
+    return True
+
+
+def _has_failed(item: Item) -> bool:
+    return message_of(item).attempt > 1
 
 
 def _event(item: Item) -> Event:

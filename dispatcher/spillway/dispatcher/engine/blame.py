@@ -26,6 +26,7 @@ from math import inf, sqrt
 from typing import NamedTuple
 
 from spillway.contract.http.concurrency import WELL_SECONDS
+from spillway.dispatcher.engine.culprits import Patience
 from spillway.dispatcher.ports import Action, Outcome
 
 # Failures in a row that are taken for the events' own. Each timeout has held a slot for long, so fewer of them are.
@@ -132,8 +133,8 @@ class _Streak:
 class Account:
     """Remembers how the requests of one tenant fared."""
 
-    __slots__ = ("counted", "failed_at", "failing", "hanging", "keys", "name", "proven", "streak", "suspects", "taken", "taken_at",
-                 "under_way")
+    __slots__ = ("counted", "failed_at", "failing", "hanging", "keys", "name", "patience", "proven", "streak", "suspects", "taken",
+                 "taken_at", "under_way")
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -148,6 +149,7 @@ class Account:
         self.suspects: dict[Event, _Suspect] = _NO_SUSPECTS
         self.keys: dict[str, int] = _NO_KEYS  # key -> number of the first request that failed since its last success
         self.proven = 0  # number of the latest request when a run last turned out to be bad events
+        self.patience: Patience | None = None  # made with the first batch that parks or throttles
 
 
 _NO_SUSPECTS: dict[Event, _Suspect] = {}

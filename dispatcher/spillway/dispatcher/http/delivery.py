@@ -198,20 +198,22 @@ class HttpBatchDelivery:
         outcome = by_mapping or by_status
         if span is not None:
             _end_span(channel, span, result, outcome)
-        # A refusal that names the bad events does not tell whether the others are stored. Unless the policy says so, the batch is
-        # halved, and the list is read only for an event that is alone.
+        # A refusal that names the bad events does not tell whether the others are stored. Unless the policy says so, they are not.
         in_part = (outcome.action is Action.REJECT and not outcome.by_rule and result.status in _INVALID and bool(self._settings.failed)
                    and (self._settings.stores_rest or len(items) == 1))
         refusals: dict[int, Refusal] = {}
         refused: dict[int, Outcome] = {}
-        if in_part or outcome.action is Action.ACK:
+        stored = in_part or outcome.action is Action.ACK
+        if stored or (result.status >= 400 and self._settings.failed):
             try:
                 with result.metered(MESSAGE_SECONDS * len(items)):
                     refusals = refusals_in(result, self._settings, len(items), partial(_names, items))
                     refused = self._refused(refusals, result, items, now)
             except Unreadable as error:
-                outcome = outcome if in_part else not_understood(error, result, sent)
-        report = _report(sender, self._tenant, result, DELIVERED if refusals else outcome, now, sent if self.maps else first.payload)
+                outcome = not_understood(error, result, sent) if outcome.action is Action.ACK else outcome
+        if not stored:  # `mapping.outcome` has judged the response, and not its status
+            refused = {at: one if refusals[at].status else replace(one, action=outcome.action) for at, one in refused.items()}
+        report = _report(sender, self._tenant, result, DELIVERED if stored and refusals else outcome, now, sent if self.maps else first.payload)
         return report._replace(refused=refused) if refused else report
 
     def _refused(self, refusals: dict[int, Refusal], result: Result, items: Sequence[Item], now: float) -> dict[int, Outcome]:

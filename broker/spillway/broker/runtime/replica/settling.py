@@ -25,6 +25,7 @@ from spillway.broker.runtime.base.tracing import TracedLeases
 from spillway.broker.runtime.replica.gates import Gates
 from spillway.broker.runtime.replica.leases import Leases
 from spillway.contract.limits import REASON_BYTES_MAX
+from spillway.contract.reasons import is_for_key
 from spillway.contract.text import cut, printable
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_PERMISSION_DENIED, ERROR_CODE_STALE_TOKEN
 from spillway.v1.queue_service_pb2 import SETTLEMENT_RESULT_ALREADY_SETTLED, SETTLEMENT_RESULT_REFUSED, Settlement
@@ -184,7 +185,7 @@ class Settling:
             at_head = position == queue.lease_acked
             attempts = queue.attempts + 1 if at_head else 1
             dead = dead_reason(policy, attempts, now - queue.front[position - queue.lease_acked].enqueue_ms)
-            if dead is not None:
+            if dead is not None and not is_for_key(reason):
                 return (e.DISCARD if policy.discard else e.REJECT), position, 0, f"{dead}: {reason}" if reason else dead
             wait = delay_ms if delay_ms >= 0 else backoff_ms(policy, attempts - 1, context.random())
             return outcome, position, now + wait, reason[:REASON_CHARACTERS_MAX]
