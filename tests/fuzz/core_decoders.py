@@ -39,7 +39,6 @@ from spillway.broker.core.entry import (
 )
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.features import LEVEL_MIN
-from spillway.broker.core.filters import Filter, FilterError
 from spillway.broker.core.message import Message as Stored
 from spillway.broker.core.outbox import OUTBOX, Promise, decode_promise, encode_promise
 from spillway.broker.core.policy import (
@@ -60,6 +59,7 @@ from spillway.broker.runtime.base.lease_frames import run_parts
 from spillway.broker.services.admin.convert.destination import destination_proto
 from spillway.broker.services.admin.routes import route_proto
 from spillway.broker.services.admin.tokens import token_proto
+from spillway.contract.filters import Filter, FilterError
 from spillway.contract.hashing import BULK, PART, digest_of
 from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import LeaseResponse
@@ -389,7 +389,7 @@ def decoders() -> list[Decoder]:
         Decoder("tallies", plain(_tallies), corrupt, (tallies.encode({b"d\0t": tallies.Tally(1, NOW, 2, 3, 1, DUE, 1, 1)}),),
                 ("spillway.broker.core.tallies",)),
         Decoder("filter", plain(_filter_text), (FilterError,), tuple(text.encode() for text in FILTERS),
-                ("spillway.broker.core.filters",)),
+                ("spillway.contract.filters",)),
     ]
 
 

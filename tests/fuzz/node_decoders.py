@@ -506,7 +506,7 @@ def decoders() -> list[Decoder]:
             destination_sample().SerializeToString(), pb.Destination(name="d").SerializeToString()),
                 (services + "destinations",)),
         Decoder("route-request", plain(_route), (RequestError, DecodeError), (route_sample().SerializeToString(),),
-                (services + "routes", "spillway.broker.core.filters")),
+                (services + "routes", "spillway.contract.filters")),
         Decoder("config", _config, (ConfigError,), _config_samples(), ("spillway.broker.config",)),
         Decoder("data-directory", _data_dir, (DataDirError,), (_NODE_JSON,), ("spillway.broker.datadir",)),
     ]

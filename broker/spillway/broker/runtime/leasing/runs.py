@@ -2,12 +2,12 @@
 from __future__ import annotations
 
 from spillway.broker.core.entry import DEAD, Head
-from spillway.broker.core.filters import FilterError, compile_filter
 from spillway.broker.core.message import count_before
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.queue import Queue
 from spillway.broker.runtime.base.timers import Timers
 from spillway.broker.runtime.replica.shard import ShardRuntime
+from spillway.contract.filters import FilterError, compile_filter
 from spillway.contract.hashing import PART
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
 from spillway.contract.text import printable

@@ -9,7 +9,6 @@ from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core import directory as d
 from spillway.broker.core import features
 from spillway.broker.core.access import ADMIN, READ
-from spillway.broker.core.filters import FilterError, compile_filter
 from spillway.broker.errors import NotFound, PermissionDenied, RequestError
 from spillway.broker.runtime.jobs.moves.driver import Mover
 from spillway.broker.services.admin.convert.differences import differences
@@ -21,6 +20,7 @@ from spillway.broker.services.rpc.pages import page_size, take_page, token, toke
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS
 from spillway.broker.services.traffic.fanout import COPIES_MAX, FILTERS_MICROSECONDS_MAX, cost_of
+from spillway.contract.filters import FilterError, compile_filter
 from spillway.contract.limits import DEDUP_MS_MAX, DEDUP_MS_MIN
 from spillway.v1 import admin_service_pb2 as pb
 

@@ -10,11 +10,11 @@ from math import ceil
 from typing import NamedTuple
 
 from spillway.broker.core.directory import Directory, Route
-from spillway.broker.core.filters import Filter, FilterError, compile_filter
 from spillway.broker.core.outbox import Choice, CopyTo
 from spillway.broker.core.policy import Policy, suffixes_of
 from spillway.broker.core.redaction import named
 from spillway.broker.core.tenant_settings import Subscription, TenantSettings
+from spillway.contract.filters import Filter, FilterError, compile_filter
 from spillway.v1.message_pb2 import Message
 
 COPIES_MAX = 1024  # copies of one message

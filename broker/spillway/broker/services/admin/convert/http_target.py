@@ -9,7 +9,6 @@ from typing import Any, TypeVar
 import msgspec
 from google.protobuf.message import Message
 from spillway.broker.core import directory as d
-from spillway.broker.core.filters import FilterError, check_over_json
 from spillway.broker.core.tenant_settings import MAPPINGS, URLS
 from spillway.broker.errors import RequestError
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
@@ -23,6 +22,7 @@ from spillway.broker.services.admin.convert.endpoints import (
 )
 from spillway.broker.services.admin.convert.inherited_credentials import destination_warnings
 from spillway.broker.services.rpc.fields import count, duration, entry
+from spillway.contract.filters import FilterError, check_over_json
 from spillway.contract.http.fields import FIELDS
 from spillway.contract.http.guard import GUARD
 from spillway.contract.http.sealed import clear_size, is_sealed

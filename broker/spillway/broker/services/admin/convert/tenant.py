@@ -3,7 +3,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from spillway.broker.core.filters import FilterError, compile_filter
 from spillway.broker.core.policy import Limit, Retention, TenantPolicy
 from spillway.broker.core.tenant_settings import MAPPINGS, UNSET, Subscription, TenantSettings
 from spillway.broker.errors import RequestError
@@ -11,6 +10,7 @@ from spillway.broker.services.admin.convert.destination import parse_tenant_poli
 from spillway.broker.services.admin.convert.endpoints import check_endpoint
 from spillway.broker.services.admin.convert.http_target import checked
 from spillway.broker.services.rpc.fields import check_name, entry
+from spillway.contract.filters import FilterError, compile_filter
 from spillway.contract.http.guard import GUARD
 from spillway.contract.http.sealed import clear_message_size
 from spillway.contract.limits import SUBSCRIPTIONS_MAX

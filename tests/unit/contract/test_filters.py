@@ -11,8 +11,8 @@ import cel  # the whole package, to compare with
 import pytest
 from hypothesis import example, given, reject
 from hypothesis import strategies as st
-from spillway.broker.core import filters
-from spillway.broker.core.filters import COMPILED_BYTES_MAX, FILTER_BYTES_MAX, Filter, FilterCache, FilterError, compile_filter
+from spillway.contract import filters
+from spillway.contract.filters import COMPILED_BYTES_MAX, FILTER_BYTES_MAX, Filter, FilterCache, FilterError, compile_filter
 
 HEADERS = {"kind": "order", "n": "3", "empty": ""}
 
@@ -288,7 +288,7 @@ def test_the_deepest_filters_need_little_stack() -> None:
     """The deepest filters that are accepted need less than an eighth of the usual stack. A stack that overflows would end the process."""
     code = """
         import resource, threading
-        from spillway.broker.core.filters import FilterError, compile_filter
+        from spillway.contract.filters import FilterError, compile_filter
         head = "(" * 31 + "1"
         texts = ["(" * 32 + "true" + ")" * 32, head + ("-1" * 31 + ")") * 31 + " > 0", "!" * 4000 + "true", "- " * 2000 + "1 > 0",
                  "headers.a" + "[0]" * 30 + " == 1", "[" * 31 + "]" * 31 + " == []", "true?true:" * 30 + "true",
