@@ -817,8 +817,17 @@ type DeliveryPolicy struct {
 	// With `disable_after`: what becomes of the backlog and the new messages of a tenant that it has
 	// disabled: "wait" (the default), "dead_letter" or "discard".
 	DisabledMessages string `protobuf:"bytes,24,opt,name=disabled_messages,json=disabledMessages,proto3" json:"disabled_messages,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// What the `integrations` of Segment events call this tool, besides the destination's name; up to
+	// 16. An event that sets one of them to false is not stored here. Since 0.6.0.
+	SegmentNames []string `protobuf:"bytes,25,rep,name=segment_names,json=segmentNames,proto3" json:"segment_names,omitempty"`
+	// Whether `"All": false` in `integrations` keeps an event out: "obey" or "ignore". If unset, it
+	// does with an HTTP target or `segment_names`. Since 0.6.0.
+	SegmentAll string `protobuf:"bytes,26,opt,name=segment_all,json=segmentAll,proto3" json:"segment_all,omitempty"`
+	// A Segment event with `context.consent.categoryPreferences` is stored here only if all of these
+	// are true there; up to 16. Since 0.6.0.
+	ConsentCategories []string `protobuf:"bytes,27,rep,name=consent_categories,json=consentCategories,proto3" json:"consent_categories,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *DeliveryPolicy) Reset() {
@@ -1017,6 +1026,27 @@ func (x *DeliveryPolicy) GetDisabledMessages() string {
 		return x.DisabledMessages
 	}
 	return ""
+}
+
+func (x *DeliveryPolicy) GetSegmentNames() []string {
+	if x != nil {
+		return x.SegmentNames
+	}
+	return nil
+}
+
+func (x *DeliveryPolicy) GetSegmentAll() string {
+	if x != nil {
+		return x.SegmentAll
+	}
+	return ""
+}
+
+func (x *DeliveryPolicy) GetConsentCategories() []string {
+	if x != nil {
+		return x.ConsentCategories
+	}
+	return nil
 }
 
 // Limits how fast, and how much at a time, messages are delivered.
@@ -9174,7 +9204,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x123\n" +
 	"\x06policy\x18\x02 \x01(\v2\x1b.spillway.v1.DeliveryPolicyR\x06policy\x12+\n" +
 	"\x04http\x18\x03 \x01(\v2\x17.spillway.v1.HttpTargetR\x04http\x12\x12\n" +
-	"\x04etag\x18\x04 \x01(\tR\x04etag\"\x87\v\n" +
+	"\x04etag\x18\x04 \x01(\tR\x04etag\"\xfc\v\n" +
 	"\x0eDeliveryPolicy\x12(\n" +
 	"\x10run_messages_max\x18\x01 \x01(\rR\x0erunMessagesMax\x12@\n" +
 	"\x0elease_duration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\x12.\n" +
@@ -9201,7 +9231,11 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x18keep_delivered_bytes_max\x18\x15 \x01(\x04R\x15keepDeliveredBytesMax\x120\n" +
 	"\x14tenant_endpoints_max\x18\x16 \x01(\rR\x12tenantEndpointsMax\x12>\n" +
 	"\rdisable_after\x18\x17 \x01(\v2\x19.google.protobuf.DurationR\fdisableAfter\x12+\n" +
-	"\x11disabled_messages\x18\x18 \x01(\tR\x10disabledMessages\x1aU\n" +
+	"\x11disabled_messages\x18\x18 \x01(\tR\x10disabledMessages\x12#\n" +
+	"\rsegment_names\x18\x19 \x03(\tR\fsegmentNames\x12\x1f\n" +
+	"\vsegment_all\x18\x1a \x01(\tR\n" +
+	"segmentAll\x12-\n" +
+	"\x12consent_categories\x18\x1b \x03(\tR\x11consentCategories\x1aU\n" +
 	"\fTenantsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12/\n" +
 	"\x05value\x18\x02 \x01(\v2\x19.spillway.v1.TenantPolicyR\x05value:\x028\x01\"l\n" +

@@ -197,7 +197,7 @@ type DeliveryCount struct {
 	// Messages that became dead letters, for any reason.
 	DeadLettered uint64 `protobuf:"varint,5,opt,name=dead_lettered,json=deadLettered,proto3" json:"dead_lettered,omitempty"`
 	// Messages that a filter or the policy dropped without a dead letter, and copies that a route
-	// left out (see DestinationStats.overflowed_total).
+	// left out (see DestinationStats.overflowed_total) or that a Segment event refused.
 	Discarded     uint64 `protobuf:"varint,6,opt,name=discarded,proto3" json:"discarded,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -309,6 +309,8 @@ class NaiveShard:
             self._count(OUTBOX, "enqueued")
         for target in fan.skipped:
             self._overflow(subject(target), 1)
+        for target in fan.opted_out:
+            self.happened[subject(target), self.now, "discarded"] += 1
         tenant = re.sub(rb"#\d\d?$", b"", tenant) if fan.holding else tenant
         return ([subject(target) + b"\0" + key + b"\1" * target.endswith("\1") for target in fan.here],
                 fan.holding and b"\2%b\0%b\0%b" % (fan.holding, tenant, key))

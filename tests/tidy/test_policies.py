@@ -17,7 +17,7 @@ from spillway.broker.services.admin.convert.destination import destination_proto
 from spillway.client.admin.convert import destination_from_pb
 from spillway.client.files.policy_defaults import DEFAULT_POLICY
 from spillway.contract.http.fields import FIELDS as HTTP_FIELDS
-from spillway.contract.policy import BYTES, CHOICE, COUNT, FIELDS, NACK_POLICY, NUMBER, SWITCH, TENANTS
+from spillway.contract.policy import BYTES, CHOICE, COUNT, FIELDS, NACK_POLICY, NUMBER, SWITCH, TENANTS, TEXTS
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import http_pb2
 
@@ -30,7 +30,7 @@ STORED: dict[str, Any] = {"Limit": Limit, "Retention": Retention, "TenantPolicy"
 TYPES = {
     COUNT: {FieldDescriptor.TYPE_UINT32}, BYTES: {FieldDescriptor.TYPE_UINT32, FieldDescriptor.TYPE_UINT64},
     NUMBER: {FieldDescriptor.TYPE_DOUBLE}, SWITCH: {FieldDescriptor.TYPE_BOOL, FieldDescriptor.TYPE_ENUM},
-    NACK_POLICY: {FieldDescriptor.TYPE_ENUM}, CHOICE: {FieldDescriptor.TYPE_STRING}}
+    NACK_POLICY: {FieldDescriptor.TYPE_ENUM}, CHOICE: {FieldDescriptor.TYPE_STRING}, TEXTS: {FieldDescriptor.TYPE_STRING}}
 
 
 def test_what_follows_from_the_table_is_up_to_date() -> None:

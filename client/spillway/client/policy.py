@@ -120,6 +120,12 @@ class DeliveryPolicy:
     disable_after: float | None = None
     # With disable_after: what becomes of such a tenant's backlog and new messages; by default they wait (wait, dead_letter, discard)
     disabled_messages: str = ""
+    # What the integrations of Segment events call this tool, besides the destination's name (up to 16)
+    segment_names: tuple[str, ...] = ()
+    # Whether All: false in integrations keeps an event out. By default it does with an HTTP target or segment_names (obey, ignore)
+    segment_all: str = ""
+    # Keep out a Segment event that has categoryPreferences, unless all of these are true there (up to 16)
+    consent_categories: tuple[str, ...] = ()
 
 
 CLASSES: dict[str, type] = {one.__name__: one for one in (Limit, Retention, TenantPolicy, AdaptiveLimit, DeliveryPolicy)}

@@ -39,9 +39,10 @@ NACK_POLICY = "NackPolicy"
 TENANTS = "tenants"  # name of a tenant -> table "TenantPolicy"
 
 WAIT, DEAD_LETTER, DISCARD = "wait", "dead_letter", "discard"  # the choices of `disabled_messages`
+OBEY, IGNORE = "obey", "ignore"  # those of `segment_all`
 
 # Tables of docs/reference/policies.md.
-LEASES, FAILURES, KEPT, PACE = "leases and order", "failures", "backlog", "limits"
+LEASES, FAILURES, KEPT, PACE, OPT_OUTS = "leases and order", "failures", "backlog", "limits", "consent"
 
 
 class Field(NamedTuple):
@@ -184,6 +185,12 @@ FIELDS = named({
               help="Disable a tenant once all its deliveries have failed for this long"),
         Field("disabled_messages", CHOICE, topic=FAILURES, option="--disabled-messages", level=5, choices=(WAIT, DEAD_LETTER, DISCARD),
               help="With `disable_after`: what becomes of such a tenant's backlog and new messages; by default they wait"),
+        Field("segment_names", TEXTS, most=16, topic=OPT_OUTS, option="--segment-name", level=6,
+              help="What the `integrations` of Segment events call this tool, besides the destination's name"),
+        Field("segment_all", CHOICE, topic=OPT_OUTS, option="--segment-all", level=6, choices=(OBEY, IGNORE),
+              help="Whether `All: false` in `integrations` keeps an event out. By default it does with an HTTP target or `segment_names`"),
+        Field("consent_categories", TEXTS, most=16, topic=OPT_OUTS, option="--consent-category", level=6,
+              help="Keep out a Segment event that has `categoryPreferences`, unless all of these are true there"),
     ),
 })
 

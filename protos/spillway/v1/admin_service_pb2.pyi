@@ -499,6 +499,9 @@ class DeliveryPolicy(_message.Message):
     TENANT_ENDPOINTS_MAX_FIELD_NUMBER: _builtins.int
     DISABLE_AFTER_FIELD_NUMBER: _builtins.int
     DISABLED_MESSAGES_FIELD_NUMBER: _builtins.int
+    SEGMENT_NAMES_FIELD_NUMBER: _builtins.int
+    SEGMENT_ALL_FIELD_NUMBER: _builtins.int
+    CONSENT_CATEGORIES_FIELD_NUMBER: _builtins.int
     run_messages_max: _builtins.int
     """Maximum number of messages of a queue in one lease; 1 to 1024, default 64."""
     nack_policy: Global___NackPolicy.ValueType
@@ -530,6 +533,10 @@ class DeliveryPolicy(_message.Message):
     disabled_messages: _builtins.str
     """With `disable_after`: what becomes of the backlog and the new messages of a tenant that it has
     disabled: "wait" (the default), "dead_letter" or "discard".
+    """
+    segment_all: _builtins.str
+    """Whether `"All": false` in `integrations` keeps an event out: "obey" or "ignore". If unset, it
+    does with an HTTP target or `segment_names`. Since 0.6.0.
     """
     @_builtins.property
     def lease_duration(self) -> _duration_pb2.Duration:
@@ -596,6 +603,18 @@ class DeliveryPolicy(_message.Message):
         If unset, never. Since 0.5.0.
         """
 
+    @_builtins.property
+    def segment_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What the `integrations` of Segment events call this tool, besides the destination's name; up to
+        16. An event that sets one of them to false is not stored here. Since 0.6.0.
+        """
+
+    @_builtins.property
+    def consent_categories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """A Segment event with `context.consent.categoryPreferences` is stored here only if all of these
+        are true there; up to 16. Since 0.6.0.
+        """
+
     def __init__(
         self,
         *,
@@ -623,10 +642,13 @@ class DeliveryPolicy(_message.Message):
         tenant_endpoints_max: _builtins.int = ...,
         disable_after: _duration_pb2.Duration | None = ...,
         disabled_messages: _builtins.str = ...,
+        segment_names: _abc.Iterable[_builtins.str] | None = ...,
+        segment_all: _builtins.str = ...,
+        consent_categories: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["adaptive_limit", b"adaptive_limit", "age_max", b"age_max", "backoff", b"backoff", "dedup_window", b"dedup_window", "disable_after", b"disable_after", "keep_delivered", b"keep_delivered", "lease_duration", b"lease_duration", "lease_duration_max", b"lease_duration_max", "limit", b"limit", "retention", b"retention", "tenant_limit", b"tenant_limit", "tenant_retention", b"tenant_retention", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adaptive_limit", b"adaptive_limit", "age_max", b"age_max", "attempts_max", b"attempts_max", "backoff", b"backoff", "dead_letter_policy", b"dead_letter_policy", "dedup_window", b"dedup_window", "disable_after", b"disable_after", "disabled_messages", b"disabled_messages", "keep_delivered", b"keep_delivered", "keep_delivered_bytes_max", b"keep_delivered_bytes_max", "lease_duration", b"lease_duration", "lease_duration_max", b"lease_duration_max", "limit", b"limit", "message_bytes_max", b"message_bytes_max", "nack_policy", b"nack_policy", "ordering", b"ordering", "retention", b"retention", "run_messages_max", b"run_messages_max", "tenant_endpoints_max", b"tenant_endpoints_max", "tenant_limit", b"tenant_limit", "tenant_retention", b"tenant_retention", "tenants", b"tenants", "ttl", b"ttl", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adaptive_limit", b"adaptive_limit", "age_max", b"age_max", "attempts_max", b"attempts_max", "backoff", b"backoff", "consent_categories", b"consent_categories", "dead_letter_policy", b"dead_letter_policy", "dedup_window", b"dedup_window", "disable_after", b"disable_after", "disabled_messages", b"disabled_messages", "keep_delivered", b"keep_delivered", "keep_delivered_bytes_max", b"keep_delivered_bytes_max", "lease_duration", b"lease_duration", "lease_duration_max", b"lease_duration_max", "limit", b"limit", "message_bytes_max", b"message_bytes_max", "nack_policy", b"nack_policy", "ordering", b"ordering", "retention", b"retention", "run_messages_max", b"run_messages_max", "segment_all", b"segment_all", "segment_names", b"segment_names", "tenant_endpoints_max", b"tenant_endpoints_max", "tenant_limit", b"tenant_limit", "tenant_retention", b"tenant_retention", "tenants", b"tenants", "ttl", b"ttl", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -129,7 +129,7 @@ class DeliveryCount(_message.Message):
     """Messages that became dead letters, for any reason."""
     discarded: _builtins.int
     """Messages that a filter or the policy dropped without a dead letter, and copies that a route
-    left out (see DestinationStats.overflowed_total).
+    left out (see DestinationStats.overflowed_total) or that a Segment event refused.
     """
     @_builtins.property
     def start_time(self) -> _timestamp_pb2.Timestamp:

@@ -142,14 +142,15 @@ class Keep(Operation):
     bytes_max: Unsigned  # in this shard
 
 
-class Fan(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
+class Fan(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
     """Says where a record goes in place of the queue that it names. Targets are as in `outbox.Promise`."""
 
     here: tuple[str, ...]  # get a copy in this shard, with the record's sequence and those after it
     away: tuple[str, ...]  # get theirs through the outbox
     skipped: tuple[str, ...]  # get none, which is counted
     holding: bytes  # the source in whose holding queue the copies of `here` wait; empty: they do not
-    routed: bool  # the record names a route's source, not a destination
+    routed: bool  # the record names a route's source, or a destination that it opts out of
+    opted_out: tuple[str, ...] = ()  # get none, as the message refuses them; their tenant counts that as discarded
 
 
 class Placed(Operation):

@@ -33,8 +33,8 @@ class CopyTo(NamedTuple):
     skip_over_budget: bool
 
 
-Choice = tuple[list[CopyTo], list[str]]
-"""Where copies of a message go, each destination once, and the destinations whose filter failed on it."""
+Choice = tuple[list[CopyTo], list[str], list[str]]
+"""Where copies of a message go, each destination once; the destinations whose filter failed on it; and those that it opts out of."""
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -92,6 +92,9 @@ class Policy(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     tenant_endpoints_max: Count = 0  # 0: a tenant has one, and "#" in its name means nothing
     disable_after_ms: Time = 0  # 0: never
     disabled_messages: str = ""  # one of the field's choices; "": they wait
+    segment_names: tuple[str, ...] = ()
+    segment_all: str = ""  # one of the field's choices; "": see `contract.opt_outs.tool_of`
+    consent_categories: tuple[str, ...] = ()
 
     @property
     def dead_letters_kept(self) -> bool:

@@ -235,11 +235,12 @@ class Collector:
         tell(r.FOLDED, folded)
 
     def _happened(self, tell: Callable[..., None], name: str, meter: Meter) -> None:
-        if name == r.OTHER and not meter.totals[0] and not meter.leased:
+        if name == r.OTHER and not meter.totals[0] and not meter.leased and not meter.opted_out:
             return  # every destination has a series of its own
         for field, total in zip(FIELDS, meter.totals, strict=True):
             tell(_TOTALS[field], total, name)
         tell(r.LEASED, meter.leased, name)
+        tell(r.OPTED_OUT, meter.opted_out, name)
         tell(r.REDELIVERED, meter.redelivered, name)
         tell(r.PARKED_SECONDS, meter.parked_ms / 1000, name)
         for outcome in _TOLD_OUTCOMES:

@@ -11,6 +11,7 @@ from operator import attrgetter
 
 from spillway.broker.core.message import Message
 from spillway.broker.core.meter import TOTALS, Meter
+from spillway.broker.core.outbox import place_of
 from spillway.broker.core.queue import Counters
 from spillway.broker.core.scheduler.flows import INTERNAL
 from spillway.broker.core.shard import Shard
@@ -71,6 +72,11 @@ class Meters:
             meter.wait.add(now - first)
         else:
             meter.wait.add_run(now - first, now - messages[-1].enqueue_ms, now * count - sum([m.enqueue_ms for m in messages]), count)
+
+    def opted_out(self, targets: Iterable[str]) -> None:
+        """Counts the copies that a message has refused."""
+        for target in targets:
+            self.of(place_of(target)[0].encode()).opted_out += 1
 
     # The shards' counters
 

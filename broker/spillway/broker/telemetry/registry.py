@@ -49,6 +49,8 @@ TTL_EXPIRED = _counter("spillway_messages_ttl_expired_total", "{message}", "Mess
 DEDUPLICATED = _counter("spillway_messages_deduplicated_total", "{message}", "Messages dropped for a repeated dedup_id.", "destination")
 OVERFLOWED = _counter("spillway_messages_overflowed_total", "{message}", "Route copies dropped by a budget or a failing filter.",
                       "destination")
+OPTED_OUT = _counter("spillway_messages_opted_out_total", "{message}", "Segment events not stored, by their integrations or consent.",
+                     "destination")
 PURGED = _counter("spillway_messages_purged_total", "{message}", "Messages purged by operators.", "destination")
 REDRIVEN = _counter("spillway_messages_redriven_total", "{message}", "Dead letters redriven.", "destination")
 EXPIRATIONS = _counter("spillway_lease_expirations_total", "{lease}", "Leases that expired.", "destination")

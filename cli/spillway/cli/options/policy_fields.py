@@ -52,6 +52,8 @@ def _parameter(field: Field) -> inspect.Parameter:
         options, facts = {"metavar": "|".join(field.choices)}, "" if field.default else "'' turns it off"
     elif field.kind == kinds.STATUSES:
         facts += " or default; repeatable"
+    elif field.kind == kinds.TEXTS:
+        facts = "repeatable; '' removes all"
     elif field.kind == kinds.TEXT:
         facts = "'' removes it"
     text = (f"{field.help} ({facts})." if facts else f"{field.help}.").replace("`", "")
@@ -63,6 +65,8 @@ def _value(field: Field, given: Any) -> Any:
     """Returns the value of a field for what its option says."""
     if field.kind == kinds.STATUSES:
         return dict(_status(field, one) for one in given)
+    if field.kind == kinds.TEXTS:
+        return tuple(filter(None, given))
     return field.chosen(given) if field.kind == kinds.CHOICE else given
 
 
@@ -96,4 +100,4 @@ _KINDS: dict[str, tuple[Any, dict[str, Any]]] = {  # kind of a field -> type and
     kinds.BYTES: (int, {"metavar": "SIZE", "parser": size_of}), kinds.SECONDS: (float, {"metavar": "DURATION", "parser": seconds}),
     kinds.NACK_POLICY: (str, {"metavar": "block|block_until|skip", "parser": _nack_policy}),
     kinds.COUNT_OR_AUTO: (str, {"metavar": "N|auto", "parser": _count_or_auto}), kinds.TEXT: (str, {}), kinds.CHOICE: (str, {}),
-    kinds.STATUSES: (list[str], {"metavar": "STATUS=OUTCOME"})}
+    kinds.STATUSES: (list[str], {"metavar": "STATUS=OUTCOME"}), kinds.TEXTS: (list[str], {"metavar": "NAME"})}

@@ -203,6 +203,8 @@ def _value_to_pb(path: str, field: Field, value: Any) -> Any:
         return _number(path, value)
     if field.kind == kinds.SECONDS:
         return duration(path, value)
+    if field.kind == kinds.TEXTS and isinstance(value, str):  # each letter would become an entry
+        raise InvalidArgument(path, "is one text; it must be a list of texts")
     if field.kind == kinds.CHOICE and value == field.default:
         return ""  # unset, as older nodes may not know the field
     if field.kind == kinds.STATUSES:

@@ -117,6 +117,7 @@ class RouteChoice(_message.Message):
     TARGETS_FIELD_NUMBER: _builtins.int
     SKIPPING_FIELD_NUMBER: _builtins.int
     FAILED_FIELD_NUMBER: _builtins.int
+    OPTED_OUT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def targets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Destinations that must get a copy."""
@@ -129,16 +130,23 @@ class RouteChoice(_message.Message):
     def failed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Destinations whose filter failed on the message."""
 
+    @_builtins.property
+    def opted_out(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Destinations that the message, a Segment event, refuses. A record that is sent straight to a
+        destination has a choice only if it refuses that one.
+        """
+
     def __init__(
         self,
         *,
         targets: _abc.Iterable[_builtins.str] | None = ...,
         skipping: _abc.Iterable[_builtins.str] | None = ...,
         failed: _abc.Iterable[_builtins.str] | None = ...,
+        opted_out: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed", b"failed", "skipping", b"skipping", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed", b"failed", "opted_out", b"opted_out", "skipping", b"skipping", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

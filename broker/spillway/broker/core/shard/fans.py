@@ -14,7 +14,7 @@ from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.message import Message
 from spillway.broker.core.outbox import OUTBOX, Promise, decode_promise, encode_promise, holding_of, is_holding, parts_of_target
 from spillway.broker.core.queue import Tenant
-from spillway.broker.core.shard.effects import Effects
+from spillway.broker.core.shard.effects import DISCARDED, Effects
 from spillway.broker.core.shard.queues import Queues
 from spillway.broker.core.shard.routed.bodies import SHARED_BYTES_MIN
 from spillway.broker.core.shard.usage import Usage
@@ -38,6 +38,8 @@ class Fans:
             self._queues.append(OUTBOX, Message(sequence, now, 0, encode_promise(promise)), effects)
         if fan.skipped:
             effects.overflows += [(copy[:copy.rfind(b"\0")], 1) for copy in names_of_copies(fan.skipped, rest_of(name))]
+        if fan.opted_out:
+            effects.counted += [(copy[:copy.rfind(b"\0")], DISCARDED, 1) for copy in names_of_copies(fan.opted_out, rest_of(name))]
         if fan.holding:
             holding = holding_of(fan.holding, name)
             promise = Promise(list(fan.here), [], rest_of(holding), body, deliver, expire)

@@ -15,7 +15,8 @@ RECORD_BYTES: Final = 48  # roughly what a message takes in memory and log besid
 REPETITION: Final = 1  # in the place of a sequence: the producer's number was stored before
 # (index in the request, spillway.v1.ErrorCode, field, description)
 Error = tuple[int, int, str, str]
-Targets = tuple[tuple[str, ...], tuple[str, ...]]  # of a message to a route: those that get a copy, and those that are skipped
+# Of a message to a route: those that get a copy, those that are skipped, and those that it opts out of.
+Targets = tuple[tuple[str, ...], tuple[str, ...], tuple[str, ...]]
 
 
 class Call:

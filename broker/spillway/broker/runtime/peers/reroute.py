@@ -328,11 +328,11 @@ def _encode(shard: int, batch: RecordBatch) -> bytes:
             record.producer_sequence = batch.first + i
         if batch.choices and i in batch.choices:
             if batch.choices[i] is not last:  # the messages of a tenant often share one
-                chosen, failed = last = batch.choices[i]
+                chosen, failed, opted_out = last = batch.choices[i]
                 choice = RouteChoice(targets=[c.destination for c in chosen if not c.skip_over_budget],
-                                     skipping=[c.destination for c in chosen if c.skip_over_budget], failed=failed)
+                                     skipping=[c.destination for c in chosen if c.skip_over_budget], failed=failed, opted_out=opted_out)
                 number = told.get(key := choice.SerializeToString(), 0)
-                if not number and len(key) <= room:
+                if not number and (len(key) <= room or opted_out == names[:1]):  # the receiver reads only messages to routes again
                     request.choices.append(choice)
                     number = told[key] = len(told) + 1
                     room -= len(key)

@@ -56,7 +56,7 @@ class Fanning:
         """Returns whether a batch has a new message for a destination that is being moved."""
         closed = self._colocation.closed
         return batch.copies is None and (any(destination_of(name) in closed for name in batch.names) or any(
-            parts_of_target(target)[0][:-1] in closed for copied, _ in set((batch.promised or {}).values()) for target in copied))
+            parts_of_target(target)[0][:-1] in closed for copied, _, _ in set((batch.promised or {}).values()) for target in copied))
 
     def is_astray(self, batch: RecordBatch) -> bool:
         """Returns whether a batch has copies that belong elsewhere, as far as this process knows. Their sender may know of a later move."""
@@ -113,7 +113,7 @@ class Fanning:
         if self._state.erasures.marked and any("#" in target for target in fan.here):  # an endpoint may be erased alone
             copies = names_of_copies(fan.here, rest_of(name))
             left = tuple([target for i, target in enumerate(fan.here) if not self._blocks(copies[i])])
-            return Fan(left, fan.away, fan.skipped, fan.holding if left else b"", True)
+            return Fan(left, fan.away, fan.skipped, fan.holding if left else b"", True, fan.opted_out)
         return fan
 
     def _divided(self, subject: bytes, bulk: bool, targets: Targets) -> tuple[Fan, Fan]:
@@ -124,10 +124,10 @@ class Fanning:
                 here.append(target if self._context.policy(parts_of_target(target)[0][:-1]).ordered else target + UNORDERED)
             else:
                 away.append(target)
-        waiting = Fan(tuple(here), tuple(away), targets[1], source, True)
+        waiting = Fan(tuple(here), tuple(away), targets[1], source, True, targets[2])
         if len(here) > 1 and self._releases.is_behind(tenant, bulk, here):
             return waiting, waiting
-        return Fan(waiting.here, waiting.away, waiting.skipped, b"", True), waiting
+        return Fan(waiting.here, waiting.away, waiting.skipped, b"", True, waiting.opted_out), waiting
 
     def _is_behind_held(self, source: bytes, name: bytes) -> bool:
         return self._holds and ((holding := holding_of(source, name)) in self._holdings or self._state.open(holding) is not None)

@@ -625,6 +625,10 @@ class ShardRuntime:
                 self._instruments.meters.duplicates += skipped
             for position in batch.positions[:skipped]:
                 results[position] = REPETITION
+        if batch.promised and (meters := self._instruments.meters) is not None:
+            for i, targets in batch.promised.items():
+                if targets[2] and i >= skipped and sequences[i] not in effects.duplicates:
+                    meters.opted_out(targets[2])
         if batch.options:
             for i, option in batch.options.items():
                 if option.digest and (first := effects.duplicates.get(sequences[i])):

@@ -17,7 +17,7 @@ from spillway.broker.runtime.base.mapping_checks import MappingChecks
 from spillway.broker.runtime.base.spare_time import SpareTime
 from spillway.broker.runtime.jobs.erasure.steps import Steps
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
-from spillway.broker.services.admin.convert.destination import check_replacement, destination_proto, parse_destination
+from spillway.broker.services.admin.convert.destination import check_replacement, destination_proto, parse_destination, removed_opt_outs
 from spillway.broker.services.admin.convert.differences import differences
 from spillway.broker.services.admin.convert.http_target import warnings
 from spillway.broker.services.admin.convert.sealing import Sealer, builds_on_stored
@@ -237,7 +237,7 @@ def _updated(before: d.Destination | None, stored: d.Destination, roles: AwsRole
     out = destination_proto(stored)
     _note_change(before, out, several)
     said = warnings("destination.http", stored.http, roles, stored.traits, before.http if before is not None else None)
-    return pb.UpdateDestinationResponse(destination=out, warnings=said)
+    return pb.UpdateDestinationResponse(destination=out, warnings=[*said, *removed_opt_outs(before, stored)])
 
 
 def _note_change(before: d.Destination | None, after: pb.Destination, several: bool = False) -> None:

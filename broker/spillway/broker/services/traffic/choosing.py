@@ -1,7 +1,7 @@
-"""Decides for the records of one request who gets copies, by the filters of routes and the subscriptions of tenants.
+"""Decides for the records of one request who gets copies, by routes' filters, tenants' subscriptions, and events' opt-outs.
 
-The node that the client is connected to does this, also for shards that others lead. So only that client waits for slow filters, or for
-subscriptions that are stored elsewhere.
+The node that the client is connected to does this, also for shards that others lead. So only that client waits for slow filters, for large
+events, or for subscriptions that are stored elsewhere.
 """
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from spillway.broker.runtime.peers.subscription_cache import SubscriptionCache
 from spillway.broker.services.traffic.fanout import Fanout
 from spillway.broker.services.traffic.rules import Rules
 from spillway.broker.services.traffic.sorting import Request
+from spillway.contract import opt_outs
 from spillway.contract.limits import NAME_BYTES_MAX
 
 PEER_WAIT_SECONDS = 0.5  # the requests of other clients wait behind another node's
@@ -23,18 +24,22 @@ PEER_WAIT_SECONDS = 0.5  # the requests of other clients wait behind another nod
 class Choosing:
     """Fills in the `choices` of a request."""
 
-    def __init__(self, request: Request, rules: Rules, cache: SubscriptionCache, spare_time: SpareTime) -> None:
+    def __init__(self, request: Request, marked: set[int], rules: Rules, cache: SubscriptionCache, spare_time: SpareTime) -> None:
+        """`marked`: what `marked_in` returns."""
         self._request = request
+        self._marked = marked
+        self._rules = rules
         self._spare_time = spare_time
-        self._groups: dict[tuple[Fanout, str], list[int]] = {}  # records, by route and tenant
+        self._groups: dict[tuple[Fanout | None, str], list[int]] = {}  # records, by route, if any, and tenant
         grants = request.grants
         for i, record in enumerate(request.views):
             destination, tenant = record.destination, record.tenant
-            if destination not in rules.filtered or i in request.choices or len(tenant) > NAME_BYTES_MAX:
+            if (destination not in rules.filtered and i not in marked) or i in request.choices or len(tenant) > NAME_BYTES_MAX:
                 continue
-            if (grants is None or grants.allows(PRODUCE, destination, tenant)) and (fanout := rules.of(destination).fanout):
-                self._groups.setdefault((fanout, tenant), []).append(i)
-        self._reading = cache.read({_subject(source, tenant) for fanout, tenant in self._groups for source in fanout.subscribed_sources})
+            if grants is None or grants.allows(PRODUCE, destination, tenant):
+                self._groups.setdefault((rules.of(destination).fanout, tenant), []).append(i)
+        self._reading = cache.read({_subject(source, tenant) for fanout, tenant in self._groups if fanout is not None
+                                    for source in fanout.subscribed_sources})
         self._steps = self._choose()
 
     def begin(self) -> bool:
@@ -53,6 +58,9 @@ class Choosing:
     def _choose(self) -> Iterator[None]:
         request = self._request
         for (fanout, tenant), positions in self._groups.items():
+            if fanout is None:
+                yield from self._choose_direct(positions)
+                continue
             subscriptions = {source: found.subscriptions for source in fanout.subscribed_sources
                              if (found := self._reading.settings(_subject(source, tenant))) and not fanout.is_behind(source, found)}
             if len(subscriptions) < len(fanout.subscribed_sources):
@@ -65,8 +73,33 @@ class Choosing:
                     choice = yield from fanout.choose(request.records[i].message, tenant, request.views[i].key, subscriptions)
                     if not constant:
                         fanout.note(tenant, len(choice[0]), subscriptions)
-                request.choices[i] = choice
+                if i in self._marked:
+                    request.choices[i] = self._without_opted_out(i, choice)
+                    yield
+                else:
+                    request.choices[i] = choice
             yield
+
+    def _choose_direct(self, positions: list[int]) -> Iterator[None]:
+        request = self._request
+        for i in positions:
+            destination = request.views[i].destination
+            if (said := opt_outs.read(request.records[i].message.payload)) is not None and said.refuses(self._rules.tool(destination)):
+                request.choices[i] = [], [], [destination]
+            yield
+
+    def _without_opted_out(self, i: int, choice: Choice) -> Choice:
+        if (said := opt_outs.read(self._request.records[i].message.payload)) is None:
+            return choice
+        chosen, failed, _ = choice
+        refused = {copy.destination: None for copy in chosen if said.refuses(self._rules.tool(copy.destination))}
+        return ([copy for copy in chosen if copy.destination not in refused], failed, list(refused)) if refused else choice
+
+
+def marked_in(request: Request, rules: Rules, peer: bool) -> set[int]:
+    """Returns the records that may opt out of a tool. A `peer` has decided for those that go straight to a destination."""
+    return {i for i, record in enumerate(request.views)
+            if i not in request.choices and opt_outs.may_opt_out(record.message) and (not peer or rules.of(record.destination).fanout)}
 
 
 def _subject(source: str, tenant: str) -> bytes:

@@ -150,7 +150,7 @@ class Fanout:
                 elif name not in seen:
                     seen.add(name)
                     front.append(name)
-        return list(chosen.values()), [name for name in failed if name not in chosen and name not in self._routes]
+        return list(chosen.values()), [name for name in failed if name not in chosen and name not in self._routes], []
 
     def _ways(self, source: str, subscriptions: Subscriptions) -> Iterator[tuple[_Way, str]]:
         """Yields the targets of a route that a tenant uses, each with the tenant's own filter."""

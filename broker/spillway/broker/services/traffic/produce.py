@@ -32,7 +32,7 @@ from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.traffic import fast_parse
 from spillway.broker.services.traffic.auto_create import create, without
-from spillway.broker.services.traffic.choosing import Choosing
+from spillway.broker.services.traffic.choosing import Choosing, marked_in
 from spillway.broker.services.traffic.pricing import Bill, Part, charge_plain
 from spillway.broker.services.traffic.record_checks import check_message, headers_bytes
 from spillway.broker.services.traffic.route_copies import COPIES, Pieces, batch_of_copies, shard_of_copies
@@ -45,6 +45,7 @@ from spillway.contract.limits import (
     PRODUCER_ID_BYTES_MAX,
     RECORDS_PER_REQUEST_MAX,
 )
+from spillway.contract.opt_outs import has_integrations
 from spillway.contract.telemetry.context import sampled
 from spillway.peer.v1.queue_view_pb2 import ProduceRecordView, ProduceRequestView
 from spillway.v1.message_pb2 import (
@@ -93,9 +94,9 @@ class Intake:
     def take(self, stream: int, request: Request) -> Taken:
         """Takes in records that are parsed already."""
         self._rules.refresh()
-        filtered = self._rules.filtered
-        if filtered and any(record.destination in filtered for record in request.views):
-            choosing = Choosing(request, self._rules, self._subscribed, self._context.searches)
+        filtered, marked = self._rules.filtered, marked_in(request, self._rules, self.peer)
+        if marked or (filtered and any(record.destination in filtered for record in request.views)):
+            choosing = Choosing(request, marked, self._rules, self._subscribed, self._context.searches)
             if not choosing.begin():
                 return self._finish_choosing_then_sort(choosing, stream, request)
         return self._sort(stream, request)
@@ -119,7 +120,7 @@ class Intake:
             return None
         config = self._context.config
         records = fast_parse.read(data, producer, self._rules.plain, config.payload_bytes_max)
-        if records is None or (records.bulk and not self._has_lanes()):
+        if records is None or (records.bulk and not self._has_lanes()) or (not self.peer and has_integrations(data)):
             return None
         if not all(self._is_valid(records, i) for i in records.unchecked):
             return None
@@ -240,7 +241,10 @@ class Intake:
         except BaseException:  # the client hung up: end the call, or its bytes would never be free again
             call.release()
             raise
-        if not unknown.isdisjoint(self._meta.directory.routes):  # some are sources of new routes: start again
+        directory = self._meta.directory
+        # Start again if some are sources of new routes, or are tools that this node had not heard of, which events may opt out of.
+        if not unknown.isdisjoint(directory.routes) or (
+                any(name in directory.destinations for name in unknown) and marked_in(request, self._rules, self.peer)):
             call.release()
             return await call_of(self.take(stream, request))
         if refused:
@@ -296,7 +300,7 @@ def _parse(data: bytes) -> tuple[ProduceRequest, ProduceRequestView]:
 def _choices_of(view: ProduceRequestView) -> dict[int, Choice]:
     """Returns what the filters of the node that passed this request on have decided, by record."""
     told: list[Choice] = [([*(CopyTo(name, False) for name in one.targets), *(CopyTo(name, True) for name in one.skipping)],
-                           list(one.failed)) for one in view.choices]
+                           list(one.failed), list(one.opted_out)) for one in view.choices]
     return {i: told[record.choice - 1] for i, record in enumerate(view.records) if 0 < record.choice <= len(told)}
 
 

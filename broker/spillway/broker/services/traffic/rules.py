@@ -1,6 +1,7 @@
 """Knows what has to be checked for the records of each destination or route, as of the present revision of the directory."""
 from __future__ import annotations
 
+from spillway.broker.core.directory import Destination
 from spillway.broker.core.outbox import DESTINATION, CopyTo, place_of
 from spillway.broker.core.policy import UNBOUNDED, Policy
 from spillway.broker.core.tenant_settings import BUDGETS
@@ -8,6 +9,7 @@ from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.limits.disk_share import DiskShare
 from spillway.broker.services.traffic.fanout import Fanout, dedup_ms_of, filtered_sources
+from spillway.contract.opt_outs import Tool, tool_of
 
 
 class Rule:
@@ -36,6 +38,7 @@ class Rules:
         self.plain: set[bytes] = set()  # those of them without special rules
         self.filtered: set[str] = set()  # sources whose messages go through filters or subscriptions
         self._targets: dict[str, tuple[Policy, bool]] = {}
+        self._tools: dict[str, Tool] = {}
         self.revision = (-1, 0)
         self._routes_revision = -1
 
@@ -46,6 +49,7 @@ class Rules:
             self.known.clear()
             self.plain.clear()
             self._targets.clear()
+            self._tools.clear()
             self.revision = revision
             directory = self._meta.directory
             if self._routes_revision != directory.routes_revision:
@@ -64,7 +68,7 @@ class Rules:
         else:
             return UNKNOWN
         self.known[name] = rule
-        if rule is PLAIN:
+        if rule is PLAIN and not self.tool(name).categories:  # plain requests are not searched for consent
             self.plain.add(name.encode())
         return rule
 
@@ -76,6 +80,15 @@ class Rules:
             known = self._targets[target] = policy, self._takes_all(name, policy)
         return known
 
+    def tool(self, target: str) -> Tool:
+        """Returns a destination, or a route's target, in Segment's terms."""
+        if (tool := self._tools.get(target)) is None:
+            name = place_of(target)[0]
+            if (destination := self._meta.get(name)) is None:
+                return tool_of(name, (), (), "", False)
+            tool = self._tools[target] = as_tool(destination)
+        return tool
+
     def of_route_ids(self) -> list[tuple[CopyTo, Policy]]:
         """Returns where the dedup ids of routes are stored, as one more target, if there may be no room."""
         return [(CopyTo(DESTINATION.decode(), False), PLAIN.policy)] if DESTINATION in self._disk_share.sizes else []
@@ -86,6 +99,12 @@ class Rules:
 
     def _takes_all(self, name: bytes, policy: Policy) -> bool:
         return _is_plain(policy) and name not in self._disk_share.sizes and not self._meta.tenancy(name).traits & BUDGETS
+
+
+def as_tool(destination: Destination) -> Tool:
+    """Returns a destination in Segment's terms."""
+    policy = destination.policy
+    return tool_of(destination.name, policy.segment_names, policy.consent_categories, policy.segment_all, destination.http is not None)
 
 
 def _is_plain(policy: Policy) -> bool:

@@ -48,7 +48,7 @@ class Request:
         self.size = size
         self.grants = grants  # where the caller may produce; None: everywhere
         self.origins: Origins | None = None  # names the producer, if its id may also be another's
-        self.choices: dict[int, Choice] = {}  # by record: what the filters of routes and subscriptions have decided
+        self.choices: dict[int, Choice] = {}  # by record: what filters, subscriptions and opt-outs have decided
         self.undecided: set[int] = set()  # records whose tenant's subscriptions could not be read
 
 
@@ -70,7 +70,7 @@ class Sorter:
         self._now_ms = context.now_ms()
         self._charges: Charges | None = None
         self._chosen: list[CopyTo] | None = None
-        self._targets: Targets = (), ()
+        self._targets: Targets = (), (), ()
         self._open: dict[int, RecordBatch] = {}
         self._closed: list[tuple[int, RecordBatch]] = []
         self.unknown: set[str] = set()  # destinations that have records in the batches, and do not exist
@@ -107,6 +107,8 @@ class Sorter:
         runtime = None if rule is PLAIN else self._shards.get(shard)
         if self._request.undecided and i in self._request.undecided:
             self._fail_undecided(i, tenant)
+        elif rule.fanout is None and self._request.choices and self._opts_out(i, destination):
+            self._add_opted_out(i, record, shard, name, body, option)
         elif runtime is None or not runtime.leading:  # only the shard's leader applies budgets and routes
             self._add(i, record, shard, name, body, option, None)
         elif rule.fanout is not None:
@@ -171,7 +173,7 @@ class Sorter:
         if choice is None and fanout.subscribed_sources:  # the route has changed since the choices were made
             self._fail_undecided(i, record.tenant)
             return
-        chosen, failed = choice or fanout.targets(self._request.records[i].message, record.tenant, record.key)
+        chosen, failed, opted_out = choice or fanout.targets(self._request.records[i].message, record.tenant, record.key)
         if len(chosen) > COPIES_MAX:
             raise RequestError(f"records[{i}].destination", f"would make {len(chosen)} copies; at most {COPIES_MAX}: remove subscriptions")
         limited, too_small = self._limited(i, record.destination, len(body), chosen, fanout)
@@ -184,8 +186,21 @@ class Sorter:
         skipped += too_small
         if skipped or chosen is not self._chosen:  # most messages of a request have the same
             self._chosen = None if skipped else chosen
-            self._targets = tuple([copy.destination for copy in chosen if copy.destination not in skipped]), tuple(failed + skipped)
+            copied = tuple([copy.destination for copy in chosen if copy.destination not in skipped])
+            self._targets = copied, tuple(failed + skipped), tuple(opted_out)
         self._add(i, record, runtime.number, name, body, option, self._targets)
+
+    def _opts_out(self, i: int, destination: str) -> bool:
+        choice = self._request.choices.get(i)
+        return choice is not None and choice[2] == [destination]
+
+    def _add_opted_out(self, i: int, record: ProduceRecordView, shard: int, name: bytes, body: bytes, option: Option | None) -> None:
+        """Adds a record that refuses its own destination as a route's message without copies. So it uses up its producer's number, and is
+        counted once."""
+        runtime = self._shards.get(shard)
+        limited = self._rules.of_route_ids() if option is not None and option.digest else []
+        if runtime is None or not runtime.leading or self._charge(i, record, runtime, name, len(body), option, limited, "") is not None:
+            self._add(i, record, shard, name, body, option, ((), (), (record.destination,)))
 
     def _fail_undecided(self, i: int, tenant: str) -> None:
         self._call.fail(i, ERROR_CODE_UNAVAILABLE, "", f"the subscriptions of tenant {tenant!r} cannot be read now; nothing was stored")
@@ -244,7 +259,7 @@ class Sorter:
         if promised is not None:
             promises = batch.promised = batch.promised or {}
             promises[at] = promised
-            for target in promised[0] + promised[1]:  # so the bytes of an entry bound its sequences, too
+            for target in promised[0] + promised[1] + promised[2]:  # so the bytes of an entry bound its sequences, too
                 batch.size += RECORD_BYTES + len(target)
         if record.held:
             held = batch.held = batch.held or set()

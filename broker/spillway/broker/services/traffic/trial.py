@@ -17,7 +17,9 @@ from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.status import error_of_item
+from spillway.broker.services.traffic.rules import as_tool
 from spillway.broker.services.traffic.send import Sending, Sent
+from spillway.contract import opt_outs
 from spillway.contract.trial import TEST_HEADER, TEST_KEY_PREFIX
 from spillway.v1.admin_service_pb2 import GetTenantRequest, GetTenantResponse
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, Message
@@ -58,6 +60,8 @@ class Trial:
         known = await self._leader.known("destination", destination)
         self._leader.meta.require(features.TEST_EVENTS)
         if (grants := restricted(ADMIN)) is None or grants.allows(ADMIN, destination) or grants.allows(PRODUCE, destination, tenant):
+            if (said := opt_outs.read(request.text.encode())) is not None and said.refuses(as_tool(known)):
+                raise RequestError("text", f"refuses {destination!r} by its integrations or context.consent; leave those out")
             return
         if request.text:  # a shared receiver would take it for the operator's
             raise PermissionDenied(f"text: {current().name} may not produce for this tenant; leave it out to send the sample")

@@ -6,6 +6,7 @@ import asyncio
 import pytest
 from spillway.broker.core import features
 from spillway.broker.services.traffic.produce import call_of
+from spillway.broker.telemetry.meters import Meters
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.message_pb2 import ERROR_CODE_INVALID_ARGUMENT, ERROR_CODE_OVER_BUDGET, ERROR_CODE_UNAVAILABLE
 from spillway.v1.queue_service_pb2 import ProduceRequest
@@ -217,3 +218,38 @@ async def test_a_client_that_drops_the_field_cannot_open_a_target_to_all(hub):
     await route(hub, "s", "b")
     await route(hub, "s", "b", for_all)
     assert await copies(hub) == ["a/t"]
+
+
+async def test_an_event_opts_out_of_subscribed_targets_and_their_further_endpoints(hub):
+    await destination(hub, "a", tenant_endpoints_max=2)
+    await subscribe(hub, {"a": {}, "a#2": {"http": {"url": URL}}, "b": {}})
+    hub.node.context.instruments.meters = meters = Meters()
+    assert await copies(hub, b'{"type": "track", "integrations": {"a": false, "c": false}}') == ["b/t", "d/t"]
+    assert [meters.of(name).opted_out for name in (b"a", b"b", b"c")] == [2, 0, 0]
+
+
+async def test_a_node_that_learns_of_a_tool_late_keeps_an_event_from_it(hub, monkeypatch):
+    async def created_elsewhere(*_):
+        await destination(hub, "late")
+        return {}
+
+    monkeypatch.setattr("spillway.broker.services.traffic.produce.create", created_elsewhere)
+    request = ProduceRequest(records=[{"destination": "late", "message": {"payload": payload}}
+                                      for payload in (b'{"type": "track", "integrations": {"All": false}}', b"usual")])
+
+    async def send():
+        await (await call_of(hub.service._intake.ingest(1, request.SerializeToString()))).done
+    await finish(hub, send())
+    runs = await hub.drain(hub.consumer(10, 1 << 20, "late"))
+    assert [one.message.payload for run in runs for one in run.messages] == [b"usual"]
+
+
+async def test_below_their_feature_level_the_fields_are_refused_and_opt_outs_hold(leader):
+    leader.node.meta.directory.level = 5
+    with pytest.raises(Refused, match="upgrade every node"):
+        await destination(leader, "a", segment_names=["Ads"])
+    await destination(leader, "s")
+    assert await copies(leader, b'{"type": "track", "integrations": {"All": false}}') == []
+    assert await copies(leader, b'{"type": "track", "integrations": {"All": true}}') == ["s/t"]
+    for shard in leader.node.shards.values():
+        shard.copier.stop()

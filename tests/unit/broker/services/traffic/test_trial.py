@@ -31,6 +31,11 @@ async def test_it_passes_what_waits_and_expires_after_a_minute(leader):
     assert not await leader.take(leader.consumer(10))
 
 
+async def test_one_that_opts_out_is_refused_as_no_attempt_would_follow(leader):
+    with pytest.raises(Refused, match="text: refuses 'd'"):
+        await send(leader, text='{"type": "track", "integrations": {"d": false}}')
+
+
 async def test_limits_suppressions_and_the_feature_level_apply(leader, monkeypatch):
     monkeypatch.setattr(driver, "LOOK_SECONDS", 0)
     await leader.change(policy={"message_bytes_max": 1000})

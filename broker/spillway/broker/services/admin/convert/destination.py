@@ -1,7 +1,7 @@
 """Converts destinations between the protocol's messages and what is stored. Refuses what is out of range, and names the field."""
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from google.protobuf.duration_pb2 import Duration
@@ -11,7 +11,22 @@ from spillway.broker.errors import RequestError
 from spillway.broker.services.admin.convert.http_target import http_proto, parse_http
 from spillway.broker.services.rpc.fields import check_destination, check_name, count, duration_ms, entry, number, number_or
 from spillway.contract.limits import HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX
-from spillway.contract.policy import BYTES, CHOICE, COUNT, FIELDS, NACK_POLICY, NUMBER, SECONDS, SWITCH, TENANTS, Field, given, put
+from spillway.contract.policy import (
+    BYTES,
+    CHOICE,
+    COUNT,
+    FIELDS,
+    NACK_POLICY,
+    NUMBER,
+    OPT_OUTS,
+    SECONDS,
+    SWITCH,
+    TENANTS,
+    TEXTS,
+    Field,
+    given,
+    put,
+)
 from spillway.v1 import admin_service_pb2 as pb
 
 MESSAGE_OVERHEAD_MAX = HEADERS_BYTES_MAX + 1024  # of a message besides its payload: headers, id, framing
@@ -36,6 +51,13 @@ def check_replacement(before: d.Destination | None, wanted: d.Destination) -> No
     if before is not None and before.policy.tenant_endpoints_max and not wanted.policy.tenant_endpoints_max:
         raise RequestError("destination.policy.tenant_endpoints_max", "cannot be unset, as an erasure would then miss a tenant's "
                            "further endpoints; lower it to 1, or delete the destination")
+
+
+def removed_opt_outs(before: d.Destination | None, stored: d.Destination) -> list[str]:
+    """Returns a warning for each field about opt-outs that a change has removed. Clients before 0.6.0 do that without knowing."""
+    names = [field.name for field in FIELDS["DeliveryPolicy"] if field.topic == OPT_OUTS]
+    return [f"destination.policy.{name}: was removed, so other Segment events may get here; if that was not meant, set it again with a "
+            "client of 0.6.0 or newer" for name in names if before and getattr(before.policy, name) and not getattr(stored.policy, name)]
 
 
 def destination_proto(stored: d.Destination, secrets: bool = True) -> pb.Destination:
@@ -111,6 +133,8 @@ def _parse_value(path: str, field: Field, value: Any, found: Mapping[str, Any]) 
         if value not in field.choices:
             raise RequestError(path, f"{value[:40]!r} is not {' or '.join(map(repr, field.choices))}")
         return value
+    if field.kind == TEXTS:
+        return _parse_names(path, value, int(field.most))
     if field.kind == NACK_POLICY:
         return Nack(int(number(path, value, min(Nack), max(Nack))))
     if field.kind == TENANTS:
@@ -124,6 +148,14 @@ def _least_ms(field: Field, found: Mapping[str, Any]) -> int:
 
 def _ms(seconds: float) -> int:
     return round(seconds * 1000)
+
+
+def _parse_names(path: str, names: Sequence[str], most: int) -> tuple[str, ...]:
+    if len(names) > most:
+        raise RequestError(path, f"has {len(names)} names; at most {most}")
+    for i, name in enumerate(names):
+        check_name(f"{path}[{i}]", name)
+    return tuple(names)
 
 
 def _parse_tenants(path: str, tenants: Mapping[str, pb.TenantPolicy], most: int) -> dict[str, TenantPolicy]:

@@ -1,0 +1,80 @@
+"""Tests which tools a payload refuses."""
+from __future__ import annotations
+
+import json
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from spillway.contract.opt_outs import OBJECT_BYTES_MAX, may_opt_out, read, tool_of
+
+TOOLS = {"ads": tool_of("ads", ["Facebook Pixel"], ["Advertising", "Sharing"], "", True), "crm": tool_of("crm", [], [], "", True),
+         "lake": tool_of("lake", [], [], "ignore", True)}
+HUGE = {f"tool {n}": True for n in range(OBJECT_BYTES_MAX // 10)}
+
+
+def refused(payload: bytes) -> str:
+    said = read(payload) if may_opt_out(payload) else None
+    return " ".join(name for name, tool in TOOLS.items() if said is not None and said.refuses(tool))
+
+
+def event(**fields) -> bytes:
+    return json.dumps({"type": "track", **fields}).encode()
+
+
+@pytest.mark.parametrize(("integrations", "tools"), [
+    ({}, ""), ([], ""), (None, ""), ("x", ""), (7, ""), (["crm"], ""), ({"All": True, "other": False}, ""),
+    ({"crm": False}, "crm"), ({"CRM": "False"}, "crm"), ({"crm": 0}, "crm"), ({"crm": None}, ""), ({"lake": False}, "lake"),
+    ({"Facebook Pixel": False}, "ads"), ({"Facebook Pixel": False, "ads": True}, "ads"), ({"Crm": False, "crm": True}, "crm"),
+    ({"All": False}, "ads crm"), ({"all": False}, "ads crm"), (False, "ads crm"), ('{"All": false}', "ads crm"),
+    ({"All": False, "crm": True}, "ads"), ({"All": False, "crm": {"a": False}}, "ads"), ({"All": False, "crm": []}, "ads"),
+    ({"All": False, "crm": None, "ads": "maybe"}, "ads crm"), pytest.param(HUGE, "ads crm", id="huge")])
+def test_integrations_decide_as_in_segments_spec(integrations, tools):
+    assert refused(event(integrations=integrations)) == tools
+
+
+@pytest.mark.parametrize(("preferences", "tools"), [
+    ({"Advertising": True, "sharing": "true"}, ""), (None, ""), ({"Advertising": True, "Sharing": False}, "ads"),
+    ({"Advertising": True}, "ads"), ({}, "ads"), ([], "ads"), ("no", "ads"),
+    pytest.param(HUGE | {"Advertising": True, "Sharing": True}, "ads", id="huge")])
+def test_a_tool_needs_consent_to_all_its_categories_whatever_integrations_say(preferences, tools):
+    assert refused(event(context={"consent": {"categoryPreferences": preferences}}, integrations={"ads": True})) == tools
+
+
+@pytest.mark.parametrize("context", [{}, [], "x", {"consent": {}}, {"consent": []}, {"consent": True}, {"categoryPreferences": {}}])
+def test_an_odd_context_refuses_nothing_and_hides_no_refusal(context):
+    assert refused(event(context=context, integrations={"crm": False})) == "crm"
+
+
+@pytest.mark.parametrize(("payload", "tools"), [
+    (b'{"integrations": {"crm": false}, "type": "settings.changed", "userId": 1}', ""),
+    (b'{"type": "track", "properties": {"integrations": {"crm": false}}}', ""),
+    (b'[{"type": "track", "integrations": {"crm": false}}]', ""), (b'{"type": "track", "integrations": {"crm": false}', ""),
+    (b'{"messageId": "1", "integrations": {"crm": false}}', "crm"), (b'{"anonymousId": "1", "integrations": {"crm": false}}', "crm"),
+    (b'{"type": "page", "a": {"integrations": {}}, "integrations"\n:\n{"crm": false}}', "crm"),
+    (b'\xef\xbb\xbf {"type": "Track", "a": [NaN, -Infinity, "\\ud83d \xff"], "integrations": {"\xff": 1, "crm": false}}', "crm"),
+    (b'{"type": "track", "integrations": {"\xff": 1, "crm": false}}', "crm"),
+    pytest.param(b'{"type": "track", "integrations": {"crm": false}, "a": ' + b"[" * 500_000, "ads crm", id="deep")])
+def test_only_segment_events_are_read_however_they_are_written(payload, tools):
+    assert refused(payload) == tools
+
+
+@pytest.mark.parametrize("fields", [{}, {"integrations": {}}, {"integrations": []}, {"integrations": None}])
+def test_usual_events_are_not_parsed(fields):
+    assert not may_opt_out(event(**fields))
+
+
+@pytest.mark.parametrize(("names", "segment_all", "http", "exempt"), [
+    ([], "", False, True), ([], "", True, False), (["Ads"], "", False, False), ([], "obey", False, False), (["Ads"], "ignore", True, True)])
+def test_a_destination_that_may_be_an_archive_is_exempt_from_all(names, segment_all, http, exempt):
+    assert tool_of("d", names, [], segment_all, http).exempt is exempt
+
+
+KEYS = st.sampled_from(("consent", "categoryPreferences", "All", "\ud83d"))
+VALUES = st.recursive(st.none() | st.booleans() | st.floats() | st.text(), lambda inner: st.lists(inner) | st.dictionaries(KEYS, inner)
+                      | inner.map(json.dumps), max_leaves=6)
+
+
+@given(VALUES, VALUES)
+def test_no_shape_raises(integrations, context):
+    assert read(event(integrations=integrations, context=context)) is not None
