@@ -27,6 +27,8 @@ class Bookmark(msgspec.Struct):
     saved_ms: int = 0
     exact: bool = True  # nothing was sent after it was saved
     done: bool = False
+    opted_out: int = 0
+    filtered: int = 0
 
 
 def path_of(*command: str | None) -> str:

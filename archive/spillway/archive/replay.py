@@ -1,4 +1,4 @@
-"""Sends archived events to a destination's bulk lane: in order for each key, each once, and none of an erased user.
+"""Sends archived events to a destination's bulk lane: in order for each key, each once, none of an erased user, and none that is unwanted.
 
 One batch is on its way at a time, and the bookmark follows about once a second. What is sent again after a kill has the same dedup ids.
 """
@@ -18,9 +18,11 @@ from spillway.archive.errors import ArchiveError, Damaged
 from spillway.archive.events import Event, Place, ms_of, time_text
 from spillway.archive.merging import Selection, merged
 from spillway.archive.objects import Archive
+from spillway.archive.wanted import Wanted, subscribed_filters
 from spillway.client import (
     BulkRecord,
     Client,
+    Destination,
     DestinationNotFound,
     InvalidArgument,
     OutcomeUnknown,
@@ -31,6 +33,7 @@ from spillway.client import (
     SpillwayError,
     Unavailable,
 )
+from spillway.contract.limits import HEADERS_BYTES_MAX
 from spillway.contract.stores import StoreError
 
 log = logging.getLogger("spillway.archive")
@@ -39,6 +42,7 @@ QUEUED_MAX = 10_000
 SAVE_SECONDS = 1.0
 LOOK_SECONDS = 0.2  # between looks at what is queued; also how old the list of erasures may be when a batch goes
 STOP_SECONDS = 3.0  # for the batch on its way, after a signal
+REPLAYED = {"spillway-replay": "true"}  # as nodes mark the copies of kept messages
 
 Batch = list[tuple[Place, Event]]
 T = TypeVar("T")
@@ -48,8 +52,8 @@ class Replay:
     """Is one run of a replay. Its methods raise SpillwayError and StoreError."""
 
     def __init__(self, client: Client, archive: Archive, destination: str, tenant: str | None, key: str | None, mark: Bookmark, *,
-                 queued_max: int = QUEUED_MAX, skip_damaged: bool = False, wait: bool = True) -> None:
-        """`wait`: for the archiver, until it has written all events of the span."""
+                 queued_max: int = QUEUED_MAX, skip_damaged: bool = False, wait: bool = True, filtered: bool = True) -> None:
+        """`wait`: for the archiver, until it has written all events of the span. `filtered`: by the tenant's subscription."""
         self.mark = mark
         self.waiting = ""  # for what
         self._client, self._admin = client, client.admin
@@ -58,6 +62,8 @@ class Replay:
         self._queued_max = queued_max
         self._skip_damaged = skip_damaged
         self._wait = wait
+        self._filtered = filtered
+        self._wanted = Wanted(Destination(destination), ())
         self._source = ""
         self._erased = Erased()
         self._cursor = ""
@@ -69,12 +75,17 @@ class Replay:
         self._source = (await self._archive.label()).destination
         if self._destination == self._source:
             raise InvalidArgument("destination", f"{self._source!r} is the source of this archive; name the one that is to get the events")
-        policy = (await self._admin.get_destination(self._destination)).policy
-        async for route in self._admin.list_routes():
-            if self._tenant is None and any(one.destination == self._destination and one.by_subscription for one in route.targets):
-                raise InvalidArgument("tenant", f"is missing: {self._destination!r} is only for the tenants that subscribe to it, so "
-                                                "replay each of them by name")
-        if not self.mark.exact and time.time() - self.mark.saved_ms / 1000 > (policy.dedup_window or 0):
+        destination = await self._admin.get_destination(self._destination)
+        offering = [route async for route in self._admin.list_routes()
+                    if any(one.destination == self._destination and one.by_subscription for one in route.targets)]
+        if offering and self._tenant is None:
+            raise InvalidArgument("tenant", f"is missing: {self._destination!r} is only for the tenants that subscribe to it, so "
+                                            "replay each of them by name")
+        filters = []
+        if self._filtered and self._tenant is not None:
+            filters = await subscribed_filters(self._admin, offering, self._source, self._destination, self._tenant)
+        self._wanted = Wanted(destination, filters)
+        if not self.mark.exact and time.time() - self.mark.saved_ms / 1000 > (destination.policy.dedup_window or 0):
             log.warning("this replay was killed longer ago than the dedup_window of %r, so the events of its last second may come twice",
                         self._destination)
         with suppress(DestinationNotFound):
@@ -88,7 +99,8 @@ class Replay:
     async def count(self) -> None:
         """Does a dry run, which counts in the bookmark."""
         async def counted(batch: Batch) -> None:
-            self._note(batch, len(self._without_erased(batch)), 0)
+            events, filtered, opted_out = self._chosen(batch)
+            self._note(batch, len(events), 0, filtered, opted_out)
 
         await self._each(self.mark.until_ms, counted)
 
@@ -156,8 +168,8 @@ class Replay:
             self.mark.damaged.append(str(error))
 
     async def _send(self, producer: Producer, batch: Batch) -> None:
-        events = self._without_erased(batch)
-        left, sent, refused = events, list[tuple[Place, Event]](), 0
+        left, filtered, opted_out = self._chosen(batch)
+        sent, refused = list[tuple[Place, Event]](), 0
         while left:
             if time.monotonic() - self._looked > LOOK_SECONDS:
                 await self._look()
@@ -179,22 +191,35 @@ class Replay:
                 await asyncio.sleep(1)
         self.waiting = ""
         self._queued += len(sent)
-        self._note(batch, len(sent), refused)
+        self._note(batch, len(sent), refused, filtered, opted_out)
 
     async def _store(self, producer: Producer, batch: Batch) -> dict[int, SpillwayError]:
         """Returns the errors, by position."""
-        records = [BulkRecord(self._destination, event.content, event.tenant, event.key, event.headers, event.id or f"{shard}-{sequence}",
-                              dedup_id=f"{self.mark.id}-{ms:x}-{sequence:x}-{shard:x}") for (ms, shard, sequence), event in batch]
+        records = [BulkRecord(self._destination, event.content, event.tenant, event.key, event.headers | REPLAYED,
+                              event.id or f"{shard}-{sequence}", dedup_id=f"{self.mark.id}-{ms:x}-{sequence:x}-{shard:x}")
+                   for (ms, shard, sequence), event in batch]
+        # For one such event the client would refuse the whole batch, and the replay could never go on.
+        errors: dict[int, SpillwayError] = {i: InvalidArgument("headers", "leave no room for spillway-replay")
+                                            for i, (_, event) in enumerate(batch) if event.headers and not _has_room(event.headers)}
+        fitting = [i for i in range(len(batch)) if i not in errors]
         try:
-            await producer.send_many(records)
+            await producer.send_many([records[i] for i in fitting])
         except PartialFailure as failure:
-            return dict(failure.errors)
-        return {}
+            errors |= {fitting[i]: error for i, error in failure.errors.items()}
+        return errors
 
-    def _note(self, batch: Batch, queued: int, refused: int) -> None:
+    def _chosen(self, batch: Batch) -> tuple[Batch, int, int]:
+        """Returns the events to send, how many the filter leaves out, and how many opt out."""
+        left = self._without_erased(batch)
+        passing = [one for one in left if self._wanted.passes(one[1])]
+        chosen = [one for one in passing if not self._wanted.opts_out(one[1])]
+        return chosen, len(left) - len(passing), len(passing) - len(chosen)
+
+    def _note(self, batch: Batch, queued: int, refused: int, filtered: int, opted_out: int) -> None:
         mark = self.mark
         mark.place, mark.queued, mark.refused = batch[-1][0], mark.queued + queued, mark.refused + refused
-        mark.erased += len(batch) - queued - refused
+        mark.filtered, mark.opted_out = mark.filtered + filtered, mark.opted_out + opted_out
+        mark.erased += len(batch) - queued - refused - filtered - opted_out
 
     def _without_erased(self, batch: Batch) -> Batch:
         return [(place, event) for place, event in batch if not self._erased.covers(event.tenant, event.key, place[0])]
@@ -267,3 +292,7 @@ class Replay:
             except (Unavailable, ResourceExhausted) as error:
                 self.waiting = str(error)
                 await asyncio.sleep(1)
+
+
+def _has_room(headers: dict[str, str]) -> bool:
+    return len("".join(map("".join, (headers | REPLAYED).items())).encode()) <= HEADERS_BYTES_MAX

@@ -17,6 +17,7 @@ from spillway.archive.objects import Archive
 from spillway.archive.replay import Replay
 from spillway.archive.scrub import Report, verify
 from spillway.client import Client, DeliveryPolicy, Destination, InvalidArgument, OverBudget, Record, Retention, Route, RouteTarget
+from spillway.contract.limits import HEADERS_BYTES_MAX
 from spillway.contract.stores import StoreError, open_store
 
 from tests.integration.cluster_process import ClusterProcesses
@@ -314,3 +315,39 @@ async def test_a_replay_gives_no_tool_the_events_of_tenants_that_did_not_choose_
     with pytest.raises(InvalidArgument, match="subscribe"):
         await scene.replay()
     await scene.replay(tenant=scene.tenant)
+
+
+def opting_out(n):
+    return json.dumps({"type": "track", "n": n, "integrations": {"All": n % 2 == 0}}).encode()
+
+
+async def test_a_replay_leaves_out_what_opts_out_or_is_filtered_and_marks_the_rest(scene):
+    await scene.history(12, content=opting_out)
+    await scene.apply(scene.tool, segment_all="obey")
+    await scene.admin.create_route(Route(scene.tenant, (RouteTarget(scene.source), RouteTarget(scene.tool, by_subscription=True))))
+    await scene.admin.subscribe(scene.tenant, scene.tenant, scene.tool, filter="key != 'k0'")
+
+    for options, counts in (({}, (4, 4, 4, 0)), ({"filtered": False}, (6, 6, 0, 0))):
+        dry = await scene.replay(tenant=scene.tenant, **options)
+        await dry.count()
+        assert (dry.mark.queued, dry.mark.opted_out, dry.mark.filtered, dry.mark.erased) == counts
+    replay = await scene.replay(tenant=scene.tenant)
+    await replay.run("replays/one")
+    assert (replay.mark.queued, replay.mark.opted_out, replay.mark.filtered, await scene.queued()) == (4, 4, 4, 4)
+    async with scene.client.consumer(scene.tool) as consumer:
+        got = {}
+        for _ in range(4):
+            message = await consumer.next_message(LONG)
+            got[json.loads(message.payload)["n"]] = dict(message.headers)
+            message.ack()
+    assert got == {n: {"spillway-replay": "true"} for n in (2, 4, 8, 10)}
+
+
+async def test_an_event_without_room_for_the_mark_does_not_stop_a_replay(scene):
+    await scene.archive.claim(scene.source)
+    events = [Event(time_text(PAST_MS), 1, n + 2, scene.tenant, "k", headers={"a": "x" * size})
+              for n, size in enumerate((HEADERS_BYTES_MAX - 1, 1))]
+    await scene.archive.write([(scene.tenant, PAST_MS, line_of(one, b"[0]")) for one in events])
+    replay = await scene.replay()
+    await replay.run("replays/one")
+    assert (replay.mark.queued, replay.mark.refused, await scene.queued()) == (1, 1, 1)

@@ -71,8 +71,8 @@ def scrub(
 
 
 def replay_from(store: str, destination: str, tenant: str | None, key: str | None, since: Typed | None, until: Typed | None, *,
-                queued_max: int | None, restart: bool, skip_damaged: bool, wait: bool, dry_run: bool, yes: bool, output: Output,
-                connection: Connection) -> NoReturn:
+                queued_max: int | None, restart: bool, skip_damaged: bool, wait: bool, filtered: bool, dry_run: bool, yes: bool,
+                output: Output, connection: Connection) -> NoReturn:
     """Does `spillway replay --from`."""
     if since and until and since.moment >= until.moment:
         raise typer.BadParameter("it must be before --until", param_hint="--since")
@@ -91,7 +91,7 @@ def replay_from(store: str, destination: str, tenant: str | None, key: str | Non
         else:
             async with connect(connection) as client:
                 replay = Replay(client, archive, destination, tenant, key, mark, queued_max=queued_max or QUEUED_MAX,
-                                skip_damaged=skip_damaged, wait=wait)
+                                skip_damaged=skip_damaged, wait=wait, filtered=filtered)
                 await replay.check()
                 if earlier:
                     remark(f"going on after {plural(mark.queued, 'event')}")
@@ -104,10 +104,11 @@ def replay_from(store: str, destination: str, tenant: str | None, key: str | Non
             remark(f"warning: skipped: {damage}")
         notes = [f"{plural(mark.queued, 'event')} {'would be ' * (dry_run and not mark.done)}queued",
                  *([f"{mark.erased} of erased users left out"] * bool(mark.erased)), *([f"{mark.refused} refused"] * bool(mark.refused)),
-                 f"{size(archive.bytes_read)} read"]
+                 *([f"{mark.opted_out} opted out"] * bool(mark.opted_out)),
+                 *([f"{mark.filtered} left out by the subscription's filter"] * bool(mark.filtered)), f"{size(archive.bytes_read)} read"]
         print_done(f"{what}: {'; '.join(notes)}", output, messages=mark.queued, erased=mark.erased, refused=mark.refused,
                    damaged=mark.damaged, bytes_read=archive.bytes_read, since=time_text(mark.since_ms), until=time_text(mark.until_ms),
-                   dry_run=dry_run)
+                   opted_out=mark.opted_out, filtered=mark.filtered, dry_run=dry_run)
         return EXIT_FAILED if mark.refused else 0
 
     _run(store, "--from", work)

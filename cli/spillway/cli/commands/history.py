@@ -125,6 +125,7 @@ def replay(
     restart: Annotated[bool, typer.Option("--restart", help="With --from: begin anew, and send everything again.")] = False,
     skip_damaged: Annotated[bool, typer.Option("--skip-damaged", help="With --from: name damaged objects and go on.")] = False,
     no_wait: Annotated[bool, typer.Option("--no-wait", help="With --from: leave out what is not archived yet.")] = False,
+    no_filter: Annotated[bool, typer.Option("--no-filter", help="With --from: ignore the filter of the tenant's subscription.")] = False,
     dry_run: DryRun = False,
     yes: Yes = False,
     output: Format = Output.TABLE,
@@ -133,12 +134,13 @@ def replay(
     """Sends delivered or archived messages again, in order. Without --from, the destination must keep what it has delivered
     (--keep-delivered)."""
     others = ({"--id": message_id is not None, "--request-id": request_id} if store is not None else
-              {"--queued-max": queued_max, "--restart": restart, "--skip-damaged": skip_damaged, "--no-wait": no_wait})
+              {"--queued-max": queued_max, "--restart": restart, "--skip-damaged": skip_damaged, "--no-wait": no_wait,
+               "--no-filter": no_filter})
     for flag in filter(others.get, others):
         raise typer.BadParameter(f"it works only {'with' if store is None else 'without'} --from", param_hint=flag)
     if store is not None:
         replay_from(store, destination, tenant, key, since, until, queued_max=queued_max, restart=restart, skip_damaged=skip_damaged,
-                    wait=not no_wait, dry_run=dry_run, yes=yes, output=output, connection=connection)
+                    wait=not no_wait, filtered=not no_filter, dry_run=dry_run, yes=yes, output=output, connection=connection)
     if message_id == "":
         raise typer.BadParameter("it is empty; give an id, or leave the option out to send all messages again", param_hint="--id")
 

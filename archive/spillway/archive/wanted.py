@@ -1,0 +1,49 @@
+"""Decides which archived events a destination gets, as a route does for live ones: by their opt-outs, and the tenant's subscription."""
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from spillway.archive.events import Event
+from spillway.client import Destination, Route
+from spillway.client.admin.admin import Admin
+from spillway.contract import opt_outs
+from spillway.contract.filters import FilterError, compile_filter
+
+
+class Wanted:
+    """Judges events for one destination."""
+
+    def __init__(self, destination: Destination, filters: Sequence[str]) -> None:
+        """An event must pass one of the `filters`, if there are any."""
+        policy = destination.policy
+        self._tool = opt_outs.tool_of(destination.name, policy.segment_names, policy.consent_categories, policy.segment_all,
+                                      destination.http is not None)
+        self._filters = filters
+
+    def opts_out(self, event: Event) -> bool:
+        """Returns whether an event refuses the destination."""
+        payload = event.content
+        return opt_outs.may_opt_out(payload) and (said := opt_outs.read(payload)) is not None and said.refuses(self._tool)
+
+    def passes(self, event: Event) -> bool:
+        """Returns whether the subscription takes an event."""
+        return not self._filters or any(_matches(one, event) for one in self._filters)
+
+
+async def subscribed_filters(admin: Admin, routes: Sequence[Route], archived: str, destination: str, tenant: str) -> list[str]:
+    """Returns the filters of a tenant's subscriptions to a destination; none if one of them takes everything. Of the `routes` that offer
+    it, those count that also lead to the `archived` destination, or else all."""
+    feeding = [route for route in routes if any(one.destination == archived for one in route.targets)]
+    filters = []
+    for route in feeding or routes:
+        settings = await admin.get_tenant(route.source, tenant)
+        if settings is not None and destination in settings.subscriptions:
+            filters.append(settings.subscriptions[destination].filter)
+    return filters if all(filters) else []
+
+
+def _matches(text: str, event: Event) -> bool:
+    try:
+        return compile_filter(text).matches(event.headers, event.tenant, event.key, event.id)
+    except FilterError:  # a route makes no copy then
+        return False
