@@ -43,6 +43,7 @@ from spillway.v1.queue_service_pb2 import (
     Subscribe,
 )
 
+from tests.simulation.cluster import opt_outs
 from tests.simulation.cluster.loop import Process
 from tests.simulation.cluster.rpc import EOF, Channel
 from tests.simulation.cluster.violation import Violation
@@ -125,6 +126,8 @@ class Source(Client):
         self.serial += 1
         destination, tenant, key = rnd.choice(self.queues)
         payload = f"{destination}/{self.process.name}/{self.serial}".encode() + b"." * rnd.choice((0, 0, 20, 300))
+        if world.options.opt_outs:
+            payload = opt_outs.as_event(world.seed, opt_outs.name_in(payload))
         record = ProduceRecord(destination=destination, tenant=tenant, key=key, message=Message(payload=payload))
         if world.options.searches:
             record.message.id = f"{self.process.name}-{self.serial}"
@@ -394,6 +397,9 @@ class Operator(Client):
     async def create(self, destinations: list[admin.Destination], routes: list[admin.Route]) -> None:
         """Creates what the run needs."""
         for destination in destinations:
+            wanted = admin.UpdateDestinationRequest(destination=destination, allow_missing=True)
+            while self.world.options.opt_outs and await self._call("UpdateDestination", wanted) is None:  # until the level has risen
+                await asyncio.sleep(0.1)
             await self._call("CreateDestination", admin.CreateDestinationRequest(destination=destination))
         for route in routes:
             await self._call("CreateRoute", admin.CreateRouteRequest(route=route))
@@ -420,7 +426,10 @@ class Operator(Client):
         while not self.idle:
             await asyncio.sleep(0.05)
         for destination in self.world.destinations:
-            await self._open(admin.Destination(name=destination.name, policy=admin.DeliveryPolicy(ordering=destination.policy.ordering)))
+            opened = admin.Destination(name=destination.name, policy=admin.DeliveryPolicy(ordering=destination.policy.ordering))
+            if self.world.options.opt_outs:
+                opt_outs.describe(opened.name, opened.policy)
+            await self._open(opened)
         self.finished = True
 
     async def _open(self, destination: admin.Destination) -> None:

@@ -21,6 +21,7 @@ from spillway.v1.queue_service_pb2 import (
 from spillway.v1.simple_service_pb2_grpc import SimpleServiceStub
 
 from tests.simulation.cluster.clients import REPLY_SECONDS, Client, Sent, Source
+from tests.simulation.cluster.opt_outs import name_in
 from tests.simulation.cluster.violation import Violation
 
 if TYPE_CHECKING:
@@ -64,7 +65,7 @@ class Sender(Source):
             self.pending.extend(self.draw() for _ in range(min(self.left, rnd.choice((1, 3, 12)))))
             if self.repeats:
                 for sent in self.pending:
-                    sent.record.dedup_id = sent.record.message.payload.rstrip(b".").decode()
+                    sent.record.dedup_id = name_in(sent.record.message.payload)
             while self.pending:
                 await self._send(list(self.pending))
 

@@ -16,6 +16,7 @@ from spillway.broker.runtime.peers.subscription_cache import UNDER_WAY_SECONDS
 from spillway.v1 import admin_service_pb2 as admin
 
 from tests.simulation.cluster.clients import Operator, Sent
+from tests.simulation.cluster.opt_outs import refuses
 from tests.simulation.cluster.tenants import TENANTS
 from tests.simulation.cluster.violation import Violation
 
@@ -96,7 +97,7 @@ class Switcher(Operator):
         for target in self.world.targets[SOURCE]:
             for state, confirmed, touched in self.spans[record.tenant, target]:
                 if confirmed < (sent.drawn_at if slow else sent.acknowledged_at) and sent.acknowledged_at < touched:
-                    wanted = state == ON or (state == ONE_KEY and record.key == "k0")
+                    wanted = (state == ON or (state == ONE_KEY and record.key == "k0")) and not refuses(record.message.payload, target)
                     self.world.counts[f"copies {'wanted' if wanted else 'unwanted'} by a switch"] += 1
                     if wanted != ((target.encode(), record.message.payload) in stored):
                         raise Violation("switch", f"{target!r} {'lacks' if wanted else 'has'} {record.message.payload[:20]!r}, which was "

@@ -10,6 +10,7 @@ import pytest
 
 from tests.simulation.__main__ import REPLAY, some
 from tests.simulation.cluster.mutations import first_failure
+from tests.simulation.cluster.violation import Violation
 from tests.simulation.cluster.world import Options, World
 from tests.simulation.dispatcher.world import has_dispatcher, world_of
 from tests.simulation.likely import likely
@@ -44,6 +45,19 @@ def test_a_search_by_id_agrees_with_the_logs(faults: dict[str, float]) -> None:
 def test_skipped_copies_are_counted_once_and_their_notices_kept_whatever_fails() -> None:
     options = Options(budgets=True, routes=True, seconds=6.0, success=0.5, faults={"kill_leader": 1.0})
     assert any(World(seed, options).run()["copies skipped"] for seed in range(5))
+
+
+OPTING_OUT = Options(opt_outs=True, routes=True, seconds=3.0, messages=30, dedup=0.3, faults={"kill_leader": 1.0})
+
+
+def test_opt_outs_hold_and_are_counted_once_whatever_fails() -> None:
+    assert World(1, OPTING_OUT).run()["copies opted out"]
+
+
+def test_an_ignored_opt_out_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("spillway.contract.opt_outs.read", lambda payload: None)
+    with pytest.raises(Violation, match="opt-out"):
+        World(1, OPTING_OUT).run()
 
 
 def test_test_events_are_stored_once_whatever_fails() -> None:

@@ -31,7 +31,7 @@ from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, LeasedRun
 
 from tests.properties.order_history import violations
-from tests.simulation.cluster import applications, budgets
+from tests.simulation.cluster import applications, budgets, opt_outs
 from tests.simulation.cluster.applications import (
     ConsumingApplication,
     DrainingApplication,
@@ -166,6 +166,13 @@ class Options:
     moves: bool = False
     """Whether an operator moves the route's targets, and a few waiting queues are enough for messages to be held."""
 
+    opt_outs: bool = False
+    """Whether records are Segment events, of which some refuse destinations."""
+
+    def with_opt_outs(self, seed: int) -> Options:
+        """Adds that in a third of the seeds from 1,000,000 on."""
+        return replace(self, opt_outs=seed >= 1_000_000 and not self.changes and random.Random(f"with opt-outs {seed}").random() < 1 / 3)
+
     def with_moves(self, seed: int) -> Options:
         """Adds that in half of the seeds with a route, from 100 on. Producers then go on for long enough."""
         if seed < 100 or not self.routes or self.changes or random.Random(f"with moves {seed}").random() < 1 / 2:
@@ -287,7 +294,7 @@ class World:
             Options.draw(self.rnd).with_members(seed).with_applications(seed).with_ids(seed).with_processes(seed).with_tenants(seed).with_busy(seed)
             .with_subscriptions(seed).with_searches(seed).with_scarcity(seed))
         if options is None and self.MEDDLES:
-            self.options = self.options.with_erasures(seed).with_trials(seed).with_budgets(seed).with_moves(seed)
+            self.options = self.options.with_erasures(seed).with_trials(seed).with_budgets(seed).with_moves(seed).with_opt_outs(seed)
         if nodes:
             self.options = self.options.with_nodes(nodes)
         self.counts: Counter[str] = Counter()
@@ -358,6 +365,8 @@ class World:
             policy.keep_delivered_bytes_max = rnd.choice((0, 1 << 20))
         if self.options.budgets and name == budgets.FULL:
             budgets.draw(rnd, policy)
+        if self.options.opt_outs:
+            opt_outs.describe(name, policy)
         return admin.Destination(name=name, policy=policy)
 
     def _plan(self) -> None:
@@ -711,6 +720,8 @@ class World:
             observer = self.observers[sent.shard]
             if sequence == 1 or sent.record.destination in self.targets or sequence in observer.dropped:
                 continue
+            if opt_outs.refuses(sent.record.message.payload, sent.record.destination):
+                continue
             if sequence in observer.fanned and observer.fanned[sequence][2].away:
                 place = next(((one, number) for one in self.observers.values() for number, (name, body) in one.bodies.items()
                               if body == sent.body and name.partition(PART)[0] == sent.queue), None)
@@ -740,7 +751,7 @@ class World:
             queue = name.partition(PART)[0]
             payload = Message.FromString(body).payload
             stored[queue.split(b"\0")[0], payload] += 1
-            source, who, serial = payload.rstrip(b".").decode().split("/")
+            source, who, serial = opt_outs.name_in(payload).split("/")
             if self.producers[int(who[1:])].ordered and payload not in self.late_payloads:
                 if int(serial) <= last.get((queue, source, who), 0):
                     wrong.append(f"record {serial} of {who} to {source!r} is stored in {queue!r} behind {last[queue, source, who]}")
@@ -753,6 +764,8 @@ class World:
         refused = [found for found in stored if found[1] in self.refused_payloads]
         if refused:
             raise Violation("bug", f"{len(refused)} records are stored, and a producer was told that they are not, such as {refused[0]}")
+        if self.options.opt_outs:
+            opt_outs.check(self, stored)
         stored.update(budgets.skipped(self, stored))
         for producer, sent, _ in self.acks:
             if self.eraser.may_lose(sent):
@@ -761,6 +774,6 @@ class World:
                 self.switcher.check(sent, stored)
                 continue
             for target in self.targets.get(sent.record.destination, (sent.record.destination,)):
-                if not stored[target.encode(), sent.record.message.payload]:
+                if not stored[target.encode(), sent.record.message.payload] and not opt_outs.refuses(sent.record.message.payload, target):
                     raise Violation("I1", f"a record of {producer.process.name} to {sent.record.destination!r} is acknowledged, and "
                                     f"{target!r} does not have it")
