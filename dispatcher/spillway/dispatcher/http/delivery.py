@@ -189,7 +189,7 @@ class HttpBatchDelivery:
             result = await sender.post(body, headers, line) if self._unsent is None else self._unsent
             now, sent = channel.wall(), body if frame is None else echoable(frame, body)
             by_status = decide(result, now, channel.senders.rules, headers, sent)
-            by_mapping = None if self._mapping is None else await self._mapping.judge(result, by_status, now, sent)
+            by_mapping = None if self._mapping is None else await self._mapping.judge(result, by_status, now, sent, len(items))
         except BaseException:
             if span is not None:
                 span.end()

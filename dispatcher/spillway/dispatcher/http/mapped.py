@@ -4,10 +4,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import replace
+from datetime import UTC, datetime
 from itertools import islice
 from typing import Final
 
 from spillway.dispatcher.http.batch_request import NOT_JSON, BatchFormat, id_of, uid_of
+from spillway.dispatcher.http.headers import REPLAY
 from spillway.dispatcher.http.result import Failure, Result
 from spillway.dispatcher.http.statuses import ACTIONS, decide, ruled
 from spillway.dispatcher.http.tenant_senders import TenantSender
@@ -66,6 +68,10 @@ class TenantMapping:
                 "id": id_of(run, message), "uid": uid_of(run, message), "key": run.key, "lane": run.lane, "shard": run.shard,
                 "sequence": message.sequence, "attempt": message.attempt,
                 "headers": dict(message.headers) if self.steps.see_headers else {}}
+            if self.steps.see_replay:
+                variables["message"]["replay"] = REPLAY in message.headers
+        if self.steps.see_now:
+            variables["now"] = datetime.fromtimestamp(self._sender.group.shared.clocks.wall(), UTC)
         return self._request(self.steps.event, message.payload, variables)
 
     async def events(self, runs: Sequence[Run], format: BatchFormat) -> dict[int, tuple[list[bytes], Outcome | None]]:
@@ -125,8 +131,9 @@ class TenantMapping:
         found = await sender.group.shared.runner.evaluate(self._subject, step, payload, variables)
         return found if isinstance(found, Mapped) else _outcome(found)
 
-    async def judge(self, result: Result, by_status: Outcome, now: float, sent: bytes) -> Outcome | None:
-        """Returns what `mapping.outcome` says of a response; None if its status decides, as in `by_status`. `sent` is as for `decide`.
+    async def judge(self, result: Result, by_status: Outcome, now: float, sent: bytes, count: int = 1) -> Outcome | None:
+        """Returns what `mapping.outcome` says of a response; None if its status decides, as in `by_status`. `sent` is as for `decide`,
+        and `count` the number of events in the request.
 
         A response that the expression cannot judge neither delivers a message nor ends it."""
         step = self.steps.response
@@ -136,7 +143,7 @@ class TenantMapping:
         if self.steps.see_body and (not result.complete or result.detail):
             found = Failed(f"mapping.outcome: {result.detail or 'the response is cut off, or too large'}")
         else:
-            variables: Variables = {"status": result.status}
+            variables: Variables = {"status": result.status, "count": count}
             if self.steps.see_response_headers:
                 variables["headers"] = _headers_of(result)
             found = await self._sender.group.shared.runner.evaluate(self._subject, step, result.body, variables)

@@ -13,12 +13,12 @@ from spillway.contract.mapping.syntax import place, serialized, tree_of, walk
 from spillway.dispatcher.mapping.functions import BODIES
 from spillway.dispatcher.mapping.json_values import JSON
 from spillway.dispatcher.mapping.parts import MappingError, Variables
-from spillway.dispatcher.mapping.reads import only, reads_of, selection
+from spillway.dispatcher.mapping.reads import only, reads_of, selection, selects
 from spillway.dispatcher.mapping.rewrites import NOT_PLAIN, rewrite
 
 ITERATIONS_MAX: Final = 10_000  # of all loops of an expression; the engine's own limit
 VARIABLES: Final = (*OF_EVENT, *OF_RESPONSE)
-_AS_GIVEN: Final = ("event", "body", "payload")  # ready for the engine
+_AS_GIVEN: Final = ("event", "body", "payload", "now")  # ready for the engine
 _MISSING = re.compile(r'(?s)Key not found in map : "(.*)"')
 _NO_OVERLOAD = re.compile(r"No matching overloads found : ([\w.,()\[\]<>=!&|?*/%+@: -]{1,120})\Z")  # has only types
 _NO_VARIABLE = re.compile(r'No value with name "(\w+)"')
@@ -44,6 +44,8 @@ class Expression:
             self._parsed = _engine().compile(text, disable_check=True).serialize()
             tree = self.tree()
             self.reads = reads_of(tree.expr, VARIABLES)
+            # Receivers of a whole `message` may refuse a field that they do not know.
+            self._hides_replay = self.reads.get("message", {}) is None and not selects(tree.expr, "message", "replay")
             rewrite(tree.expr)
             self._program = _engine().deserialize(serialized(tree))
         except (RuntimeError, DecodeError, RecursionError):
@@ -57,6 +59,8 @@ class Expression:
     def evaluate(self, variables: Variables) -> Any:
         """Returns what it gives, for `JSON` to write. Raises MappingError."""
         given = only(variables, self.reads)
+        if self._hides_replay and "message" in given:
+            given["message"] = {name: one for name, one in given["message"].items() if name != "replay"}
         for name in self._to_take:
             if name in given:
                 given[name] = JSON.taken(given[name])

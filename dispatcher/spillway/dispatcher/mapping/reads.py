@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from spillway.contract.mapping.syntax import Node, children
+from spillway.contract.mapping.syntax import Node, children, walk
 
 Reads = dict[str, Any]
 """Has the fields that are read: for each, the Reads of its own fields, or None if it is used as a whole."""
@@ -36,6 +36,17 @@ def selection(node: Node) -> tuple[Node, str] | None:
     if node.call.function in _SELECTING and node.call.args[1].constant.HasField("text"):
         return node.call.args[0], node.call.args[1].constant.text
     return None
+
+
+def selects(root: Node, variable: str, field: str) -> bool:
+    """Returns whether an expression names a field of a variable, also under a name that `cel.bind` has given to that."""
+    names = {variable}
+    for node in walk(root):
+        if node.loop.initial.ident.name in names:
+            names.add(node.loop.accumulator)
+        elif (selected := selection(node)) is not None and selected[1] == field and selected[0].ident.name in names:
+            return True
+    return False
 
 
 def _add(reads: Reads, path: list[str]) -> None:

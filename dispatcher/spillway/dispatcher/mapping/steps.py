@@ -24,6 +24,8 @@ class Steps(NamedTuple):
     # Whether expressions may use variables that take time to make.
     see_message: bool
     see_headers: bool  # of the message
+    see_replay: bool
+    see_now: bool
     see_body: bool  # of the response
     see_response_headers: bool
 
@@ -44,11 +46,11 @@ def steps_of(mapping: HttpMapping, batch: Batch | None) -> Steps:
 
     event = step(REQUEST, FOR_EACH_EVENT + FOR_EACH_REQUEST) if batch is None else step(EVENT, FOR_EACH_EVENT)
     misfit = misfit_of(mapping, batch)
-    see_message = event is not None and any("message" in text for _, text in event.expressions)
-    whole = event is not None and any(_may_see_headers(text) for _, text in event.expressions)
+    texts = "" if event is None else "\n".join(text for _, text in event.expressions)
     return Steps(event, None if batch is None else step(FRAME, FOR_EACH_REQUEST), step(RESPONSE, ("outcome",)),
                  _TYPES.get(mapping.format, "application/json"), f"mapping.{misfit[0]}: {misfit[1]}" if misfit else "",
-                 see_message, whole, "body" in mapping.outcome or "text" in mapping.outcome, "headers" in mapping.outcome)
+                 "message" in texts, _may_see_headers(texts), "replay" in texts, re.search(r"\bnow\b", texts) is not None,
+                 "body" in mapping.outcome or "text" in mapping.outcome, "headers" in mapping.outcome)
 
 
 def _may_see_headers(text: str) -> bool:

@@ -24,6 +24,7 @@ from spillway.contract.limits import (
     CONCURRENCY_MAX,
     EXPRESSION_BYTES_MAX,
 )
+from spillway.contract.mapping.fields import level_of
 from spillway.contract.policy import (
     BYTES,
     CHOICE,
@@ -171,7 +172,7 @@ def levels(message: Any) -> dict[str, int]:
     part are listed, as in "oauth2.refresh_token", if they are newer than the part."""
     known, found = _BY_NAME[message.DESCRIPTOR.name], {}
     for field, value in ((known[one.name], value) for one, value in message.ListFields() if one.name in known):
-        found[field.name] = field.level
+        found[field.name] = max(field.level, level_of(value)) if message.DESCRIPTOR.name == "HttpMapping" else field.level
         if field.kind in FIELDS:
             found |= {f"{field.name}.{name}": level for name, level in levels(value).items() if level > field.level}
     return found

@@ -29,7 +29,8 @@ _FIELDS = sorted({*(field.name for field in FIELDS["HttpTarget"]), *(path.remove
 
 def guarded_fields(http: Any) -> list[str]:
     """Returns the fields that are set in a target or endpoint of the protocol, and that a dispatcher must not ignore."""
-    return [name for name, level in levels(http).items() if level >= LEVEL and name not in _UNGUARDED]
+    return [name for name, level in levels(http).items()
+            if level >= LEVEL and name not in _UNGUARDED and not name.startswith("mapping.")]  # "mapping" stands for its fields
 
 
 def needs(http: Any) -> list[str]:

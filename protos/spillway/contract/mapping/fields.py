@@ -5,13 +5,25 @@ import re
 from typing import Any
 
 OF_TENANT = ("tenant", "destination", "values")
-OF_EVENT = ("event", "payload", "message", *OF_TENANT)
-OF_RESPONSE = ("status", "headers", "body", "text")
+OF_EVENT = ("event", "payload", "message", "now", *OF_TENANT)
+OF_RESPONSE = ("status", "headers", "body", "text", "count")
 FOR_EACH_EVENT = ("filter", "body", "action")
 FOR_EACH_REQUEST = ("path", "query", "headers", "method")
 # Reads of `values`. Strings and comments are matched, too, so that nothing in them counts.
 _VALUE = re.compile(r"""(?<![\w.?])values\s*(?:\.\??\s*(\w+)\b(?!\s*\()|\[\??\s*["']([\w-]+)["']\s*\])|"""
                     r"""'(?:\\.|[^'\\\n])*'|"(?:\\.|[^"\\\n])*"|//.*""")
+_TOKEN = re.compile(r"""(?s)[rR](?:'{3}.*?'{3}|"{3}.*?"{3}|'[^']*'|"[^"]*")|('{3}|"{3}|'|")(?:\\.|[^\\])*?(?:\1|\Z)|//[^\n]*|"""
+                    r"""\.\s*(?:bind|all|exists\w*|map|filter|opt\w*Map|sortBy)\s*\(\s*(?P<bound>\w+)|\.\s*(?:\?\s*)?\w+|"""
+                    r"""(?P<name>message\.replay\b|\w+)""")
+_OF_LEVEL_6 = frozenset(("now", "count", "message.replay"))
+
+
+def level_of(text: str) -> int:
+    """Returns the feature level from which on dispatchers have all variables that an expression of a mapping reads."""
+    if not any(name in text for name in _OF_LEVEL_6):
+        return 1
+    tokens = list(_TOKEN.finditer(text))
+    return 6 if _OF_LEVEL_6 & {one["name"] for one in tokens} - {one["bound"] for one in tokens} else 1
 
 
 def variables_of(field: str, batched: bool) -> tuple[str, ...]:

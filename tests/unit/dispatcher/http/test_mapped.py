@@ -66,6 +66,30 @@ async def test_the_first_envelope_that_is_sent_tells_the_gap(api):
     assert [(one["data"], one.get("gap")) for one in json.loads(api.bodies[0])] == [(1, 3), (2, None)]
 
 
+@pytest.mark.parametrize("headers", [{}, {"spillway-replay": "true"}])
+async def test_expressions_know_the_time_and_whether_an_event_is_a_replay(api, headers):
+    api.shared.clocks = Clocks(lambda: 0.0, lambda: 1767225601.5, lambda: 0.0)
+    mapping = HttpMapping(body="[millis(now) - millis(event.at), message.replay]")
+    await api.deliver([{"at": "2026-01-01T00:00:00Z"}, {"at": "2026-01-01T00:00:01Z", "for a worker": "x" * 40_000}], headers=headers,
+                      mapping=mapping)
+    api.shared.runner.workers.close()
+    assert [json.loads(one) for one in api.bodies] == [[1500, bool(headers)], [500, bool(headers)]]
+
+
+async def test_a_whole_message_has_no_replay_unless_the_expression_names_it(api):
+    await api.deliver([{"replay": 1}], mapping=HttpMapping(
+        filter="!message.replay", body="[message, event.replay]", query='cel.bind(m, message, {"r": m.replay})'))
+    assert json.loads(api.bodies[0])[0].keys() == {"id", "uid", "key", "lane", "shard", "sequence", "attempt", "headers"}
+    assert api.requests[0].query["r"] == "false"
+
+
+@pytest.mark.parametrize(("fields", "count"), [({}, 1), ({"batch": Batch()}, 3)])
+async def test_an_outcome_knows_the_number_of_events(api, fields, count):
+    api.says(500, {"stored": count})
+    await api.deliver([1, 2, 3], mapping=HttpMapping(outcome='body.stored == count ? "delivered" : ""'), **fields)
+    assert len(api.bodies) == 3 // count
+
+
 async def test_a_request_is_mapped_and_signed_as_it_is_sent(api):
     from standardwebhooks import Webhook
 

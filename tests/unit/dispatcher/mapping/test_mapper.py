@@ -44,6 +44,7 @@ def body(expression, event="{}", **more):
     ("[event.s + event.s, event.l + event.l]", '{"s": "a", "l": [1]}', '["aa",[1,1]]'),
     ("event.l.filter(x, x.n > 1).map(x, x.n * event.by)", '{"l": [{"n": 1}, {"n": 2.5}], "by": 2}', "[5.0]"),
     ("cel.bind(event, event.inner, event.a)", '{"inner": {"a": 1}}', "1"),
+    ("cel.bind(now, event.now, [1].map(count, count + now))", '{"now": 1}', "[2]"),
     ("event[event.which]", '{"which": "b", "b": 2}', "2"),
     ("event.a > 1 ? event.a : null", '{"a": 1}', "null"),
     ('merge(omit(event, ["a", "z"]), {"c": 3})', '{"a": 1, "b": 2, "c": 0}', '{"b":2,"c":3}'),

@@ -86,6 +86,15 @@ async def test_they_wait_for_their_feature_level(leader, tenant, http):
 
 
 @OWNERS
+async def test_new_variables_wait_for_their_feature_level(leader, tenant):
+    leader.node.meta.directory.level = 5
+    await put(leader, tenant, {"url": URL, "mapping": {"body": "cel.bind(now, 1, now)"}})
+    with pytest.raises(Refused, match=r"UNAVAILABLE: .*this needs 6"):
+        await put(leader, tenant, {"url": URL, "mapping": {"body": "millis(now)"}})
+    assert guarded_fields(Endpoint(mapping={"body": "millis(now)"})) == ["mapping"]  # or the next change would seem to drop a field
+
+
+@OWNERS
 @pytest.mark.parametrize(("http", "error"), [
     ({"mapping": {"body": "{\n  'a': evnt}"}}, "mapping.body: line 2, column 8: there is no variable"),
     ({"mapping": {"action": "{}"}}, "mapping.action: needs batch.lines"),
