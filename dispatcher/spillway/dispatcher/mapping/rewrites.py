@@ -1,8 +1,8 @@
 """Adapts expressions to JSON, and keeps them from crashing the engine. Pure.
 
 JSON has one kind of number, and null often stands for a missing field. Without this, an expression would work for most events and fail for
-a few: `price * quantity` when only the price has a fraction, or `event.?context.?ip` when the context is null. The engine's own operators
-cannot be replaced, so their calls are.
+a few: `price * quantity` when only the price has a fraction, or `event.?context.?ip` when the context is null, or `[]` as PHP writes an
+empty object. The engine's own operators cannot be replaced, so their calls are.
 
 The engine crashes when it hands Python a list or map with something that Python has no type for: an optional value, or a string that is not
 UTF-8. So these become errors before they get into one.
@@ -19,9 +19,12 @@ from spillway.dispatcher.mapping.json_values import MASK
 NOT_PLAIN: Final = "@optional"  # the key that is missed if an optional value stands where it must not
 
 _MIXED = "type(X) == double && type(Y) in [int, uint] || type(Y) == double && type(X) in [int, uint]"
-_NULL = "optional.of(null)"
+_FIELD = "type(X) == type({}) ? cel.bind(Y, X[?B], Y == optional.of(null) ? optional.none() : Y) : optional.none()"
+_OF_OPTIONAL, _OF_EITHER = "@of_optional", "@of_either"  # stand for `.?`, by what it is applied to
 _TEMPLATES = {  # function -> what stands for a call of it. A, B, C are the receiver and the arguments; X, Y, Z are the template's own
-    "_?._": f"cel.bind(X, A, X == null || X == {_NULL} ? optional.none() : cel.bind(Y, X[?B], Y == {_NULL} ? optional.none() : Y))",
+    "_?._": f"cel.bind(X, A, {_FIELD})",
+    _OF_OPTIONAL: f"cel.bind(X, A.orValue(null), {_FIELD})",
+    _OF_EITHER: f"cel.bind(Z, A, cel.bind(X, type(Z) == type(optional.none()) ? Z.orValue(null) : Z, {_FIELD}))",
     **{f"_{sign}_": f"cel.bind(X, A, cel.bind(Y, B, type(X) != type(Y) && ({_MIXED}) ? double(X) {sign} double(Y) : X {sign} Y))"
        for sign in "+-*/"},
     **{name: f"math.{name}(double(B))" for name in ROUNDING},
@@ -42,8 +45,10 @@ def rewrite(root: Node) -> None:
     nodes = list(walk(root))
     named = {node.loop.accumulator for node in nodes if node.loop.range.HasField("list") and not node.loop.range.list.elements}
     doubtful = {member.id for node in nodes for member in _plain_parts(node) if _may_be_optional(member, named)}
+    chained = {node.id: _OF_OPTIONAL if node.call.args[0].call.function == "_?._" else _OF_EITHER
+               for node in nodes if node.call.function == "_?._" and _may_be_optional(node.call.args[0], named)}
     for node in reversed(nodes):  # each after those below it
-        guarded, function = node.id in doubtful, node.call.function
+        guarded, function = node.id in doubtful, chained.get(node.id, node.call.function)
         if function in _TEMPLATES and not (function == "_+_" and _no_number(node)):
             _replace(node, function, children(node))
         if guarded:

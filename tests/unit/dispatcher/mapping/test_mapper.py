@@ -66,6 +66,15 @@ def test_bodies(expression, event, expected):
     assert body(expression, event) == expected
 
 
+@pytest.mark.parametrize("other", ["[]", '[{"c": 1}]', '"text"', "1", "2.5", "true", "null"])
+@pytest.mark.parametrize("expression", ["event.?a.?b.?c", 'event[?"a"].?b.?c', "cel.bind(map, event.?a, map.?b.?c)",
+                                        "event.?a.orValue(0).?b.?c", "event.?a.optFlatMap(a, a.?b).?c"])
+def test_an_optional_field_of_what_is_no_map_is_missing(expression, other):
+    for event in ('{"a": %s}' % other, '{"a": {"b": %s}}' % other, *([] if "[" in expression else [other])):  # noqa: UP031
+        assert body(f"[?{expression}]", event) == "[]"
+    assert body(f"[?{expression}]", '{"a": {"b": {"c": 1}}}') == "[1]"
+
+
 @pytest.mark.parametrize("number", ["9007199254740993", "18446744073709551615", "-9223372036854775809", "1" + "0" * 400, "19.90", "1e3",
                                     "1E+3", "0.1234567890123456789012", "1e-7", "0.00001", "1e999", "1e-999", "1234567.891", "20.0"])
 def test_numbers_keep_their_digits(number):
@@ -178,6 +187,7 @@ def test_no_event_changes_the_host_leaves_the_path_or_splits_a_header(text):
     ({"body": "values.other"}, "{}", "there is no field other"),
     ({"body": "event.a"}, "[1", "mapping: the payload is not JSON"),
     ({"body": "event.a.b"}, '{"a": null}', "selected from null"),
+    ({"body": "event.a.?b.orValue(1)"}, "{}", "there is no field a"),
     ({"body": "event.a + 1"}, '{"a": "1"}', "these types do not fit: +"),
     ({"body": "[1, 1 / event]"}, "0", "divide by zero"),
     ({"body": "[event.?a]"}, '{"a": 1}', "optional value"),
