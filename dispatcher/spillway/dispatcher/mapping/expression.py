@@ -21,7 +21,7 @@ VARIABLES: Final = (*OF_EVENT, *OF_RESPONSE)
 _AS_GIVEN: Final = ("event", "body", "payload", "now")  # ready for the engine
 _MISSING = re.compile(r'(?s)Key not found in map : "(.*)"')
 _NO_OVERLOAD = re.compile(r"No matching overloads found : ([\w.,()\[\]<>=!&|?*/%+@: -]{1,120})\Z")  # has only types
-_NO_VARIABLE = re.compile(r'No value with name "(\w+)"')
+_NO_VARIABLE = re.compile(r'(?:[A-Z_]+: )?No value with name "(\w+)"')
 # The words of an error. Data follows a colon or a quote.
 _WORDS = re.compile(r"(?:[A-Z_]+: )?(?:<string>\.\w+\([<>\w, ]*\): )?((?:(?:lists|math)\.\w+: )?(?:UTF-8|[A-Za-z<>().,;_ -])*)")
 _PLACES_MAX: Final = 256  # fields whose places are remembered
@@ -30,6 +30,14 @@ _PLACES_MAX: Final = 256  # fields whose places are remembered
 @cache
 def _engine() -> cel.Env:
     return environment(VARIABLES, BODIES)
+
+
+class MissingVariable(MappingError):
+    """An evaluation has reached a variable that it was not given."""
+
+    def __init__(self, variable: str) -> None:
+        super().__init__(f"there is no {variable} here")
+        self.variable = variable
 
 
 class Expression:
@@ -70,6 +78,8 @@ class Expression:
         except (RuntimeError, SystemError, ValueError, OverflowError) as error:
             raise MappingError(self._why(f"{error.__cause__ or error}")) from None
         if isinstance(plain, str) and value.type() == cel.Type.ERROR:  # the engine returns its errors, as text
+            if (variable := _NO_VARIABLE.match(plain)) and variable[1] in VARIABLES:
+                raise MissingVariable(variable[1])
             raise MappingError(self._why(plain))
         return plain
 
@@ -84,8 +94,6 @@ class Expression:
             return f"{where}: there is no field {missing[1]}; use .?{missing[1]} if it may be missing"
         if call := _NO_OVERLOAD.search(error):
             return f"these types do not fit: {call[1].replace('_[?_]', '[?] on something other than a map or list').replace('_', ' ').strip()}"
-        if (variable := _NO_VARIABLE.search(error)) and variable[1] in VARIABLES:
-            return f"there is no {variable[1]} here"
         if "Iteration budget" in error:
             return f"its loops have more than {ITERATIONS_MAX:,} iterations"
         if "Applying SELECT" in error:

@@ -6,8 +6,8 @@ from typing import Any, Final
 
 from spillway.contract.http.fields import PATHS
 from spillway.dispatcher.mapping.cost import COPY_TIME, UNIT_BYTES, time_of
-from spillway.dispatcher.mapping.expression import VARIABLES, Expression
-from spillway.dispatcher.mapping.json_values import JSON, whole_bytes
+from spillway.dispatcher.mapping.expression import VARIABLES, Expression, MissingVariable
+from spillway.dispatcher.mapping.json_values import JSON, Decoder, whole_bytes
 from spillway.dispatcher.mapping.parts import (
     EVENT,
     REQUEST,
@@ -31,6 +31,8 @@ REASON_CHARACTERS_MAX: Final = 2000
 AFTER_SECONDS_MAX: Final = 86_400.0
 _OUTCOMES: Final = ("", *PATHS["http.statuses"].choices)
 _FILTERED: Final = Filtered()
+_OF_CONTENT: Final = {EVENT: ("event", "payload"), REQUEST: ("event", "payload"), RESPONSE: ("body", "text")}
+_TOO_DEEP: Final = "the JSON nests too deep"
 _SEPARATORS: Final = b",[{"  # one of these stands before each value
 
 
@@ -39,8 +41,6 @@ class Mapper:
 
     def __init__(self, step: Step) -> None:
         self._format = step.format
-        self._has_event = step.kind in (EVENT, REQUEST)
-        self._responds = step.kind == RESPONSE
         self._invalid: Failed | None = None
         self._expressions: list[Expression] = []
         self._size_max: int | None = None
@@ -49,14 +49,16 @@ class Mapper:
         except MappingError as error:
             self._invalid = Failed(str(error))
         self._reads = {name for one in self._expressions for name in one.reads}
+        self._of_content = [name for name in _OF_CONTENT.get(step.kind, ()) if name in self._reads]
 
-        readers = [one for one in self._expressions if "event" in one.reads]
-        of_event: Reads | None = {}
+        parsed = "body" if step.kind == RESPONSE else "event"
+        readers = [one for one in self._expressions if parsed in one.reads]
+        parts: Reads | None = {}
         for one in readers:
-            of_event = union(of_event, one.reads["event"])
-        self._decoder = decoder_of(of_event) if readers else None
+            parts = union(parts, one.reads[parsed])
+        self._decoder = decoder_of(parts) if readers else None
         if self._decoder is not None and len(readers) == 1:
-            readers[0].reads["event"] = None  # the decoder leaves nothing for it to drop
+            readers[0].reads[parsed] = None  # the decoder leaves nothing for it to drop
 
     def is_short(self, content: bytes, variables: Variables) -> bool:
         """Returns whether `evaluate` is certain to take little time and memory."""
@@ -86,14 +88,20 @@ class Mapper:
     def _evaluate(self, content: bytes, variables: Variables) -> Evaluated:
         if self._invalid is not None:
             return self._invalid
-        field, mapped = "", Mapped()
+        field, mapped, variables = "", Mapped(), dict(variables)
+        unusable: dict[str, str] = {}  # variables that the content cannot be, and why
         try:
-            variables = self._with_content(content, variables)
             for expression in self._expressions:
                 field = expression.field
+                for name in self._of_content:
+                    if name in expression.reads and name not in variables and name not in unusable:
+                        self._read(name, content, variables, unusable)
                 value = expression.evaluate(variables)
                 if field == "outcome":
-                    return _verdict(value)
+                    verdict = _verdict(value)
+                    if unusable and verdict.outcome in ("", "delivered"):  # what cannot be read may report a failure
+                        raise MissingVariable("body")
+                    return verdict
                 if field != "filter":
                     self._write(mapped, field, value)
                 elif value is False:
@@ -101,25 +109,28 @@ class Mapper:
                 elif value is not True:
                     raise MappingError("must give true or false")
         except MappingError as error:
-            return Failed(f"mapping.{field}: {error}" if field else f"mapping: {error}")
+            if isinstance(error, MissingVariable) and error.variable in unusable:
+                return Failed(f"mapping: {unusable[error.variable]}")
+            return Failed(f"mapping.{field}: {error}")
         except RecursionError:
-            return Failed("mapping: the JSON nests too deep")
+            return Failed(f"mapping: {_TOO_DEEP}")
         return mapped
 
-    def _with_content(self, content: bytes, variables: Variables) -> Variables:
-        reads, variables = self._reads, dict(variables)
-        if "event" in reads and self._has_event:
-            try:
-                variables["event"] = JSON.decode(content, self._decoder)
-            except ValueError:
-                raise MappingError("the payload is not JSON; expressions see other payloads as `payload`") from None
-        if "payload" in reads and self._has_event:
-            variables["payload"] = whole_bytes(content)
-        if self._responds and "text" in reads:
-            variables["text"] = content.decode(errors="replace")
-        if self._responds and "body" in reads:
-            variables["body"] = _body(content)
-        return variables
+    def _read(self, name: str, content: bytes, variables: Variables, unusable: dict[str, str]) -> None:
+        """Makes a variable of the content. If that cannot be done, only an evaluation that reaches the variable fails."""
+        try:
+            if name == "event":
+                variables[name] = JSON.decode(content, self._decoder)
+            elif name == "payload":
+                variables[name] = whole_bytes(content)
+            else:
+                variables[name] = content.decode(errors="replace") if name == "text" else _body(content, self._decoder)
+        except ValueError:
+            unusable[name] = "the payload is not JSON; expressions see other payloads as `payload`"
+        except MappingError as error:
+            unusable[name] = str(error)
+        except RecursionError:
+            unusable[name] = _TOO_DEEP
 
     def _write(self, mapped: Mapped, field: str, value: Any) -> None:
         if field == "body":
@@ -136,10 +147,10 @@ class Mapper:
             mapped.method = method_of(value)
 
 
-def _body(content: bytes) -> Any:
+def _body(content: bytes, decoder: Decoder | None) -> Any:
     """Returns a response as JSON, or None if it is something else. Broken JSON must not pass for that: it may report a failure."""
     try:
-        return JSON.decode(content if content.isascii() else content.decode(errors="replace").encode()) if content else None
+        return JSON.decode(content if content.isascii() else content.decode(errors="replace").encode(), decoder) if content else None
     except ValueError:
         if content.lstrip(b"\xef\xbb\xbf \t\r\n").startswith((b"{", b"[")):
             raise MappingError("the response is broken JSON; an outcome can read it as `text`") from None

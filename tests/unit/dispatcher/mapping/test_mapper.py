@@ -223,6 +223,26 @@ def test_a_filter_comes_first():
     assert run('{"type": "page"}', filter='event.type == "track"', body="event.missing") == Filtered()
 
 
+@pytest.mark.parametrize("payload", [b"", b"text", b"\xff\0", b"[" * 5000, b'["\\ufdd0", "\\u0000"]'], ids=range(5))
+def test_a_payload_fails_only_an_evaluation_that_reaches_it(payload):
+    assert run(payload, filter='!("a" in message.headers)', body="[event.a, payload]") == Filtered()
+    assert body('tenant == "acme" ? 1 : [event.a, payload]', payload) == "1"
+    for expression in ("event", "has(event.a)", "event.?a.orValue(1)", '{?"a": event.?a}', "[1].exists(x, x == event)", "type(event)"):
+        assert run(payload, body=expression).reason.startswith("mapping: "), expression
+
+
+def test_a_tombstone_can_become_a_request_of_its_own():
+    fields = {"body": 'size(payload) == 0 ? {} : {"plan": event.plan}', "method": 'size(payload) == 0 ? "DELETE" : "PUT"'}
+    assert [run(one, **fields) for one in ("", '{"plan": 1}')] == [Mapped(b"{}", method="DELETE"), Mapped(b'{"plan":1}', method="PUT")]
+
+
+@pytest.mark.parametrize(("status", "outcome", "stands"), [
+    (429, "throttle", True), (200, "park", True), (409, "", False), (200, "", False), (200, "delivered", False), (409, "delivered", False)])
+def test_a_broken_response_may_be_judged_by_its_status_but_never_as_a_success(status, outcome, stands):
+    found = mapper(RESPONSE, outcome=f'status > 0 ? "{outcome}" : body.error').evaluate(b'{"error": ', {"status": status})
+    assert found == Verdict(outcome) if stands else "broken JSON" in found.reason
+
+
 def test_the_frame_of_a_batch_has_no_event():
     assert "there is no event here" in mapper(FRAME, path="event.a").evaluate(b"", VARIABLES).reason
 
