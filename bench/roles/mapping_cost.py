@@ -20,8 +20,8 @@ _EXPRESSIONS = {"a dozen fields": DOZEN, "the whole event": WHOLE}
 async def map_alone(_counters: Counters, rounds: int) -> dict[str, Any]:
     """Returns the CPU time for an event of each mapping and raw limit, and the dearest event that runs on the event loop."""
     compiled = not LIBRARY.load()  # before the modules are imported
+    from spillway.contract.mapping.functions import BODIES
     from spillway.contract.mapping.language import environment
-    from spillway.dispatcher.mapping.functions import BODIES
     from spillway.dispatcher.mapping.parts import REQUEST, Failed, Step
     from spillway.dispatcher.mapping.runner import Runner
     from spillway.dispatcher.ports import Clocks

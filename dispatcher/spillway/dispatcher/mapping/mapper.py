@@ -5,9 +5,11 @@ import math
 from typing import Any, Final
 
 from spillway.contract.http.fields import PATHS
-from spillway.dispatcher.mapping.cost import COPY_TIME, UNIT_BYTES, time_of
-from spillway.dispatcher.mapping.expression import VARIABLES, Expression, MissingVariable
-from spillway.dispatcher.mapping.json_values import JSON, Decoder, whole_bytes
+from spillway.contract.mapping.cost import COPY_TIME, UNIT_BYTES, time_of
+from spillway.contract.mapping.errors import MappingError, MissingVariable
+from spillway.contract.mapping.expression import VARIABLES, Expression
+from spillway.contract.mapping.json_values import JSON, Decoder, whole_bytes
+from spillway.contract.mapping.reads import Reads, union
 from spillway.dispatcher.mapping.parts import (
     EVENT,
     REQUEST,
@@ -16,12 +18,10 @@ from spillway.dispatcher.mapping.parts import (
     Failed,
     Filtered,
     Mapped,
-    MappingError,
     Step,
     Variables,
     Verdict,
 )
-from spillway.dispatcher.mapping.reads import Reads, union
 from spillway.dispatcher.mapping.shape import decoder_of
 from spillway.dispatcher.mapping.writing import body_of, headers_of, method_of, path_of, query_of
 

@@ -52,7 +52,3 @@ class Failed(msgspec.Struct, array_like=True, tag=True):
 
 
 Evaluated = Mapped | Filtered | Verdict | Failed
-
-
-class MappingError(Exception):
-    """An expression has failed, or what it gives cannot be used. The message is as in `Failed`."""

@@ -5,8 +5,8 @@ import typing
 from typing import Any
 
 import msgspec
-from spillway.dispatcher.mapping.json_values import JSON, Decoder
-from spillway.dispatcher.mapping.reads import Reads, only
+from spillway.contract.mapping.json_values import JSON, Decoder
+from spillway.contract.mapping.reads import Reads, only
 
 OBJECTS_MAX = 12  # each takes a class of some kilobytes, for as long as its step stays compiled
 _typed_dict: Any = typing.TypedDict

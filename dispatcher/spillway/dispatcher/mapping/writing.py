@@ -12,8 +12,8 @@ from urllib.parse import quote, quote_plus
 from spillway.contract.http.customers import alike
 from spillway.contract.http.headers import HEADER_NAME, is_reserved
 from spillway.contract.limits import BATCH_BYTES_MAX, HTTP_HEADERS_BYTES_MAX
-from spillway.dispatcher.mapping.json_values import JSON
-from spillway.dispatcher.mapping.parts import MappingError
+from spillway.contract.mapping.errors import MappingError
+from spillway.contract.mapping.json_values import JSON
 
 BODY_BYTES_MAX: Final = 2 * BATCH_BYTES_MAX  # the largest payload, with room for base64
 FORM_BYTES_MAX: Final = 1 << 20

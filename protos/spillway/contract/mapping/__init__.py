@@ -1,4 +1,4 @@
-"""Defines the language of mappings, which nodes check and dispatchers evaluate. Pure, but for `child`.
+"""Defines the language of mappings, and evaluates it for nodes and dispatchers. Pure, but for `child`.
 
-`language` and `checks` load the CEL engine, so programs import them only when they meet a mapping.
+`language` loads the CEL engine, so programs import what depends on it only when they meet an expression.
 """

@@ -7,14 +7,14 @@ from typing import Any, Final
 
 from cel_expr_python import cel
 from google.protobuf.message import DecodeError
+from spillway.contract.mapping.errors import MappingError, MissingVariable
 from spillway.contract.mapping.fields import OF_EVENT, OF_RESPONSE
+from spillway.contract.mapping.functions import BODIES
+from spillway.contract.mapping.json_values import JSON
 from spillway.contract.mapping.language import environment
+from spillway.contract.mapping.reads import only, reads_of, selection, selects
+from spillway.contract.mapping.rewrites import NOT_PLAIN, rewrite
 from spillway.contract.mapping.syntax import place, serialized, tree_of, walk
-from spillway.dispatcher.mapping.functions import BODIES
-from spillway.dispatcher.mapping.json_values import JSON
-from spillway.dispatcher.mapping.parts import MappingError, Variables
-from spillway.dispatcher.mapping.reads import only, reads_of, selection, selects
-from spillway.dispatcher.mapping.rewrites import NOT_PLAIN, rewrite
 
 ITERATIONS_MAX: Final = 10_000  # of all loops of an expression; the engine's own limit
 VARIABLES: Final = (*OF_EVENT, *OF_RESPONSE)
@@ -30,14 +30,6 @@ _PLACES_MAX: Final = 256  # fields whose places are remembered
 @cache
 def _engine() -> cel.Env:
     return environment(VARIABLES, BODIES)
-
-
-class MissingVariable(MappingError):
-    """An evaluation has reached a variable that it was not given."""
-
-    def __init__(self, variable: str) -> None:
-        super().__init__(f"there is no {variable} here")
-        self.variable = variable
 
 
 class Expression:
@@ -64,7 +56,7 @@ class Expression:
         """Returns its syntax tree, as it was written."""
         return tree_of(self._parsed)
 
-    def evaluate(self, variables: Variables) -> Any:
+    def evaluate(self, variables: dict[str, Any]) -> Any:
         """Returns what it gives, for `JSON` to write. Raises MappingError."""
         given = only(variables, self.reads)
         if self._hides_replay and "message" in given:

@@ -13,7 +13,7 @@ from decimal import Decimal, InvalidOperation
 from typing import Any, Final
 
 import msgspec
-from spillway.dispatcher.mapping.parts import MappingError
+from spillway.contract.mapping.errors import MappingError
 
 MASK: Final = "\ufdd0"
 PATIENCE: Final = 512  # escapes that a quick evaluation mends; or it takes 64 huge numbers, or 8 pairs of close ones

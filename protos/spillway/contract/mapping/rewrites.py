@@ -12,9 +12,9 @@ from __future__ import annotations
 from functools import cache
 from typing import Final
 
+from spillway.contract.mapping.json_values import MASK
 from spillway.contract.mapping.language import ROUNDING, environment
 from spillway.contract.mapping.syntax import Node, children, members, tree_of, walk
-from spillway.dispatcher.mapping.json_values import MASK
 
 NOT_PLAIN: Final = "@optional"  # the key that is missed if an optional value stands where it must not
 

@@ -7,8 +7,8 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 from urllib.parse import quote
 
-from spillway.dispatcher.mapping.json_values import JSON
-from spillway.dispatcher.mapping.parts import MappingError
+from spillway.contract.mapping.errors import MappingError
+from spillway.contract.mapping.json_values import JSON
 
 _EPOCH = datetime.fromtimestamp(0, UTC)
 _MILLISECOND = timedelta(milliseconds=1)
