@@ -4,11 +4,13 @@ from __future__ import annotations
 import math
 from typing import Any, Final
 
+import msgspec
 from spillway.contract.http.fields import PATHS
+from spillway.contract.mapping.amounts import Amount, Cost, total
 from spillway.contract.mapping.cost import COPY_TIME, UNIT_BYTES, time_of
 from spillway.contract.mapping.errors import MappingError, MissingVariable
-from spillway.contract.mapping.expression import VARIABLES, Expression
-from spillway.contract.mapping.json_values import JSON, Decoder, whole_bytes
+from spillway.contract.mapping.expression import Expression
+from spillway.contract.mapping.json_values import JSON, PATIENCE, Decoder, whole_bytes
 from spillway.contract.mapping.reads import Reads, union
 from spillway.dispatcher.mapping.parts import (
     EVENT,
@@ -25,15 +27,21 @@ from spillway.dispatcher.mapping.parts import (
 from spillway.dispatcher.mapping.shape import decoder_of
 from spillway.dispatcher.mapping.writing import body_of, headers_of, method_of, path_of, query_of
 
-SHORT_TIME: Final = 4000.0  # see `cost`; real evaluations take a small part of their bound
-SIZES: Final = (1024, 512, 256, 128, 64)  # for which that is tried
+SHORT_TIME: Final = 20_000.0  # see `cost`; real evaluations take a small part of their bound
+SIZE_MAX: Final = 1024  # of a variable
+# The response to a batch may have more of both, for each further event. It comes once for all of them.
+TIME_FOR_EACH_EVENT: Final = 30.0
+SIZE_FOR_EACH_EVENT: Final = 48
 REASON_CHARACTERS_MAX: Final = 2000
 AFTER_SECONDS_MAX: Final = 86_400.0
 _OUTCOMES: Final = ("", *PATHS["http.statuses"].choices)
 _FILTERED: Final = Filtered()
-_OF_CONTENT: Final = {EVENT: ("event", "payload"), REQUEST: ("event", "payload"), RESPONSE: ("body", "text")}
+_OF_CONTENT: Final[dict[str, tuple[str, ...]]] = {
+    EVENT: ("event", "payload"), REQUEST: ("event", "payload"), RESPONSE: ("body", "text")}
 _TOO_DEEP: Final = "the JSON nests too deep"
 _SEPARATORS: Final = b",[{"  # one of these stands before each value
+_PARSED: Final = ("event", "body")
+_fields_in = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class Mapper:
@@ -43,7 +51,7 @@ class Mapper:
         self._format = step.format
         self._invalid: Failed | None = None
         self._expressions: list[Expression] = []
-        self._size_max: int | None = None
+        self._cost: Cost | None = None
         try:
             self._expressions = [Expression(field, text) for field, text in step.expressions]
         except MappingError as error:
@@ -62,21 +70,35 @@ class Mapper:
 
     def is_short(self, content: bytes, variables: Variables) -> bool:
         """Returns whether `evaluate` is certain to take little time and memory."""
-        if self._size_max is None:
-            roots = [(one.tree().expr, len(one.reads)) for one in self._expressions]
-            self._size_max = next((size for size in SIZES if sum(
-                time_of(root, VARIABLES, size) + COPY_TIME * size * min(read, 2) / 2 for root, read in roots) <= SHORT_TIME), 0)
-        most = self._size_max
-        if len(content) > most * UNIT_BYTES or len(content) - len(content.translate(None, _SEPARATORS)) > most:
-            return False
-        for name in self._reads:
-            if name in variables and _size(variables[name]) > most:
+        cost = self._cost
+        if cost is None:
+            cost = self._cost = self._found_cost()
+        count: int = variables.get("count", 1)
+        most, time = SIZE_MAX + SIZE_FOR_EACH_EVENT * (count - 1), SHORT_TIME + TIME_FOR_EACH_EVENT * (count - 1)
+        sizes: dict[str, float] = {}
+        if self._of_content:
+            if len(content) > most * UNIT_BYTES or (size := _size_of_json(content)) > most:
                 return False
-        return most > 0
+            for name in self._of_content:
+                sizes[name] = size if name in _PARSED else 1.0 + len(content) / UNIT_BYTES
+        for name in self._reads:
+            if name in variables:
+                sizes[name] = _size(variables[name])
+                if sizes[name] > SIZE_MAX:
+                    return False
+        if cost.time(sizes) <= time:
+            return True
+        # Most of a batch's response is one list. What an outcome does with the text of an error does not depend on that.
+        return "body" in sizes and cost.time_by_fields(sizes, "body", _sizes_of_fields(content, cost.fields_of("body"))) <= time
+
+    def _found_cost(self) -> Cost:
+        copied = [*self._of_content, *[name for one in self._expressions for name in one.reads]]
+        copies: list[Amount] = [{((name,),): COPY_TIME / 2} for name in copied]
+        return Cost(total(*copies, *[time_of(one.tree().expr) for one in self._expressions]))
 
     def evaluate_quickly(self, content: bytes, variables: Variables) -> Evaluated | None:
         """Works as `evaluate`, for what `is_short`. Returns None for odd JSON that would take long all the same."""
-        JSON.begin(quick=True)
+        JSON.begin(PATIENCE)
         result = self._evaluate(content, variables)
         return None if JSON.gave_up else result
 
@@ -155,6 +177,20 @@ def _body(content: bytes, decoder: Decoder | None) -> Any:
         if content.lstrip(b"\xef\xbb\xbf \t\r\n").startswith((b"{", b"[")):
             raise MappingError("the response is broken JSON; an outcome can read it as `text`") from None
         return None
+
+
+def _size_of_json(content: bytes) -> float:
+    """Returns its units; see `cost`."""
+    return max(1.0, len(content) / UNIT_BYTES, float(len(content) - len(content.translate(None, _SEPARATORS))))
+
+
+def _sizes_of_fields(content: bytes, names: list[str]) -> dict[str, float]:
+    """Returns the units of some fields of a JSON object, without parsing them. If it cannot tell, each has those of the whole."""
+    try:
+        fields = _fields_in(content)
+    except (ValueError, RecursionError):
+        return dict.fromkeys(names, _size_of_json(content))
+    return {name: _size_of_json(bytes(fields[name])) for name in names if name in fields}
 
 
 def _size(value: Any) -> float:

@@ -16,7 +16,9 @@ from spillway.dispatcher.ports import Clocks
 if TYPE_CHECKING:
     from spillway.dispatcher.mapping.mapper import Mapper
 
-OWN_SECONDS: Final = 0.0002  # of CPU time for each evaluation, which is about what a request takes
+OWN_SECONDS: Final = 0.0003  # of CPU time for each evaluation, which is about what a request takes
+BYTE_SECONDS: Final = 0.0000003  # more for each byte of an event or response; three times what it takes to reshape all of them
+OWN_BYTES: Final = 4096  # that count so, for each event
 LOOP_PART: Final = 0.02  # of the time fills the budget
 BUDGET_SECONDS: Final = 0.02
 LITTLE_SECONDS: Final = 0.0008  # that an evaluation draws
@@ -72,13 +74,15 @@ class Runner:
         if mapper is None or not mapper.is_short(content, variables):
             return None
 
+        count: int = variables.get("count", 1)
+        own = OWN_SECONDS + BYTE_SECONDS * min(len(content), OWN_BYTES * count)
         collects = gc.isenabled()
         gc.disable()  # a collection takes long, and is not this tenant's doing
         began = self._cpu()
         try:
             return mapper.evaluate_quickly(content, variables)
         finally:
-            beyond = self._cpu() - began - OWN_SECONDS
+            beyond = self._cpu() - began - own
             if collects:
                 gc.enable()
             if beyond > 0:

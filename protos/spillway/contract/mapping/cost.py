@@ -1,102 +1,191 @@
-"""Bounds the time that an expression can take for any input of a given size. Pure.
+"""Bounds the time that an expression can take, by the sizes of its variables. Pure.
 
-An evaluation cannot be interrupted, so only one that is certain to be short may run on the event loop. The bound may be far too high:
+An evaluation cannot be interrupted, so only one that is certain to be short may run on an event loop. The bound may be far too high:
 that only sends an evaluation to a worker. Sizes are in units of one JSON value or UNIT_BYTES of text. Times are in about microseconds.
 """
 from __future__ import annotations
 
 import math
+import re
+from collections.abc import Mapping
 from typing import Final
 
 from spillway.contract.limits import NAME_BYTES_MAX
+from spillway.contract.mapping.amounts import (
+    HELD,
+    MADE,
+    Amount,
+    Unbounded,
+    fixed,
+    is_fixed,
+    largest,
+    marked,
+    product,
+    scaled,
+    selected,
+    total,
+)
+from spillway.contract.mapping.expression import ITERATIONS_MAX, VARIABLES
 from spillway.contract.mapping.language import FUNCTIONS
+from spillway.contract.mapping.reads import selection
 from spillway.contract.mapping.syntax import Node, children
 
 UNIT_BYTES: Final = 32
 NODE_TIME: Final = 0.3
 COPY_TIME: Final = 1.0  # of a unit, into the engine or out of it
 SCAN_TIME: Final = 0.2  # of a unit that is compared, searched or converted
-LOOPS_MAX: Final = 2  # within each other
+LOOPS_MAX: Final = 2  # within each other, but for those over lists that are written out
 
 # Functions by how their result and time depend on their arguments. All others have no bound.
-_CHOOSING = frozenset(("_?._", "_[_]", "_[?_]", "or", "orValue", "value", "of", "ofNonZeroValue", "none", "dyn", "first", "last"))
-_TESTING = frozenset(("_&&_", "_||_", "!_", "@not_strictly_false", "-_", "_-_", "_*_", "_/_", "_%_", "type", "hasValue"))
-_SCANNING = frozenset(("_==_", "_!=_", "_<_", "_<=_", "_>_", "_>=_", "@in", "size", "int", "uint", "double", "bool", "timestamp",
-                       "duration", "startsWith", "endsWith", "math.@max", "math.@min", "round", "floor", "ceil", "abs", "trunc"))
+_CHOOSING = frozenset(("or", "orValue", "value", "of", "ofNonZeroValue", "none", "dyn"))
+_PICKING = frozenset(("_[_]", "_[?_]", "first", "last"))
+_TESTING = frozenset(("_&&_", "_||_", "!_", "@not_strictly_false", "-_", "_-_", "_*_", "_/_", "_%_", "type", "hasValue", "isNaN", "isInf",
+                      "isFinite", "sign"))
+_COMPARING = frozenset(("_==_", "_!=_", "_<_", "_<=_", "_>_", "_>=_", "startsWith", "endsWith"))  # they end with the shorter one
+_SCANNING = frozenset(("@in", "size", "int", "uint", "double", "bool", "timestamp", "duration", "math.@max", "math.@min", "round", "floor",
+                       "ceil", "abs", "trunc"))
+_OF_TIME = frozenset(f"get{one}" for one in ("FullYear", "Month", "Date", "DayOfMonth", "DayOfWeek", "DayOfYear", "Hours", "Minutes",
+                                             "Seconds", "Milliseconds"))
 _SEARCHING = frozenset(("contains", "indexOf", "lastIndexOf"))
 _GROWTH = {"_+_": 1, "string": 1, "bytes": 1, "lowerAscii": 1, "upperAscii": 1, "trim": 1, "substring": 1, "charAt": 1, "slice": 1,
-           "split": UNIT_BYTES, "format": 200}  # the most that the result can be, in times the arguments
-_NAMES = dict.fromkeys(("tenant", "destination"), 1 + NAME_BYTES_MAX / UNIT_BYTES)
+           "reverse": 1, "unwrap": 1, "unwrapOpt": 1, "split": UNIT_BYTES, "format": 200}  # the most that the result is, times the arguments
 _OURS_GROWTH = {"json.encode": 6, "json.decode": UNIT_BYTES, "escape": 3, "base64.encode": 2, "base64.decode": 1}
+_PARSED = ("event", "body", "item")  # their sizes are those of JSON, whose escapes they have counted already
+_COUNT = re.compile(r"\{(?:\d*,)?(\d{1,4}),?\}")
 
-Sizes = dict[str, float]
-
-
-def time_of(root: Node, variables: tuple[str, ...], size: float) -> float:
-    """Returns the most time that an expression takes, with writing its result, if no variable is larger than `size`."""
-    result, time = _bound(root, dict.fromkeys(variables, size) | _NAMES, 0)
-    total = time + COPY_TIME * result
-    return math.inf if math.isnan(total) else total
+Sizes = Mapping[str, Amount]
+_ONE: Final = fixed(1.0)
+_SIZES: Final[Sizes] = ({name: {((name,),): 1.0} for name in VARIABLES} | dict.fromkeys(("status", "count", "now"), _ONE) |
+                        dict.fromkeys(("tenant", "destination"), fixed(1 + NAME_BYTES_MAX / UNIT_BYTES)))
 
 
-def _bound(node: Node, sizes: Sizes, loops: int) -> tuple[float, float]:
-    """Returns the most that a node's value can be, and its time."""
-    kind = node.WhichOneof("kind")
+def time_of(root: Node, known: Mapping[str, float] | None = None) -> Amount:
+    """Returns the most time that an expression takes, with writing its result; it may be infinite. `known` has sizes of variables."""
+    try:
+        result, time = _bound(root, {**_SIZES, **{name: fixed(size) for name, size in (known or {}).items()}}, 0)
+    except Unbounded:
+        return fixed(math.inf)
+    return total(time, scaled(result, COPY_TIME))
+
+
+def _bound(node: Node, sizes: Sizes, loops: int) -> tuple[Amount, Amount]:
+    """Returns the most that a node's value can be, and its time. Raises Unbounded."""
+    kind, own = node.WhichOneof("kind"), fixed(NODE_TIME)
     if kind == "constant":
-        return 1 + node.constant.ByteSize() / UNIT_BYTES, NODE_TIME
+        return fixed(1 + node.constant.ByteSize() / UNIT_BYTES), own
     if kind == "ident":
-        return sizes.get(node.ident.name, 1.0), NODE_TIME
+        return sizes.get(node.ident.name, _ONE), own
     if kind == "loop":
         return _loop(node.loop, sizes, loops)
     if node.map.message:
-        return math.inf, math.inf
+        raise Unbounded
+    if (selects := selection(node)) is not None:
+        size, time = _bound(selects[0], sizes, loops)
+        return selected(size, selects[1]), total(time, fixed(NODE_TIME * (1 if kind == "select" else 6)))
     below = [_bound(child, sizes, loops) for child in children(node)]
-    parts, time = [one[0] for one in below], NODE_TIME + sum(one[1] for one in below)
+    parts, times = [one[0] for one in below], [one[1] for one in below]
     if kind != "call":
-        return sum(parts) + (kind != "select"), time
-    size, own = _call(node.call, parts)
-    return size, time + own
+        return marked(total(_ONE, *parts), HELD), total(own, *times)
+    if node.call.function == "_?_:_":
+        return largest(*parts[1:]), total(own, times[0], largest(*times[1:]))
+    size, time = _call(node.call, parts)
+    return size, total(own, time, *times)
 
 
-def _call(call: Node, parts: list[float]) -> tuple[float, float]:
-    name, whole = call.function.removeprefix("optional."), sum(parts)
+def _call(call: Node, parts: list[Amount]) -> tuple[Amount, Amount]:
+    name, whole = call.function.removeprefix("optional."), total(*parts)
     if (qualified := f"{call.target.ident.name}.{name}") in _OURS_GROWTH:
         name = qualified
-    if name == "_?_:_":
-        return max(parts[1:]), 0.0
     if name in _CHOOSING:
-        return max(parts, default=1.0), 4 * NODE_TIME
-    if name in _TESTING:
-        return 1.0, 4 * NODE_TIME
+        return largest(_ONE, *parts), fixed(4 * NODE_TIME)
+    if name in _PICKING and parts:
+        return marked(parts[0], HELD), total(fixed(4 * NODE_TIME), scaled(total(*parts[1:]), SCAN_TIME))
+    if name in _TESTING or (name in _OF_TIME and not call.args):  # a time zone would be read from a file
+        return _ONE, fixed(4 * NODE_TIME)
+    if name in _COMPARING:
+        return _ONE, scaled(min(filter(is_fixed, parts), key=lambda one: one.get((), 0.0), default=whole), SCAN_TIME)
+    if name == "@in" and call.args[1].HasField("list"):
+        return _ONE, scaled(parts[1], SCAN_TIME)
     if name in _SCANNING:
-        return 1.0, SCAN_TIME * whole
-    if name in _SEARCHING:
-        return 1.0, SCAN_TIME * math.prod(parts)
+        return _ONE, scaled(whole, SCAN_TIME)
+    if name in _SEARCHING and len(parts) > 1:
+        return _ONE, scaled(product(parts[0], parts[1]), SCAN_TIME)
     if name in _GROWTH:
-        return _GROWTH[name] * whole, SCAN_TIME * _GROWTH[name] * whole
+        size = scaled(whole, _GROWTH[name])
+        return marked(size, HELD), scaled(size, SCAN_TIME)
     if name in FUNCTIONS or name in _OURS_GROWTH:
-        size = 3.0 if name in ("sha256", "md5", "millis") else _OURS_GROWTH.get(name, 1) * whole
-        return size, 10 + 2 * COPY_TIME * (size if name == "json.decode" else whole)
-
-    written = call.args[-1].constant if call.args else None
-    if name in ("replace", "join") and (written is None or written.HasField("text")):
-        size = whole * (1 + (0 if written is None else len(written.text.encode())))
-        return size, SCAN_TIME * size * parts[min(1, len(parts) - 1)]
-    # Counted repetitions and classes of Unicode make short patterns large.
-    if name == "matches" and written is not None and written.text and not any(one in written.text for one in ("{", "\\p", "\\P")):
-        return 1.0, 50 + SCAN_TIME * parts[0] * len(written.text)
-    return math.inf, math.inf
+        return _ours(name, whole)
+    if name in ("replace", "join") and parts:
+        size = marked(scaled(whole, _growth(call)), MADE)
+        return size, scaled(product(size, parts[1] if len(parts) > 1 else _ONE), SCAN_TIME)
+    if name == "matches" and call.args:
+        length, repeated = _pattern(call.args[-1].constant.text)
+        return _ONE, total(fixed(50 + 5 * repeated), scaled(parts[0], SCAN_TIME * (length + repeated)))
+    raise Unbounded
 
 
-def _loop(loop: Node, sizes: Sizes, loops: int) -> tuple[float, float]:
+def _ours(name: str, whole: Amount) -> tuple[Amount, Amount]:
+    """Bounds a function that copies its arguments and its result."""
+    growth = _OURS_GROWTH.get(name, 1)
+    if name in ("sha256", "md5", "millis"):
+        size = fixed(3.0)
+    elif name == "json.encode":
+        size = {parts: factor * (1 if len(parts) == 1 and parts[0][0] in _PARSED and parts[0][-1] != MADE else growth)
+                for parts, factor in whole.items()}
+    else:
+        size = scaled(whole, growth)
+    return (marked(size, MADE if name in _OURS_GROWTH else HELD),
+            total(fixed(10), scaled(size if name == "json.decode" else whole, 2 * COPY_TIME)))
+
+
+def _growth(call: Node) -> float:
+    """Returns how many times larger `replace` or `join` can make a text."""
+    if not call.args:
+        return 1.0
+    if not call.args[-1].constant.HasField("text"):
+        raise Unbounded
+    old, new = _replacement(call)
+    if not old:
+        return 1.0 + len(call.args[-1].constant.text.encode())
+    # In a chain that escapes characters, none works on what another has written. So it grows no more than by its longest escape.
+    before = 1.0
+    while len(old) == 1 and (earlier := _replacement(call := call.target.call))[0]:
+        if old in earlier[1]:
+            return max(1.0, len(new) / len(old))
+        before = max(before, len(earlier[1]) / len(earlier[0]))
+    return max(1.0, len(new) / len(old) / before)
+
+
+def _replacement(call: Node) -> tuple[bytes, bytes]:
+    """Returns the arguments of a call of `replace` if they are written out; otherwise they are empty."""
+    if call.function == "replace" and len(call.args) == 2 and all(one.constant.HasField("text") for one in call.args):
+        return call.args[0].constant.text.encode(), call.args[1].constant.text.encode()
+    return b"", b""
+
+
+def _pattern(text: str) -> tuple[int, int]:
+    """Returns the length of a regular expression, and what its counted repetitions add. Raises Unbounded."""
+    # Repeated groups and classes of Unicode make short patterns large.
+    if not text or any(one in text for one in ("){", "}{", "?{", "\\p", "\\P", "\\Q")):
+        raise Unbounded
+    return len(text), sum(map(int, _COUNT.findall(text)))
+
+
+def _loop(loop: Node, sizes: Sizes, loops: int) -> tuple[Amount, Amount]:
     items, range_time = _bound(loop.range, sizes, loops)
     size, time = _bound(loop.initial, sizes, loops)
-    if not loop.range.HasField("list") or loop.range.list.elements:  # otherwise it is `cel.bind`
-        if loops == LOOPS_MAX:
-            return math.inf, math.inf
+    if loop.range.HasField("list"):  # an empty one stands for `cel.bind`
+        shapes = [(fixed(count), marked(items, HELD))] if (count := len(loop.range.list.elements)) else []
+        if count and all(one.HasField("constant") for one in loop.range.list.elements):
+            shapes = [(fixed(count), largest(*(_bound(one, sizes, loops)[0] for one in loop.range.list.elements)))]
+    elif loops == LOOPS_MAX:
+        raise Unbounded
+    else:
         # The items are together no larger than their list. So no shape takes more than very many small ones and one large one do.
-        for times, each in ((items, 1.0), (1.0, items)):
-            step, step_time = _bound(loop.step, sizes | {loop.variable: each, loop.accumulator: 0.0}, loops + 1)
-            size, time = size + times * step, time + times * (step_time + NODE_TIME)
-    result, result_time = _bound(loop.result, sizes | {loop.accumulator: size}, loops)
-    return result, range_time + time + result_time
+        shapes = [(fixed(min(items.get((), 0.0), ITERATIONS_MAX)) if is_fixed(items) else items, _ONE), (_ONE, marked(items, HELD))]
+    for times, each in shapes:
+        step, step_time = _bound(loop.step, {**sizes, loop.variable: each, loop.accumulator: fixed(0.0)}, loops + len(shapes) - 1)
+        size = total(size, marked(product(times, step), MADE if not is_fixed(times) else HELD))
+        time = total(time, product(times, total(step_time, fixed(NODE_TIME))))
+    result, result_time = _bound(loop.result, {**sizes, loop.accumulator: size}, loops)
+    return result, total(range_time, time, result_time)

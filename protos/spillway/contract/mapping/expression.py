@@ -85,7 +85,7 @@ class Expression:
                 return "a map lacks the key that was looked up; use [?KEY] if it may be missing"
             return f"{where}: there is no field {missing[1]}; use .?{missing[1]} if it may be missing"
         if call := _NO_OVERLOAD.search(error):
-            return f"these types do not fit: {call[1].replace('_[?_]', '[?] on something other than a map or list').replace('_', ' ').strip()}"
+            return f"these types do not fit: {call[1].replace('_[?_]', '[?] on what is no map or list').replace('_', ' ').strip()}"
         if "Iteration budget" in error:
             return f"its loops have more than {ITERATIONS_MAX:,} iterations"
         if "Applying SELECT" in error:

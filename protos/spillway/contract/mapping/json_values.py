@@ -16,7 +16,7 @@ import msgspec
 from spillway.contract.mapping.errors import MappingError
 
 MASK: Final = "\ufdd0"
-PATIENCE: Final = 512  # escapes that a quick evaluation mends; or it takes 64 huge numbers, or 8 pairs of close ones
+PATIENCE: Final = 512.0  # escapes that a quick evaluation mends; or it takes 4,096 fractions, 64 huge numbers, or 8 close pairs
 _BOM: Final = b"\xef\xbb\xbf"
 _INT_MIN: Final = -(1 << 63)
 _UINT_END: Final = 1 << 64
@@ -45,10 +45,10 @@ class JsonValues:
         """Returns a decoder for a type, to be used by `decode`."""
         return msgspec.json.Decoder(shape, float_hook=self._double).decode
 
-    def begin(self, quick: bool = False) -> None:
-        """Forgets the last event."""
+    def begin(self, patience: float = math.inf) -> None:
+        """Forgets the last event. See PATIENCE."""
         self.masked = self.gave_up = self._respelled = False
-        self._patience = PATIENCE if quick else math.inf
+        self._patience = patience
         if self._doubles:
             self._texts, self._doubles = {}, {}
 
@@ -61,7 +61,7 @@ class JsonValues:
         except msgspec.DecodeError:
             text = text.removeprefix(_BOM)
             if b"\\ud" in text.lower():  # JavaScript writes half a pair if a string was cut there
-                self._spend(text.count(b"\\"))
+                self._spend(float(text.count(b"\\")))
                 text = _ESCAPE.sub(_whole, text)
             value = self._decoded(text, decoder)
         if self._displaced:
@@ -95,7 +95,7 @@ class JsonValues:
         if isinstance(value, list):
             return [self.taken(one) for one in value]
         if isinstance(value, int) and not _INT_MIN <= value < _UINT_END:
-            self._spend(PATIENCE // 64)
+            self._spend(PATIENCE / 64)
             return self._double(str(value))
         if isinstance(value, bytearray):
             return whole_bytes(bytes(value))
@@ -132,10 +132,11 @@ class JsonValues:
         """Returns the double that stands for a number. Different numbers get different ones, however close they are."""
         if (known := self._doubles.get(text)) is not None:
             return known
+        self._spend(PATIENCE / 4096)
         double = max(-sys.float_info.max, min(float(text), sys.float_info.max))
         own = repr(double) == text  # the shortest text of that double, as most programs write it
         if (other := self._texts.get(double)) is not None:
-            self._spend(PATIENCE // 8)
+            self._spend(PATIENCE / 8)
             if not _equal(text, other):
                 self._displaced = self._displaced or own
                 double = self._free_beside(double, text)
@@ -155,11 +156,11 @@ class JsonValues:
             double = math.nextafter(double, side)
         return double
 
-    def _spend(self, work: int) -> None:
+    def _spend(self, work: float) -> None:
         self._patience -= work
         if self._patience < 0:
             self.gave_up = True
-            raise MappingError("the JSON needs a worker")
+            raise MappingError("the JSON has too many odd numbers or escapes")
 
 
 def whole_bytes(content: bytes) -> bytes:

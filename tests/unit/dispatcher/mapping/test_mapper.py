@@ -288,9 +288,23 @@ USUAL = json.dumps({"text": "x" * 700, "list": [{"a": 1, "b": "c"}] * 8}).encode
     ('cel.bind(base64, event.text, base64.replace("", base64))', False),
     ("lists.range(1000000)", False),
     ("event.list.distinct()", False),
+    ('event.text.matches("^[0-9a-f]{64}$") && ["a", "b"].exists(a, ["c", "d"].exists(b, [1].all(c, event.text.contains(a + b))))', True),
+    ('json.encode(event).replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;").replace("@", "&#64;").replace("#", "")', True),
+    ("[event.text]" + ".map(x, json.encode(x))" * 12, False),
+    ("json.encode(" * 12 + "event" + ")" * 12, False),
+    ("".join(f'cel.bind(a{i + 1}, {{"a": [a{i}, a{i}]}}.a, ' for i in range(12)).replace("a0", "event") + "a12" + ")" * 12, False),
+    ("[1, 2, 3, 4, 5, 6].map(a, " * 5 + "event" + ")" * 5, False),
 ], ids=lambda one: str(one)[:40])
 def test_only_what_is_certain_to_be_short_counts_as_short(expression, short):
     assert mapper(body=expression).is_short(USUAL, VARIABLES) is short
+
+
+def test_what_takes_long_for_a_field_of_a_response_is_short_only_while_that_field_is_small():
+    search, large = mapper(RESPONSE, outcome=f'body.error.matches("{"[a-w]+y" * 9}") ? "retry" : ""'), "x" * 500_000
+    assert search.is_short(json.dumps({"error": "", "items": large}).encode(), {"count": 1000})
+    assert not search.is_short(json.dumps({"error": large}).encode(), {"count": 1000})
+    assert not search.is_short(json.dumps({"error": large}).encode("utf-8-sig"), {"count": 1000})
+    assert not search.is_short(json.dumps({"error": "", "items": large}).encode(), {"count": 1})
 
 
 def test_large_inputs_are_never_short():

@@ -1,0 +1,131 @@
+"""Calculates with sizes and times that depend on the sizes of an expression's variables, and of their fields. Pure. See `cost`."""
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+Part = tuple[str, ...]
+"""A variable, and the fields that lead to a part of it. It may end with a mark."""
+
+Amount = dict[tuple[Part, ...], float]
+"""A polynomial: the factor for each product of the sizes of parts. That for () is the constant."""
+
+# Marks of a value that is as large as a part, but is not that part: it holds it, or is a text that was made from it.
+HELD: Final = "\0held"
+MADE: Final = "\0made"
+DEGREE_MAX: Final = 3
+TERMS_MAX: Final = 128  # beyond these, fields are no longer told apart, so that finding a bound is itself bounded
+
+
+class Unbounded(Exception):
+    """No bound is known."""
+
+
+def fixed(number: float) -> Amount:
+    """Returns a constant."""
+    return {(): number}
+
+
+def is_fixed(amount: Amount) -> bool:
+    """Returns whether an amount depends on no variable."""
+    return not any(amount)
+
+
+def total(*amounts: Amount) -> Amount:
+    """Returns their sum."""
+    return _gathered(term for amount in amounts for term in amount.items())
+
+
+def largest(*amounts: Amount) -> Amount:
+    """Returns an amount that is at least each of them."""
+    found: Amount = {}
+    for amount in amounts:
+        for parts, factor in amount.items():
+            found[parts] = max(found.get(parts, 0.0), factor)
+    return total(found)
+
+
+def scaled(amount: Amount, by: float) -> Amount:
+    """Returns a multiple."""
+    return {parts: factor * by for parts, factor in amount.items()}
+
+
+def product(one: Amount, other: Amount) -> Amount:
+    """Returns their product. Raises Unbounded."""
+    both = [(tuple(sorted(first + second)), a * b) for first, a in _coarse(one).items() if first
+            for second, b in _coarse(other).items() if second]
+    if any(len(parts) > DEGREE_MAX for parts, _ in both):
+        raise Unbounded
+    return total(scaled(one, other.get((), 0.0)), scaled(other | fixed(0.0), one.get((), 0.0)), _gathered(both))
+
+
+def selected(size: Amount, field: str) -> Amount:
+    """Returns the size of a field of a value."""
+    return total(fixed(0.0 if () in size else 1.0), {
+        ((*parts[0], field),) if len(parts) == 1 and parts[0][-1] not in (HELD, MADE) else parts: factor for parts, factor in size.items()})
+
+
+def marked(size: Amount, mark: str) -> Amount:
+    """Returns the size of a value that is no longer the part that it came from. MADE is never taken back."""
+    return _gathered((((*_plain(parts[0]), mark),) if len(parts) == 1 and parts[0][-1] != MADE else parts, factor)
+                     for parts, factor in size.items())
+
+
+class Cost:
+    """Tells the most time that something takes, given the sizes of the variables."""
+
+    def __init__(self, time: Amount) -> None:
+        factors: Amount = {}
+        for parts, factor in time.items():
+            plain = tuple(map(_plain, parts))
+            factors[plain] = factors.get(plain, 0.0) + factor
+        self._own = {parts[0]: factor for parts, factor in factors.items() if len(parts) == 1}
+        # Fields are together no larger than their map. So the worst input has all its size in the field that costs most.
+        self._steepest: dict[Part, float] = {}
+        for part in self._own:
+            slope = sum(self._own.get(part[:depth], 0.0) for depth in range(1, len(part) + 1))
+            for top in (part[:1], part[:2]):
+                self._steepest[top] = max(self._steepest.get(top, 0.0), slope)
+        self._slopes = {part[0]: slope for part, slope in self._steepest.items() if len(part) == 1}
+        self._products = [([part[0] for part in parts], factor) for parts, factor in factors.items() if len(parts) > 1]
+        self._fixed = factors.get((), 0.0)
+
+    def time(self, sizes: Mapping[str, float]) -> float:
+        """Returns the bound. Variables without a size count as empty."""
+        time = self._fixed
+        for name, size in sizes.items():
+            time += self._slopes.get(name, 0.0) * size
+        for names, factor in self._products:
+            time += factor * math.prod([sizes.get(name, 0.0) for name in names])
+        return time
+
+    def fields_of(self, variable: str) -> list[str]:
+        """Returns the fields of a variable whose sizes matter."""
+        return [part[1] for part in self._steepest if len(part) == 2 and part[0] == variable]
+
+    def time_by_fields(self, sizes: Mapping[str, float], variable: str, fields: Mapping[str, float]) -> float:
+        """Returns the bound if the sizes of `fields_of` a variable are known, too."""
+        own = self._own.get((variable,), 0.0)
+        return (self.time(sizes) - (self._slopes.get(variable, 0.0) - own) * sizes[variable] +
+                sum((self._steepest[variable, name] - own) * size for name, size in fields.items()))
+
+
+def _plain(part: Part) -> Part:
+    return part[:-1] if part[-1] in (HELD, MADE) else part
+
+
+def _gathered(terms: Iterable[tuple[tuple[Part, ...], float]]) -> Amount:
+    found: Amount = {}
+    for parts, factor in terms:
+        found[parts] = found.get(parts, 0.0) + factor
+    return _coarse(found) if len(found) > TERMS_MAX else found
+
+
+def _coarse(amount: Amount) -> Amount:
+    """Returns an amount with whole variables in place of their parts."""
+    found: Amount = {}
+    for parts, factor in amount.items():
+        whole: tuple[Part, ...] = tuple((part[0], MADE) for part in parts)
+        found[whole] = found.get(whole, 0.0) + factor
+    return found
