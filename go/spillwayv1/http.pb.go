@@ -405,7 +405,7 @@ type Batch struct {
 	// An expression in CEL (cel.dev) over the response's `body` and `status` that lists the messages
 	// which failed; see docs/deliver/batches.md. Up to 4096 bytes. Implies `partial`.
 	Failed string `protobuf:"bytes,8,opt,name=failed,proto3" json:"failed,omitempty"`
-	// An expression that translates each `item` of that list, as `failed` may have no loops.
+	// An expression that translates each `item` of that list.
 	FailedItem string `protobuf:"bytes,9,opt,name=failed_item,json=failedItem,proto3" json:"failed_item,omitempty"`
 	// A receiver that responds with 400 or 422 has stored the messages that `failed` does not name.
 	// If false, they are sent again. Since 0.6.0; dispatchers of 0.5.0 act as if it were true.

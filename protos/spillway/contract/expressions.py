@@ -1,4 +1,4 @@
-"""Loads CEL's compiler without the rest of its package.
+"""Loads the CEL engine of basic filters, without the rest of its package. All other expressions have that of `mapping`.
 
 `cel/__init__.py` imports a command line with a terminal library. That nearly doubles what a node's imports take: 0.42 s of a processor
 with it, 0.23 s without. A node that starts takes this time from the others on its machine.

@@ -5,6 +5,9 @@ made. An expression is checked before it is compiled, and refused if it nests to
 expression that is large or not written out. (Regular expressions are those of Rust's regex. Their time is linear in the text, but they are
 compiled for every message.)
 
+That holds for the subset of CEL that filters had up to 0.5, which stays with its engine: the other would change some results. Any other
+text is in the language of mappings, and `contract.mapping.inline` bounds it.
+
 A filter gets only the headers that it names. One that looks at all headers takes messages with few headers only.
 """
 from __future__ import annotations
@@ -15,7 +18,9 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple, NoReturn
 
 from spillway.contract.expressions import compile_expression
+from spillway.contract.mapping.errors import MappingError
 
+BASIC_LEVEL, WHOLE_LEVEL = 1, 6  # the feature levels of the subset of CEL that all nodes and dispatchers have, and of the rest
 FILTER_BYTES_MAX = 4096
 DEPTH_MAX = 32  # brackets within brackets, as the evaluator recurses
 CHAIN_MAX = 32  # operators in a row, which nest in the same way
@@ -25,6 +30,7 @@ STEPS_MAX = 20_000  # elements that macros work through, times the tokens that a
 HEADERS_MAX = 256  # of a message, for filters that look at all headers
 SCAN_BYTES_MAX = 16 << 10  # of the headers' values, for filters that search them with macros or regular expressions
 REGEX_COST_MAX = 1000  # for all regular expressions of a filter; see _regex_cost
+TOKENS_MAX = 512  # of a filter beyond the subset, as each takes longer to compile
 ERROR_CHARS_MAX = 300
 COMPILED_BYTES_MAX = 128 << 20  # of the filters that stay compiled; a usual one takes 3 KB, the largest 300 KB
 VARIABLES = ("headers", "tenant", "key", "id")
@@ -34,6 +40,7 @@ METHODS = MACROS | frozenset((
     "getDayOfWeek", "getDayOfYear", "getHours", "getMinutes", "getSeconds", "getMilliseconds"))
 _SEARCHING = frozenset(("contains", "startsWith", "endsWith", "in"))
 FUNCTIONS = frozenset(("has", "size", "int", "uint", "double", "string", "bytes", "timestamp", "duration"))
+_FLAT = (METHODS - MACROS) | FUNCTIONS | {"in", "type", "dyn"}
 
 _TOKEN = re.compile(r"""
     (?P<space>[\ \t\r\n\f]+|//[^\n]*)
@@ -75,9 +82,30 @@ class Filter:
 
     def __init__(self, text: str) -> None:
         """Checks and compiles an expression. Raises FilterError."""
-        found = _Checker(text)
         self.text = text
-        self.never = found.never  # why it fails on every message, or "". Stored routes with such a filter stay valid
+        self.never = ""  # why it fails on every message. Stored routes with such a filter stay valid
+        self.level = BASIC_LEVEL  # from which on all nodes can evaluate it
+        try:
+            self._in_subset(text)
+        except FilterError as error:
+            if (tokens := len(_Tokens(text).tokens)) > TOKENS_MAX:
+                raise FilterError(f"{error}; beyond the basic filters, one may have {TOKENS_MAX} names, values and signs") from None
+            self._in_full(text, tokens)
+
+    def _in_full(self, text: str, tokens: int) -> None:
+        from spillway.contract.mapping.inline import MessageFilter  # a node loads that engine only if it needs it
+
+        try:
+            program = MessageFilter(text, HEADERS_MAX, SCAN_BYTES_MAX)
+        except MappingError as error:
+            raise FilterError(str(error)) from None
+        self._program, self._names, self._scans, self.cost = program, program.headers, True, program.cost
+        self.never, self.level = "", WHOLE_LEVEL
+        self.unpaid, self.size = 1000 + 100 * tokens, 10_000 + 150 * len(text)
+
+    def _in_subset(self, text: str) -> None:
+        found = _Checker(text)
+        self.never = found.never
         self._names = found.headers  # that it reads; None: all
         self._scans = found.scans
         self.unpaid = 100 + 10 * len(found.tokens)  # microseconds that compiling took, roughly, until somebody counts them as work
@@ -111,7 +139,7 @@ class Filter:
             seen = headers if type(headers) is dict else dict(headers)
         else:
             seen = {name: headers[name] for name in names if name in headers}
-        if self._scans and sum(map(len, seen.values())) > SCAN_BYTES_MAX:
+        if self._scans and sum(map(len, seen.values() if self.level == BASIC_LEVEL else (*seen, *seen.values()))) > SCAN_BYTES_MAX:
             raise FilterError(f"the headers have more than {SCAN_BYTES_MAX} characters, the most that this filter searches")
         result = _run(self._program, {"headers": seen, "tenant": tenant, "key": key, "id": id})
         if result is True or result is False:
@@ -145,11 +173,34 @@ class FilterCache:
 compile_filter = FilterCache(COMPILED_BYTES_MAX).compile
 
 
-def check_over_json(text: str, variables: tuple[str, ...]) -> None:
-    """Checks an expression that a dispatcher evaluates over JSON of any size. Raises FilterError if it does not compile, has unknown
-    variables, or has a loop."""
-    _Tokens(text).check_flat(variables)
-    _compile(text)
+def level_of_filter(text: str) -> int:
+    """Returns the feature level that a filter needs. An invalid one needs none, as it is never stored."""
+    try:
+        return compile_filter(text).level if text else BASIC_LEVEL
+    except FilterError:
+        return BASIC_LEVEL
+
+
+def level_in_batch(field: str, text: str) -> int:
+    """Returns the feature level that `failed` or `failed_item` needs. The lowest is for what has no loops and only basic functions."""
+    try:
+        if text and not _Tokens(text).is_flat(("body", "status") if field == "failed" else ("item",)):
+            return WHOLE_LEVEL
+        _compile(text or "0")
+    except FilterError:
+        return WHOLE_LEVEL
+    return BASIC_LEVEL
+
+
+def check_in_batch(field: str, text: str) -> None:
+    """Checks `failed` or `failed_item`, which a dispatcher evaluates over JSON of any size. Raises FilterError."""
+    if level_in_batch(field, text) == WHOLE_LEVEL:
+        from spillway.contract.mapping.inline import check_of_batch
+
+        try:
+            check_of_batch(field, text)
+        except MappingError as error:
+            raise FilterError(str(error)) from None
 
 
 class _Tokens:
@@ -163,14 +214,11 @@ class _Tokens:
         self.tokens = self._lex()
         self.partner = self._brackets()
 
-    def check_flat(self, variables: tuple[str, ...]) -> None:
-        """Refuses unknown variables, and loops: the evaluator takes quadratic time for them."""
-        for i, token in enumerate(self.tokens):
-            if self._called(i) and token.text in (*MACROS, "filter", "map"):
-                self._fail(token, f"{token.text} is not allowed here; failed_item translates each item of a list")
-            if token.kind == "name" and not self._called(i) and self._text(i - 1) != "." and token.text not in (
-                    *variables, "true", "false", "null", "in"):
-                self._fail(token, f"there is no variable {token.text}; use {' or '.join(variables)}")
+    def is_flat(self, variables: tuple[str, ...]) -> bool:
+        """Returns whether it has only these variables, and only functions whose result is no larger than their arguments."""
+        return all(token.text in _FLAT if self._called(i) else
+                   self._text(i - 1) == "." or token.text in (*variables, "true", "false", "null", "in")
+                   for i, token in enumerate(self.tokens) if token.kind == "name")
 
     def _fail(self, token: _Token, what: str) -> NoReturn:
         before = self.text[:token.at]

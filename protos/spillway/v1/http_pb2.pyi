@@ -382,7 +382,7 @@ class Batch(_message.Message):
     which failed; see docs/deliver/batches.md. Up to 4096 bytes. Implies `partial`.
     """
     failed_item: _builtins.str
-    """An expression that translates each `item` of that list, as `failed` may have no loops."""
+    """An expression that translates each `item` of that list."""
     stores_rest: _builtins.bool
     """A receiver that responds with 400 or 422 has stored the messages that `failed` does not name.
     If false, they are sent again. Since 0.6.0; dispatchers of 0.5.0 act as if it were true.

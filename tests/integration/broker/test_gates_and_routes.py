@@ -128,7 +128,7 @@ def test_routes_are_made_by_any_node_and_followed_by_all(channels: list[grpc.Cha
         with pytest.raises(grpc.RpcError) as refused:
             ask(channel, "CreateRoute", route=pb.Route(source="r", targets=[pb.RouteTarget(destination="a", filter="key")]))
         assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-        assert "route.targets[0].filter: gives a string, not a bool" in (refused.value.details() or "")
+        assert "route.targets[0].filter: gives string, and must give bool" in (refused.value.details() or "")
         with pytest.raises(grpc.RpcError) as unknown:
             ask(channel, "CreateRoute", route=pb.Route(source="r", targets=[pb.RouteTarget(destination="none")]))
         assert "route.targets[0].destination: 'none' is neither" in (unknown.value.details() or "")

@@ -11,8 +11,18 @@ import cel  # the whole package, to compare with
 import pytest
 from hypothesis import example, given, reject
 from hypothesis import strategies as st
+from spillway.broker.services.traffic.fanout import FILTERS_MICROSECONDS_MAX
 from spillway.contract import filters
-from spillway.contract.filters import COMPILED_BYTES_MAX, FILTER_BYTES_MAX, Filter, FilterCache, FilterError, compile_filter
+from spillway.contract.filters import (
+    COMPILED_BYTES_MAX,
+    FILTER_BYTES_MAX,
+    Filter,
+    FilterCache,
+    FilterError,
+    compile_filter,
+    level_of_filter,
+)
+from spillway.contract.mapping.inline import MessageFilter
 
 HEADERS = {"kind": "order", "n": "3", "empty": ""}
 
@@ -54,7 +64,7 @@ def test_what_passes(text: str) -> None:
     (" // nothing", "is empty"),
     ("x" * 4097, "has 4097 bytes; at most 4096"),
     ("'" + "ü" * 2048 + "' == ''", "has 4104 bytes"),
-    ("true &&", "line 1, column 8: Syntax error: mismatched input '<EOF>'"),
+    ("true &&", "line 1, column 8: mismatched input '<EOF>'"),
     ("true\n&& tenant =", "line 2, column 11: unexpected '='"),
     ("tenant == 'a", "line 1, column 11: unexpected"),
     ("tenant == \0", "line 1, column 11: unexpected '\\x00'"),
@@ -63,52 +73,33 @@ def test_what_passes(text: str) -> None:
     ("(tenant == 'a'", "line 1, column 1: '(' is not closed"),
     ("tenant == 'a')", "line 1, column 14: ')' closes nothing"),
     ("[true)", "line 1, column 6: ')' closes nothing"),
-    ("payload == 'x'", "line 1, column 1: there is no variable payload; there are headers, tenant, key, id"),
-    ("tenant == 'x' || [1].exists(x, x == 1) && x == 1", "column 43: there is no variable x"),
-    (".tenant == 'x'", "unexpected '.'"),
-    ("now() > 1", "there is no function now; there are bytes, double"),
-    ("tenant.lower() == 'x'", "line 1, column 8: there is no method lower; there are all, contains"),
-    ("headers.map(k, k) == []", "there is no method map"),
-    ("headers.filter(k, k == 'a') == []", "there is no method filter"),
-    ("type(tenant) == string", "there is no function type"),
-    ("startsWith(tenant, 'x')", "there is no function startsWith"),
-    ("Struct{a: 1} == 1", "message literals are not supported"),
-    ("tenant.startsWith(1)", "startsWith does not accept these arguments"),
-    ("tenant + 1 == 'x'", "Unsupported operation: string + int"),
-    ("tenant", "gives a string, not a bool"), ("1", "gives a value of type int, not a bool"),
-    ("1.5", "gives a double"), ("null", "gives null"), ("headers", "gives a map"), ("[tenant]", "gives a value of type list"),
+    ("payload == 'x'", "line 1, column 1: there is no variable or function payload; the variables are headers, tenant, key, id"),
+    ("tenant == 'x' || [1].exists(x, x == 1) && x == 1", "column 43: there is no variable or function x"),
+    ("now() > 1", "there is no variable or function now"),
+    ("tenant.lower() == 'x'", "line 1, column 13: there is no variable or function lower"),
+    ("startsWith(tenant, 'x')", "there is no variable or function startsWith"),
+    ("Struct{a: 1} == 1", "there are no messages"),
+    ("tenant.startsWith(1)", "startsWith does not take (string, int)"),
+    ("tenant + 1 == 'x'", "+ does not take (string, int)"),
+    ("tenant", "gives string, and must give bool"), ("1", "gives int"), ("1.5", "gives double"), ("null", "gives null"),
+    ("headers", "gives map"), ("[tenant]", "gives list"), ("headers.?a", "gives an optional value"),
     ("(" * 33 + "true" + ")" * 33, "column 33: more than 32 nested brackets"),
     ("+".join(["'a'"] * 18) + "== ''", "more than 16 additions"),
     ("-".join(["1"] * 34) + " == 1", "more than 32 operators in a row"),
     ("headers" + ".a" * 33, "more than 32 operators in a row"),
-    ("headers.exists(k, headers.exists(l, l == k))", "column 27: all, exists and exists_one cannot be nested"),
-    ("[[1].exists(x, x == 1)].exists(y, y)", "cannot be nested"),
-    ("&&".join(["['a'].exists(x, x == 'a')"] * 5), "has 5 of all, exists, existsOne, exists_one; at most 4"),
-    ("headers.exists(k, " + "||".join([f"k == '{i}'" for i in range(30)]) + ")", "steps; at most 20000"),
-    ("tenant.exists(c, c == 'x')", "exists can only iterate over headers or a list literal"),
-    ("headers.kind.exists(c, c == 'x')", "can only iterate over headers or a list"),
-    ("(['a'] + ['b']).exists(c, c == 'x')", "can only iterate over headers or a list"),
-    ("['a']['b'].exists(c, c == 'x')", "can only iterate over headers or a list"),
-    ("headers.exists(true)", "exists takes a variable and a condition"),
-    ("headers.exists(k, v, v == 'x')", "there is no variable v"),
-    ("headers.exists(headers, true)", "'headers' is already defined"),
-    ("tenant.matches(key)", "matches takes one string literal"),
-    ("tenant.matches('a' + key)", "matches takes one string literal"),
-    ("tenant.matches(('a'))", "matches takes one string literal"),
-    ("headers.exists(k, k.matches('a'))", "matches cannot be used inside all, exists or exists_one"),
-    ("tenant.matches('(')", "not a valid regex"),
-    ("tenant.matches('(?=a)')", "not a valid regex"),
-    (r"tenant.matches('\d')", "is written as r'…'"),
-    (r"tenant.matches(r'\w{100}')", "too costly (30000; at most 1000)"),
-    (r"tenant.matches(r'[\w.]{0,100}')", "too costly"),
-    (r"tenant.matches(r'(?:(\d){5}){5}')", "too costly"),
-    (r"tenant.matches(r'\pL+{9}')", "too costly"),
-    ("||".join(["tenant.matches('a{400}')"] * 3), "too costly (1200"),
-    ("tenant.matches('(?i)a{600}')", "too costly (1208"),
-    ("tenant.matches('(?x)a # {')", "the flags 'x' are not supported"),
-    ("tenant.matches('a{b}')", "must be written as [{]"),
-    ("tenant.matches(b'a')", "is not a regular expression"),
-    ("true '" + "x" * 600 + "'", "Syntax error"),
+    ("||".join(["headers.?a.hasValue()"] * 60), "one may have 512 names, values and signs"),
+    ("tenant.exists(c, c == 'x')", "cannot be the range"), ("headers.kind.exists(c, c == 'x')", "cannot be the range"),
+    ("headers.exists(true)", "there is no variable or function exists"),
+    *((text, "may take too long") for text in (
+        ".tenant == 'x'", "tenant.matches(key)", "tenant.matches('a' + key)", r"tenant.matches(r'(?:(\d){5}){5}')",
+        r"tenant.matches(r'\pL+{9}')", "size(lists.range(1000000000)) > 0",
+        "headers.all(a, headers.all(b, headers.all(c, true)))")),
+    ("tenant.matches('(')", "not a valid regular expression"),
+    ("tenant.matches('(?=a)')", "not a valid regular expression"),
+    (r"tenant.matches('\d')", "Illegal escape sequence"),
+    ("tenant.matches(b'a')", "matches does not take (string, bytes)"),
+    ("tenant == '\ud800'", "half of a surrogate pair"),
+    ("true '" + "x" * 600 + "'", "unexpected token"),
 ])
 def test_what_is_refused(text: str, says: str) -> None:
     """A filter that does not compile is refused, with what is wrong and where."""
@@ -118,7 +109,30 @@ def test_what_is_refused(text: str, says: str) -> None:
     assert len(str(caught.value)) < 400
 
 
+@pytest.mark.parametrize("text", [
+    'headers.?kind.orValue("") == "order" && !headers.?none.hasValue() && headers[?"n"] == optional.of("3")',
+    'cel.bind(kind, headers.kind.upperAscii(), kind in ["ORDER"] + [tenant]) && type(id) == string',
+    'headers.filter(name, headers[name] == "").map(name, name.trim()) == ["empty"]',
+    "key.split('-')[1] == '1' && md5(id).startsWith('8f') && int(headers.n) * 0.5 == 1.5 && string(true) == 'true'",
+    r"key.matches(r'^[\w-]{1,100}$')",
+])
+def test_the_whole_language_of_mappings_works_and_needs_a_feature_level(text: str) -> None:
+    assert passes(text) is True and passes(f"!({text})") is False
+    assert (level_of_filter(text), level_of_filter("size(key) > 1")) == (6, 1)
+
+
+@pytest.mark.parametrize("text", [
+    "headers.exists(k, headers.exists(l, l == k))", "headers.exists(k, k.matches('a'))", r"headers.a.matches(r'\w{1000}')",
+    "headers.exists(k, " + "||".join([f"k == '{i}'" for i in range(30)]) + ")", "headers.a.replace('', 'abc').contains(headers.b)"])
+def test_a_costly_filter_is_beyond_what_a_route_may_have(text: str) -> None:
+    assert Filter(text).cost > FILTERS_MICROSECONDS_MAX
+
+
 @pytest.mark.parametrize(("text", "headers", "says"), [
+    ("headers.none.trim() == 'x'", {}, "there is no field none"),
+    ("headers.?a.hasValue()", {"a": "x" * 16385}, "more than 16384 characters"),
+    ("headers.map(k, k) == []", {"x" * 16385: ""}, "more than 16384 characters"),
+    ("headers.map(k, k) == []", {str(i): "" for i in range(257)}, "has 257 headers"),
     ("headers['none'] == 'x'", {}, "there is no 'none'"),
     ("headers.none == 'x'", {}, "there is no 'none'"),
     ("int(headers.n) == 1", {"n": "x"}, "Function 'int' error"),
@@ -190,7 +204,7 @@ def test_no_panic_of_the_library_escapes(error: BaseException, monkeypatch: pyte
     assert len(str(caught.value)) < 400
     monkeypatch.setattr(filters, "compile_expression", compile_badly)
     with pytest.raises(FilterError):
-        Filter("tenant == 'x'")
+        Filter("tenant + 1")
 
 
 @pytest.mark.parametrize("signal", [KeyboardInterrupt, SystemExit, MemoryError])
@@ -248,6 +262,8 @@ def test_it_decides_as_if_it_had_all_headers(text: str, headers: dict[str, str],
         compiled = compile_filter(text)
     except FilterError:
         reject()  # it may be too costly, or fail on messages of another tenant
+    if compiled.level > 1:
+        reject()
     variables = {"headers": headers, "tenant": tenant, "key": "1", "id": "z"}
     try:
         expected = cel.compile(text).execute(variables)
@@ -258,6 +274,8 @@ def test_it_decides_as_if_it_had_all_headers(text: str, headers: dict[str, str],
     except FilterError:
         found = None
     assert found is expected
+    if found is not None:  # and as the engine of mappings does
+        assert MessageFilter(text, 256, 1024).execute(variables) is found
 
 
 @pytest.mark.parametrize("text", [

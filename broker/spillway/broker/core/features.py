@@ -31,7 +31,8 @@ LEVELS = {
                       "parcels; erasure; dedup windows of routes; subscriptions, etags and further endpoints of tenants; their hourly "
                       "counts and health; refresh tokens and signed JWTs; skipped messages"),
     6: Level("0.6.0", "one storage account for each tenant; refused batches whose other messages are stored; colocated destinations, "
-                      "holding queues and shared bodies; destinations in Segment's terms, and counts of opt-outs"),
+                      "holding queues and shared bodies; destinations in Segment's terms, and counts of opt-outs; the whole language of "
+                      "mappings in filters and batches, and its new variables"),
 }
 LEVEL_MIN, LEVEL_MAX = 1, 6  # at which this version can work
 # The level from which on something may be written:

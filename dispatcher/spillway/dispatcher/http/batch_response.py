@@ -7,21 +7,22 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 from spillway.client.endpoints import Batch
-from spillway.contract.expressions import compile_expression
+from spillway.contract.limits import FAILED_ITEMS_MAX, RESPONSE_VALUES_MAX
+from spillway.contract.mapping.errors import MappingError
 from spillway.dispatcher.http.excerpt import without_echo
 from spillway.dispatcher.http.result import Result
 from spillway.dispatcher.http.statuses import Rules, decide, readable
 from spillway.dispatcher.ports import Action, Outcome
 
+if TYPE_CHECKING:
+    from spillway.dispatcher.mapping.failed_items import FailedItems
+
 MULTI_STATUS = 207
-VALUES_MAX = 100_000  # in a response; all deliveries wait while it is read
 ITEMS_MAX = 16  # in the list of failures, for each message of the batch
-TRANSLATED_MAX = 2048  # items, as each takes a run of `failed_item`; two for each message of the largest batch
-_compiled = lru_cache(1024)(compile_expression)
 
 
 class Unreadable(Exception):
@@ -41,14 +42,15 @@ def refusals_in(result: Result, settings: Batch, count: int, ids: Callable[[], S
     if result.status != MULTI_STATUS and (not expression or _says_nothing(result)):
         return {}
     # Each value is the first of its array or object, or follows a comma.
-    if result.body.count(b",") + result.body.count(b"[") + result.body.count(b"{") > VALUES_MAX:
+    if result.body.count(b",") + result.body.count(b"[") + result.body.count(b"{") > RESPONSE_VALUES_MAX:
         raise Unreadable("the response has too many values")
     try:
-        body = msgspec.json.decode(result.body.removeprefix(b"\xef\xbb\xbf"))
+        entries = _listed(settings, result, count) if expression else _results(result.body, count)
+    except MappingError as error:
+        raise Unreadable(str(error)) from None
     except (ValueError, RecursionError):
         raise Unreadable(result.detail or "the response is not JSON, or not complete") from None
 
-    entries = _listed(settings, body, result.status, count) if expression else _results(body, count)
     places: dict[str, list[int]] = {}
     found = {}
     for i, entry in enumerate(entries):
@@ -57,7 +59,8 @@ def refusals_in(result: Result, settings: Batch, count: int, ids: Callable[[], S
             positions = [fields["index"]]
         elif expression and "id" in fields:
             places = places or _places(ids())
-            positions = places.get(str(fields["id"]), [-1])
+            name = str(fields["id"])
+            positions = places.get(name) or places.get(name.removesuffix(".0"), [-1])  # Gson gives whole numbers back as fractions
         else:
             positions = [i if len(entries) == count else -1]
 
@@ -102,29 +105,28 @@ def _says_nothing(result: Result) -> bool:
     return not result.body and result.complete and 200 <= result.status <= 299
 
 
-def _listed(settings: Batch, body: Any, status: int, count: int) -> list[Any]:
-    items = _evaluated("failed", settings.failed, {"body": body, "status": status})
+def _listed(settings: Batch, result: Result, count: int) -> list[Any]:
+    expressions = _compiled(settings.failed, settings.failed_item)
+    items = expressions.listed(result.body, result.status, count)
     if items is None:  # servers in Go and Java write an empty list as null
         return []
     if not isinstance(items, list) or len(items) > ITEMS_MAX * count:
         raise Unreadable(f"batch.failed does not give a list of at most {ITEMS_MAX} items for each message")
-    if settings.failed_item and len(items) > TRANSLATED_MAX:
-        raise Unreadable(f"batch.failed gives more than {TRANSLATED_MAX} items for batch.failed_item; lower batch.messages_max")
-    return [_evaluated("failed_item", settings.failed_item, {"item": item}) for item in items] if settings.failed_item else items
+    if settings.failed_item and len(items) > FAILED_ITEMS_MAX:
+        raise Unreadable(f"batch.failed gives more than {FAILED_ITEMS_MAX} items for batch.failed_item; lower batch.messages_max")
+    return expressions.translated(items)
 
 
-def _evaluated(name: str, expression: str, variables: dict[str, Any]) -> Any:
-    try:
-        return _compiled(expression).execute(variables)
-    except (KeyboardInterrupt, SystemExit):
-        raise
-    except BaseException as error:  # a panic of the evaluator is no Exception
-        why = f"there is no {error}; if that may be missing, test it with has()" if isinstance(error, KeyError) else str(error)
-        raise Unreadable(f"batch.{name} fails on the response: {why}") from None
+@lru_cache(1024)
+def _compiled(failed: str, failed_item: str) -> FailedItems:
+    from spillway.dispatcher.mapping.failed_items import FailedItems  # the engine takes 20 MB, which other dispatchers are spared
+
+    return FailedItems(failed, failed_item)
 
 
-def _results(body: Any, count: int) -> list[Any]:
+def _results(content: bytes, count: int) -> list[Any]:
     """Returns the entries of a 207 in the usual form, which is a status for each message. Leaves out bare statuses of success."""
+    body = msgspec.json.decode(content.removeprefix(b"\xef\xbb\xbf"))
     entries = body.get("results") if isinstance(body, dict) else body
     if isinstance(entries, list) and len(entries) == count:
         if all(type(one) is int for one in entries):

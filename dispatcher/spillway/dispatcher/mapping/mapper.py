@@ -6,12 +6,13 @@ from typing import Any, Final
 
 import msgspec
 from spillway.contract.http.fields import PATHS
-from spillway.contract.mapping.amounts import Amount, Cost, total
+from spillway.contract.mapping.amounts import Cost, scaled, size_of, total
 from spillway.contract.mapping.cost import COPY_TIME, UNIT_BYTES, time_of
 from spillway.contract.mapping.errors import MappingError, MissingVariable
 from spillway.contract.mapping.expression import Expression
 from spillway.contract.mapping.json_values import JSON, PATIENCE, Decoder, whole_bytes
 from spillway.contract.mapping.reads import Reads, union
+from spillway.dispatcher.mapping.branches import at_status
 from spillway.dispatcher.mapping.parts import (
     EVENT,
     REQUEST,
@@ -40,6 +41,7 @@ _OF_CONTENT: Final[dict[str, tuple[str, ...]]] = {
     EVENT: ("event", "payload"), REQUEST: ("event", "payload"), RESPONSE: ("body", "text")}
 _TOO_DEEP: Final = "the JSON nests too deep"
 _SEPARATORS: Final = b",[{"  # one of these stands before each value
+_SUCCESSES: Final = (200, 201, 202, 207)
 _PARSED: Final = ("event", "body")
 _fields_in = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
@@ -52,10 +54,13 @@ class Mapper:
         self._invalid: Failed | None = None
         self._expressions: list[Expression] = []
         self._cost: Cost | None = None
-        try:
-            self._expressions = [Expression(field, text) for field, text in step.expressions]
-        except MappingError as error:
-            self._invalid = Failed(str(error))
+        self._cost_at: dict[int, Cost] = {}  # by status
+        for field, text in step.expressions:
+            try:
+                self._expressions.append(Expression(field, text))
+            except MappingError as error:
+                self._invalid, self._expressions = Failed(f"mapping.{field} {error}; apply it again to see why"), []
+                break
         self._reads = {name for one in self._expressions for name in one.reads}
         self._of_content = [name for name in _OF_CONTENT.get(step.kind, ()) if name in self._reads]
 
@@ -72,7 +77,7 @@ class Mapper:
         """Returns whether `evaluate` is certain to take little time and memory."""
         cost = self._cost
         if cost is None:
-            cost = self._cost = self._found_cost()
+            cost = self._cost = self._found_cost(0)
         count: int = variables.get("count", 1)
         most, time = SIZE_MAX + SIZE_FOR_EACH_EVENT * (count - 1), SHORT_TIME + TIME_FOR_EACH_EVENT * (count - 1)
         sizes: dict[str, float] = {}
@@ -88,13 +93,20 @@ class Mapper:
                     return False
         if cost.time(sizes) <= time:
             return True
-        # Most of a batch's response is one list. What an outcome does with the text of an error does not depend on that.
-        return "body" in sizes and cost.time_by_fields(sizes, "body", _sizes_of_fields(content, cost.fields_of("body"))) <= time
+        # The response to a batch is large if it is a success, and most of it is one list. What an outcome does with errors is not.
+        if (status := variables.get("status", 0)) in _SUCCESSES:
+            if status not in self._cost_at:
+                self._cost_at[status] = self._found_cost(status)
+            cost = self._cost_at[status]
+        return cost.time(sizes) <= time or (
+            "body" in sizes and cost.time_by_fields(sizes, "body", _sizes_of_fields(content, cost.fields_of("body"))) <= time)
 
-    def _found_cost(self) -> Cost:
+    def _found_cost(self, status: int) -> Cost:
+        """`status` is 0 if it may be any."""
         copied = [*self._of_content, *[name for one in self._expressions for name in one.reads]]
-        copies: list[Amount] = [{((name,),): COPY_TIME / 2} for name in copied]
-        return Cost(total(*copies, *[time_of(one.tree().expr) for one in self._expressions]))
+        roots = [one.tree().expr for one in self._expressions]
+        return Cost(total(*[scaled(size_of(name), COPY_TIME / 2) for name in copied],
+                          *[time_of(at_status(root, status) if status else root) for root in roots]))
 
     def evaluate_quickly(self, content: bytes, variables: Variables) -> Evaluated | None:
         """Works as `evaluate`, for what `is_short`. Returns None for odd JSON that would take long all the same."""

@@ -27,6 +27,11 @@ def fixed(number: float) -> Amount:
     return {(): number}
 
 
+def size_of(variable: str) -> Amount:
+    """Returns the size of a whole variable."""
+    return {((variable,),): 1.0}
+
+
 def is_fixed(amount: Amount) -> bool:
     """Returns whether an amount depends on no variable."""
     return not any(amount)

@@ -19,6 +19,7 @@ TOO_DEEP = "nests too deep; name some of its parts with cel.bind, or use lists i
 _GIVES = {"filter": ("bool",), "path": ("string",), "method": ("string",), "query": ("map",), "headers": ("map",),
           "outcome": ("string", "map"), "form": ("map",), "text": ("string", "bytes")}  # by field, or by the body's format
 _ERROR = re.compile(r"(?m)ERROR: <input>:(-?\d+):(-?\d+): (.*)")
+_SURROGATE = re.compile(r"[\ud800-\udfff]")
 _UNKNOWN = re.compile(r"undeclared reference to '(\w*)")
 _NO_OVERLOAD = re.compile(r"found no matching overload for '([^']*)' applied to '(.*)'")
 # The checker wants one type where JSON has several: in both branches of a condition, around ==, and among numbers.
@@ -37,16 +38,23 @@ def fault_of(mapping: Any, batch: Any) -> tuple[str, str] | None:
     for field in (*FOR_EACH_EVENT, *FOR_EACH_REQUEST, "outcome"):
         if text := getattr(mapping, field):
             gives = _GIVES.get(mapping.format if field == "body" else field, ())
-            if fault := _fault_in(text, variables_of(field, batch is not None), gives):
-                return field, fault[:ERROR_CHARACTERS_MAX]
+            if fault := fault_in(text, variables_of(field, batch is not None), gives):
+                return field, fault
     return None
 
 
 @lru_cache(256)  # many tenants have the same
-def _fault_in(text: str, variables: tuple[str, ...], gives: tuple[str, ...]) -> str:
+def fault_in(text: str, variables: tuple[str, ...], gives: tuple[str, ...], computed_max: int = COMPUTED_KEYS_MAX) -> str:
+    """Returns what is wrong with an expression, or "". It must give one of the types in `gives`, if there are any."""
+    return _fault_in(text, variables, gives, computed_max)[:ERROR_CHARACTERS_MAX]
+
+
+def _fault_in(text: str, variables: tuple[str, ...], gives: tuple[str, ...], computed_max: int) -> str:
     engine = _engine(variables)
     if "\0" in text:
         return "has a NUL character; remove it"
+    if _SURROGATE.search(text):
+        return "has half of a surrogate pair; remove it"
     try:
         tree = tree_of(engine.compile(text, disable_check=True).serialize())
     except RuntimeError as error:
@@ -54,7 +62,7 @@ def _fault_in(text: str, variables: tuple[str, ...], gives: tuple[str, ...]) -> 
     except DecodeError:
         return TOO_DEEP
 
-    for node, what in _faults_of_literals(tree.expr):
+    for node, what in _faults_of_literals(tree.expr, computed_max):
         return f"{place(text, tree, node)}: {what}"
     try:
         kind = _kind(engine.compile(text).return_type())
@@ -65,7 +73,7 @@ def _fault_in(text: str, variables: tuple[str, ...], gives: tuple[str, ...]) -> 
     return f"gives {kind}, and must give {' or '.join(gives)}" if gives and kind not in ("dyn", *gives) else ""
 
 
-def _faults_of_literals(root: Node) -> Iterator[tuple[Node, str]]:
+def _faults_of_literals(root: Node, computed_max: int) -> Iterator[tuple[Node, str]]:
     """Yields what the engine's checker misses in lists and maps, or would take too long for."""
     computed = 0
     for node in (node for node in walk(root) if node.WhichOneof("kind") in ("list", "map")):
@@ -77,8 +85,8 @@ def _faults_of_literals(root: Node) -> Iterator[tuple[Node, str]]:
         keys: set[str] = set()
         for key in (entry.key for entry in node.map.entries):
             computed += not key.HasField("constant")
-            if computed > COMPUTED_KEYS_MAX:
-                yield key, f"more than {COMPUTED_KEYS_MAX} keys of maps are computed; put fixed keys in quotes"
+            if computed > computed_max:
+                yield key, f"more than {computed_max} keys of maps are computed; put fixed keys in quotes"
             if key.constant.HasField("text"):
                 if key.constant.text in keys:
                     yield key, "the map has this key twice"

@@ -23,6 +23,7 @@ from spillway.contract.mapping.amounts import (
     product,
     scaled,
     selected,
+    size_of,
     total,
 )
 from spillway.contract.mapping.expression import ITERATIONS_MAX, VARIABLES
@@ -48,15 +49,15 @@ _OF_TIME = frozenset(f"get{one}" for one in ("FullYear", "Month", "Date", "DayOf
                                              "Seconds", "Milliseconds"))
 _SEARCHING = frozenset(("contains", "indexOf", "lastIndexOf"))
 _GROWTH = {"_+_": 1, "string": 1, "bytes": 1, "lowerAscii": 1, "upperAscii": 1, "trim": 1, "substring": 1, "charAt": 1, "slice": 1,
-           "reverse": 1, "unwrap": 1, "unwrapOpt": 1, "split": UNIT_BYTES, "format": 200}  # the most that the result is, times the arguments
+           "reverse": 1, "unwrap": 1, "unwrapOpt": 1, "split": UNIT_BYTES, "format": 200}  # the result, in times the arguments
 _OURS_GROWTH = {"json.encode": 6, "json.decode": UNIT_BYTES, "escape": 3, "base64.encode": 2, "base64.decode": 1}
 _PARSED = ("event", "body", "item")  # their sizes are those of JSON, whose escapes they have counted already
 _COUNT = re.compile(r"\{(?:\d*,)?(\d{1,4}),?\}")
 
 Sizes = Mapping[str, Amount]
 _ONE: Final = fixed(1.0)
-_SIZES: Final[Sizes] = ({name: {((name,),): 1.0} for name in VARIABLES} | dict.fromkeys(("status", "count", "now"), _ONE) |
-                        dict.fromkeys(("tenant", "destination"), fixed(1 + NAME_BYTES_MAX / UNIT_BYTES)))
+_SIZES: Final[Sizes] = {**{name: size_of(name) for name in VARIABLES}, **dict.fromkeys(("status", "count", "now"), _ONE),
+                        **dict.fromkeys(("tenant", "destination"), fixed(1 + NAME_BYTES_MAX / UNIT_BYTES))}
 
 
 def time_of(root: Node, known: Mapping[str, float] | None = None) -> Amount:
@@ -73,12 +74,12 @@ def _bound(node: Node, sizes: Sizes, loops: int) -> tuple[Amount, Amount]:
     kind, own = node.WhichOneof("kind"), fixed(NODE_TIME)
     if kind == "constant":
         return fixed(1 + node.constant.ByteSize() / UNIT_BYTES), own
+    if node.map.message or node.ident.name.startswith("."):  # such a name passes by the variables of loops
+        raise Unbounded
     if kind == "ident":
         return sizes.get(node.ident.name, _ONE), own
     if kind == "loop":
         return _loop(node.loop, sizes, loops)
-    if node.map.message:
-        raise Unbounded
     if (selects := selection(node)) is not None:
         size, time = _bound(selects[0], sizes, loops)
         return selected(size, selects[1]), total(time, fixed(NODE_TIME * (1 if kind == "select" else 6)))

@@ -1,4 +1,4 @@
-"""Compiles one expression of a mapping, evaluates it, and says why it failed. Pure."""
+"""Compiles one expression, evaluates it, and says why it failed. Pure."""
 from __future__ import annotations
 
 import re
@@ -8,7 +8,7 @@ from typing import Any, Final
 from cel_expr_python import cel
 from google.protobuf.message import DecodeError
 from spillway.contract.mapping.errors import MappingError, MissingVariable
-from spillway.contract.mapping.fields import OF_EVENT, OF_RESPONSE
+from spillway.contract.mapping.fields import OF_BATCH, OF_EVENT, OF_MESSAGE, OF_RESPONSE
 from spillway.contract.mapping.functions import BODIES
 from spillway.contract.mapping.json_values import JSON
 from spillway.contract.mapping.language import environment
@@ -17,8 +17,8 @@ from spillway.contract.mapping.rewrites import NOT_PLAIN, rewrite
 from spillway.contract.mapping.syntax import place, serialized, tree_of, walk
 
 ITERATIONS_MAX: Final = 10_000  # of all loops of an expression; the engine's own limit
-VARIABLES: Final = (*OF_EVENT, *OF_RESPONSE)
-_AS_GIVEN: Final = ("event", "body", "payload", "now")  # ready for the engine
+VARIABLES: Final[tuple[str, ...]] = tuple(dict.fromkeys((*OF_EVENT, *OF_RESPONSE, *OF_MESSAGE, *OF_BATCH["failed_item"])))
+_AS_GIVEN: Final = ("event", "body", "payload", "now", "item")  # ready for the engine
 _MISSING = re.compile(r'(?s)Key not found in map : "(.*)"')
 _NO_OVERLOAD = re.compile(r"No matching overloads found : ([\w.,()\[\]<>=!&|?*/%+@: -]{1,120})\Z")  # has only types
 _NO_VARIABLE = re.compile(r'(?:[A-Z_]+: )?No value with name "(\w+)"')
@@ -33,7 +33,7 @@ def _engine() -> cel.Env:
 
 
 class Expression:
-    """Is one field of a mapping, ready to be evaluated."""
+    """Is the expression in one field, ready to be evaluated."""
 
     def __init__(self, field: str, text: str) -> None:
         """Raises MappingError. The node has checked types, but the batch may have changed since."""
@@ -49,7 +49,7 @@ class Expression:
             rewrite(tree.expr)
             self._program = _engine().deserialize(serialized(tree))
         except (RuntimeError, DecodeError, RecursionError):
-            raise MappingError(f"mapping.{field} is not valid, or nests too deep; apply it again to see why") from None
+            raise MappingError("is not valid, or nests too deep") from None
         self._to_take = [name for name in self.reads if name not in _AS_GIVEN]
 
     def tree(self) -> Any:

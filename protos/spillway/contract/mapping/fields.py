@@ -7,6 +7,8 @@ from typing import Any
 OF_TENANT = ("tenant", "destination", "values")
 OF_EVENT = ("event", "payload", "message", "now", *OF_TENANT)
 OF_RESPONSE = ("status", "headers", "body", "text", "count")
+OF_BATCH = {"failed": ("body", "status", "count"), "failed_item": ("item",)}
+OF_MESSAGE = ("headers", "tenant", "key", "id")  # for the filters of routes and subscriptions
 FOR_EACH_EVENT = ("filter", "body", "action")
 FOR_EACH_REQUEST = ("path", "query", "headers", "method")
 # Reads of `values`. Strings and comments are matched, too, so that nothing in them counts.

@@ -10,7 +10,7 @@ from cel_expr_python.ext import ext_bindings, ext_encoders, ext_lists, ext_math,
 _T = cel.Type
 _TYPES = {"payload": _T.BYTES, "tenant": _T.STRING, "destination": _T.STRING, "values": _T.Map(_T.STRING, _T.STRING),
           "message": _T.Map(_T.STRING, _T.DYN), "status": _T.INT, "headers": _T.Map(_T.STRING, _T.STRING), "text": _T.STRING,
-          "now": _T.TIMESTAMP, "count": _T.INT}
+          "now": _T.TIMESTAMP, "count": _T.INT, "key": _T.STRING, "id": _T.STRING}
 _JSON = (_T.MAP, _T.LIST, _T.STRING, _T.INT, _T.UINT, _T.DOUBLE, _T.BOOL, _T.NULL, _T.BYTES, _T.TIMESTAMP)
 _FUNCTIONS: dict[str, tuple[Any, list[list[Any]]]] = {  # name -> (what it gives, the lists of arguments that it takes)
     "json.encode": (_T.STRING, [[one] for one in _JSON]),

@@ -20,7 +20,7 @@ _MESSAGES = {  # name -> field -> (number, type); "*" marks lists
     "Position": {"id": (1, "int"), "offset": (2, "int")},
     "Expr": {"id": (2, "int"), "constant": (3, "Constant"), "ident": (4, "Ident"), "select": (5, "Select"), "call": (6, "Call"),
              "list": (7, "List"), "map": (8, "Map"), "loop": (9, "Loop")},
-    "Constant": {"text": (6, "string")},
+    "Constant": {"number": (3, "int"), "text": (6, "string")},
     "Ident": {"name": (1, "string")},
     "Select": {"operand": (1, "Expr"), "field": (2, "string")},
     "Call": {"target": (1, "Expr"), "function": (2, "string"), "args": (3, "*Expr")},

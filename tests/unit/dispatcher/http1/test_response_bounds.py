@@ -3,7 +3,8 @@ from __future__ import annotations
 
 import pytest
 from spillway.client.endpoints import Batch
-from spillway.dispatcher.http.batch_response import TRANSLATED_MAX, Unreadable, refusals_in
+from spillway.contract.limits import FAILED_ITEMS_MAX
+from spillway.dispatcher.http.batch_response import Unreadable, refusals_in
 from spillway.dispatcher.http.result import Result
 from spillway.dispatcher.http1.response import CHUNK_LINES_MAX, INTERIM_MAX, Response
 
@@ -29,7 +30,7 @@ def test_chunks_and_trailers_are_limited(body: bytes) -> None:
 
 def test_runs_of_failed_item_are_limited() -> None:
     """A list of failures that would take too many runs of the expression is not read."""
-    answer = Result(200, body=str([0] * (TRANSLATED_MAX + 1)).encode())
+    answer = Result(200, body=str([0] * (FAILED_ITEMS_MAX + 1)).encode())
     with pytest.raises(Unreadable, match=r"lower batch\.messages_max"):
         refusals_in(answer, Batch(failed="body", failed_item="item"), 1024, list)
 

@@ -307,6 +307,17 @@ def test_what_takes_long_for_a_field_of_a_response_is_short_only_while_that_fiel
     assert not search.is_short(json.dumps({"error": "", "items": large}).encode(), {"count": 1})
 
 
+@pytest.mark.parametrize(("outcome", "short"), [
+    ('status < 300 ? "" : LONG', True), ('status in [400, 422] && LONG == "" ? "" : "park"', True), ('status != 200 ? LONG : ""', True),
+    ('status >= 200 && status < 300 || LONG == "" ? "" : "park"', True), ('status == 200 ? LONG : ""', False),
+    ('LONG == "" && status == 400 ? "" : "park"', False), ('status == 400 || text == "" ? LONG : ""', False),
+    ('cel.bind(status, 400, status < 300 ? "" : LONG)', False), ('status in [400, size(text)] ? LONG : ""', False),
+    ('status == 200.0 ? LONG : ""', False)])
+def test_a_branch_that_the_status_rules_out_costs_nothing(outcome, short):
+    judge = mapper(RESPONSE, outcome=outcome.replace("LONG", f'string(text.matches("{"[a-w]+y" * 9}"))'))
+    assert judge.is_short(b"x" * 500_000, {"status": 200, "count": 1000}) is short
+
+
 def test_large_inputs_are_never_short():
     simple = mapper(body="[event.a, values.a]")
     assert simple.is_short(json.dumps({"a": "x" * 16_000}).encode(), VARIABLES)

@@ -18,8 +18,10 @@ from spillway.broker.core.tenant_settings import UNIFORM, URLS, Tenancy
 from spillway.broker.errors import AlreadyExists, EtagMismatch, NotFound, RequestError, Unavailable
 from spillway.cluster.machine import Role
 from spillway.cluster.state_store import GroupRows
+from spillway.contract.filters import level_in_batch, level_of_filter
 from spillway.contract.http.fields import levels
 from spillway.contract.limits import CONCURRENCY
+from spillway.contract.mapping.fields import OF_BATCH
 from spillway.v1.admin_service_pb2 import HttpTarget
 
 PENDING_MAX = 1024  # changes waiting for the log
@@ -245,13 +247,18 @@ class MetaRuntime:
         """Raises Unavailable if a node may be too old for a field of a destination or route: it would silently drop that field."""
         if isinstance(record, Route):
             self.require(features.LEVEL_MIN if record.is_v1 else features.ROUTES)
+            for number, target in enumerate(record.targets):
+                self.require(level_of_filter(target.filter), f"route.targets[{number}].filter: ")
             return
         self.require(level_of(record.policy))
         if record.http is not None and record.http.concurrency_auto:
             self.require(features.AUTO_CONCURRENCY)
         if record.http is not None and not record.http.is_v2:
-            for name, level in levels(HttpTarget.FromString(record.http.delivery)).items():
+            delivery = HttpTarget.FromString(record.http.delivery)
+            for name, level in levels(delivery).items():
                 self.require(level, f"http.{name}: ")
+            for name in OF_BATCH:
+                self.require(level_in_batch(name, getattr(delivery.batch, name)), f"http.batch.{name}: ")
             self.require(features.TARGETS)
 
     def require(self, level: int, prefix: str = "") -> None:

@@ -31,6 +31,7 @@ from spillway.broker.services.rpc.fields import check_name, count, entry
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
+from spillway.contract.filters import WHOLE_LEVEL, level_of_filter
 from spillway.contract.http.customers import ECHO
 from spillway.contract.http.fields import levels
 from spillway.contract.limits import TENANTS_PER_REQUEST_MAX
@@ -175,6 +176,8 @@ class TenantChanges:
                 for target, one in sorted(patched(switched, item.given, paths).subscriptions.items()):
                     yield
                     field = entry(f"{item.field}.subscriptions", target)
+                    if not self._leader.meta.feature(WHOLE_LEVEL):
+                        self._leader.meta.require(level_of_filter(one.filter), f"{field}.filter: ")
                     try:
                         known, name = offer.find(field, item.given.name, target)
                     except RequestError as error:  # the route may have offered it when the tenant subscribed

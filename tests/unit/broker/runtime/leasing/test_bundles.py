@@ -85,7 +85,9 @@ async def test_a_batch_waits_without_a_lease_until_it_is_full_or_due(leader, str
     ({"messages_max": 1025}, "messages_max"), ({"bytes_max": 1}, "bytes_max"), ({"wait": {"seconds": 601}}, "wait"),
     ({"wrapper": '{"batch": []}'}, "wrapper"), ({"wrapper": '{"batch": "${events}"}'}, "wrapper"),
     ({"wrapper": "${events}", "lines": True}, "wrapper"), ({"failed": "body."}, "failed"), ({"failed": "answer.errors"}, "failed"),
-    ({"failed": "body.map(a, a)"}, "failed"), ({"failed_item": "item"}, "failed_item"), ({"stores_rest": True}, "stores_rest")])
+    ({"failed": "body.map(a, body.map(b, a == b ? a : body))"}, "failed"), ({"failed": "body.distinct()"}, "failed"),
+    ({"failed": "body.?errors"}, "failed"), ({"failed": "body", "failed_item": "item.replace('', item)"}, "failed_item"),
+    ({"failed_item": "item"}, "failed_item"), ({"stores_rest": True}, "stores_rest")])
 async def test_bad_settings_of_batches_are_named(leader, batch, field):
     with pytest.raises(Refused, match=f"destination.http.batch.{field}"):
         await leader.change(http={"url": "https://all.example/", "batch": batch})

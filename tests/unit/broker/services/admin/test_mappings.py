@@ -85,6 +85,36 @@ async def test_they_wait_for_their_feature_level(leader, tenant, http):
         await put(leader, None if "batch" in http else tenant, {"url": URL, **http})
 
 
+@pytest.mark.parametrize("batch", [
+    {"failed": "cel.bind(all, body.?errors.orValue([]), all + body.?more.orValue([]))"},
+    {"failed": 'body.items.filter(one, one.status >= 400).map(one, {"index": one.at, "error": one.why.trim()})'},
+    {"failed": "size(body.stored) == count ? [] : [0]"},
+    {"failed": "body", "failed_item": """cel.bind(code, item.?error.?type.orValue(""), {?"id": item.?id, "error": code, "status":
+        code.matches("^(mapper_parsing|document_parsing|illegal_argument)_exception$") ? 400 :
+        ["Throttl", "Exceeded"].exists(name, code.contains(name)) ? 429 : 500})"""}])
+async def test_a_batch_has_the_whole_language_from_its_feature_level_on(leader, batch):
+    leader.node.meta.directory.level = 5
+    await put(leader, None, {"url": URL, "batch": {"failed": "has(body.a) ? body.a : []", "failed_item": "item.a.matches(item.b)"}})
+    with pytest.raises(Refused, match=r"UNAVAILABLE: .*batch.failed.*this needs 6"):
+        await put(leader, None, {"url": URL, "batch": batch})
+    leader.node.meta.directory.level = 6
+    await put(leader, None, {"url": URL, "batch": batch})
+
+
+async def test_a_filter_has_the_whole_language_from_its_feature_level_on(leader):
+    text = 'headers.?kind.orValue("") == "order"'
+    offer = {"source": "s", "targets": [{"destination": "d", "by_subscription": True}]}
+    await leader.admin("CreateRoute", pb.CreateRouteRequest(route=offer))
+    for call, request in (
+            ("CreateRoute", pb.CreateRouteRequest(route={"source": "other", "targets": [{"destination": "d", "filter": text}]})),
+            ("PatchTenants", pb.PatchTenantsRequest(destination="s", tenants=[{"name": "t", "subscriptions": {"d": {"filter": text}}}]))):
+        leader.node.meta.directory.level = 5
+        with pytest.raises(Refused, match=r"UNAVAILABLE: .*filter: .*this needs 6"):
+            await leader.admin(call, request)
+        leader.node.meta.directory.level = 6
+        await leader.admin(call, request)
+
+
 @OWNERS
 async def test_new_variables_wait_for_their_feature_level(leader, tenant):
     leader.node.meta.directory.level = 5

@@ -95,7 +95,7 @@ async def test_updates_may_create(world: World) -> None:
     assert made.route.source == "s" and set(world.node.meta.directory.routes) == {"s"}
 
 
-FILTER_ERROR = "line 1, column 1: there is no variable payload"
+FILTER_ERROR = "line 1, column 1: there is no variable or function payload"
 
 
 @pytest.mark.parametrize(("wanted", "says"), [
@@ -113,7 +113,7 @@ FILTER_ERROR = "line 1, column 1: there is no variable payload"
     (route("s", "a", "b", pb.RouteTarget(destination="c", filter="payload == 'x'")), "route.targets[2].filter: " + FILTER_ERROR),
     (route("s", pb.RouteTarget(destination="c", filter="timestamp(key).getHours('+01:00') < 8")),
      "route.targets[0].filter: getHours takes no time"),
-    (route("s", pb.RouteTarget(destination="c", filter="tenant ==")), "route.targets[0].filter: line 1, column 10: Syntax error"),
+    (route("s", pb.RouteTarget(destination="c", filter="tenant ==")), "route.targets[0].filter: line 1, column 10: mismatched input"),
     (route("s", pb.RouteTarget(destination="c", filter="x" * 4097)), "route.targets[0].filter: has 4097 bytes; at most 4096"),
     (route("s", pb.RouteTarget(destination="c", filter=" ")), "route.targets[0].filter: is empty"),
     (route("s", pb.RouteTarget(destination="c", over_budget=3)), "route.targets[0].over_budget: 3 is not a rule"),  # type: ignore[arg-type]

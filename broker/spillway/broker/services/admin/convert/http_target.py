@@ -22,12 +22,13 @@ from spillway.broker.services.admin.convert.endpoints import (
 )
 from spillway.broker.services.admin.convert.inherited_credentials import destination_warnings
 from spillway.broker.services.rpc.fields import count, duration, entry
-from spillway.contract.filters import FilterError, check_over_json
+from spillway.contract.filters import FilterError, check_in_batch
 from spillway.contract.http.fields import FIELDS
 from spillway.contract.http.guard import GUARD
 from spillway.contract.http.sealed import clear_size, is_sealed
 from spillway.contract.http.secrets import expanded, used_in, wrapper_names
 from spillway.contract.limits import CONCURRENCY
+from spillway.contract.mapping.fields import OF_BATCH
 from spillway.contract.policy import BYTES, CHOICE, CHOICES, COUNT, COUNT_OR_AUTO, SECONDS, TABLE, TEXT, TEXTS, Field
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.http_pb2 import Batch
@@ -168,10 +169,10 @@ def _check_batch(field: str, batch: Batch) -> None:
     for name in ("failed_item", "stores_rest"):
         if getattr(batch, name) and not batch.failed:
             raise RequestError(f"{field}.{name}", "needs `failed`, which gives the list")
-    for name, variables in (("failed", ("body", "status")), ("failed_item", ("item",))):
+    for name in OF_BATCH:
         if expression := getattr(batch, name):
             try:
-                check_over_json(expression, variables)
+                check_in_batch(name, expression)
             except FilterError as error:
                 raise RequestError(f"{field}.{name}", str(error)) from None
 

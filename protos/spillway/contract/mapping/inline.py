@@ -1,0 +1,76 @@
+"""Checks the expressions that always run on an event loop: the filters of routes and subscriptions, and those of `batch`. Pure.
+
+No worker can take them over, so a node accepts only those whose cost is bounded for the largest input.
+"""
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Final
+
+from spillway.contract.limits import FAILED_ITEMS_MAX, NAME_BYTES_MAX, RESPONSE_VALUES_MAX
+from spillway.contract.mapping.amounts import Cost
+from spillway.contract.mapping.checks import fault_in
+from spillway.contract.mapping.cost import UNIT_BYTES, time_of
+from spillway.contract.mapping.errors import MappingError
+from spillway.contract.mapping.expression import Expression
+from spillway.contract.mapping.fields import OF_BATCH, OF_MESSAGE
+from spillway.contract.mapping.json_values import JSON, PATIENCE
+from spillway.contract.mapping.syntax import place, walk
+
+COMPUTED_KEYS_MAX: Final = 2  # fewer than in a mapping, which is checked in a thread
+RESPONSE_TIME_MAX: Final = 2_000_000.0  # see `cost`. It is for a response a hundred times the usual size, and its receiver is charged
+_UNBOUNDED: Final = ("may take too long; avoid sorting, distinct, ranges, time zones, loops within loops, and regular expressions that are "
+                     "computed or repeat a group a number of times")
+
+
+class MessageFilter:
+    """Is the filter of a route or subscription."""
+
+    def __init__(self, text: str, headers_max: int, bytes_max: int) -> None:
+        """Raises MappingError. The limits are those of the headers that it gets."""
+        self._expression = _checked("filter", text, OF_MESSAGE, ("bool",))
+        read = self._expression.reads.get("headers", {})
+        self.headers = None if read is None else set(read)  # the names that it reads; None: all
+        count = headers_max if read is None else len(read)
+        name = 1 + NAME_BYTES_MAX / UNIT_BYTES
+        time = Cost(time_of(self._expression.tree().expr, {"key": name, "id": name})).time({"headers": count + bytes_max / UNIT_BYTES})
+        if not math.isfinite(time):
+            raise MappingError(_UNBOUNDED)
+        self.cost = round(40 + count + time)  # microseconds for the worst message
+
+    def execute(self, variables: dict[str, str | Mapping[str, str]]) -> object:
+        """Returns what it gives. Raises MappingError."""
+        JSON.begin(PATIENCE)
+        return self._expression.evaluate(variables)
+
+
+def check_of_batch(field: str, text: str) -> None:
+    """Checks `failed` or `failed_item`. Raises MappingError."""
+    root = _checked(field, text, OF_BATCH[field], ("list",) if field == "failed" else ()).tree().expr
+    # Each is a bound. The first knows that fields share their map's size, and the second that loops end after ITERATIONS_MAX.
+    sizes = dict.fromkeys(("body", "item"), RESPONSE_VALUES_MAX)
+    time = min(Cost(time_of(root)).time(sizes), time_of(root, sizes)[()])
+    if field == "failed_item":
+        time += FAILED_ITEMS_MAX * time_of(root, {"item": 1})[()]
+    if not time <= RESPONSE_TIME_MAX:
+        raise MappingError(_UNBOUNDED)
+
+
+def _checked(field: str, text: str, variables: tuple[str, ...], gives: tuple[str, ...]) -> Expression:
+    if fault := fault_in(text, variables, gives, COMPUTED_KEYS_MAX):
+        raise MappingError(fault)
+    expression = Expression(field, text)
+    tree = expression.tree()
+    if not math.isfinite(time_of(tree.expr).get((), 0.0)):  # first, as a large regular expression takes long to try
+        raise MappingError(_UNBOUNDED)
+    for node in walk(tree.expr):
+        if node.call.function == "matches":  # an invalid one would fail every time
+            try:
+                _MATCHES.evaluate({"text": node.call.args[-1].constant.text})
+            except MappingError:
+                raise MappingError(f"{place(text, tree, node)}: this is not a valid regular expression") from None
+    return expression
+
+
+_MATCHES: Final = Expression("matches", '"".matches(text)')
