@@ -99,6 +99,8 @@ def _call(call: Node, parts: list[Amount]) -> tuple[Amount, Amount]:
         name = qualified
     if name in _CHOOSING:
         return largest(_ONE, *parts), fixed(4 * NODE_TIME)
+    if name in ("textOf", "mapOf"):
+        return largest(_ONE, *parts), fixed(10 + 12 * NODE_TIME)
     if name in _PICKING and parts:
         return marked(parts[0], HELD), total(fixed(4 * NODE_TIME), scaled(total(*parts[1:]), SCAN_TIME))
     if name in _TESTING or (name in _OF_TIME and not call.args):  # a time zone would be read from a file

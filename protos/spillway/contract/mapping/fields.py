@@ -17,11 +17,11 @@ _VALUE = re.compile(r"""(?<![\w.?])values\s*(?:\.\??\s*(\w+)\b(?!\s*\()|\[\??\s*
 _TOKEN = re.compile(r"""(?s)[rR](?:'{3}.*?'{3}|"{3}.*?"{3}|'[^']*'|"[^"]*")|('{3}|"{3}|'|")(?:\\.|[^\\])*?(?:\1|\Z)|//[^\n]*|"""
                     r"""\.\s*(?:bind|all|exists\w*|map|filter|opt\w*Map|sortBy)\s*\(\s*(?P<bound>\w+)|\.\s*(?:\?\s*)?\w+|"""
                     r"""(?P<name>message\.replay\b|\w+)""")
-_OF_LEVEL_6 = frozenset(("now", "count", "message.replay"))
+_OF_LEVEL_6 = frozenset(("now", "count", "message.replay", "textOf", "mapOf"))
 
 
 def level_of(text: str) -> int:
-    """Returns the feature level from which on dispatchers have all variables that an expression of a mapping reads."""
+    """Returns the feature level from which on dispatchers have all variables and functions in an expression of a mapping."""
     if not any(name in text for name in _OF_LEVEL_6):
         return 1
     tokens = list(_TOKEN.finditer(text))

@@ -25,13 +25,16 @@ def _bytes(content: str | bytearray) -> bytes | bytearray:
     return JSON.text(content).encode() if isinstance(content, str) else content
 
 
-def _millis(time: datetime | str) -> int:
+def _millis(given: datetime | str | list[Any]) -> int:
     """Reads a string as Segment's API does, which takes more of ISO 8601 than CEL: a time without a zone is in UTC."""
-    try:
-        time = datetime.fromisoformat(time) if isinstance(time, str) else time
-    except ValueError:
-        raise MappingError("millis got something other than a time in ISO 8601") from None
-    return ((time if time.tzinfo else time.replace(tzinfo=UTC)) - _EPOCH) // _MILLISECOND
+    for one in given if isinstance(given, list) else [given]:
+        try:
+            time = datetime.fromisoformat(one) if isinstance(one, str) else one
+        except ValueError:
+            continue
+        if isinstance(time, datetime):
+            return ((time if time.tzinfo else time.replace(tzinfo=UTC)) - _EPOCH) // _MILLISECOND
+    raise MappingError("millis got something other than a time in ISO 8601")
 
 
 def _omit(fields: dict[Any, Any], keys: list[Any]) -> Any:

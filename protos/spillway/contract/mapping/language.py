@@ -20,10 +20,15 @@ _FUNCTIONS: dict[str, tuple[Any, list[list[Any]]]] = {  # name -> (what it gives
     "md5": (_T.STRING, [[_T.STRING], [_T.BYTES]]),
     "merge": (_T.MAP, [[_T.MAP, _T.MAP]]),
     "omit": (_T.MAP, [[_T.MAP, _T.LIST]]),
-    "millis": (_T.INT, [[_T.TIMESTAMP], [_T.STRING]]),
+    "millis": (_T.INT, [[_T.TIMESTAMP], [_T.STRING], [_T.LIST]]),
     "_masked": (_T.BOOL, [[]]),  # for the dispatcher's rewrites
 }
 FUNCTIONS = frozenset(_FUNCTIONS)
+# Functions that only the checker meets, as `rewrites` replaces them. Only in this form can one be declared to give an optional value.
+_REWRITTEN = """functions:
+- {name: textOf, overloads: [{id: textOf, args: [{type_name: dyn}], return: {type_name: optional_type, params: [{type_name: string}]}}]}
+- {name: mapOf, overloads: [{id: mapOf, args: [{type_name: dyn}], return: {type_name: map, params: [{type_name: dyn}, {type_name: dyn}]}}]}
+"""
 ROUNDING = ("round", "floor", "ceil", "trunc")  # functions of `math` that take whole numbers, too, unlike in plain CEL
 
 
@@ -38,4 +43,4 @@ def environment(variables: Iterable[str], functions: Mapping[str, Callable[..., 
     extensions = [ext_bindings.ExtBindings(), ext_encoders.ExtEncoders(), ext_lists.ExtLists(), ext_math.ExtMath(),
                   ext_optional.ExtOptional(), ext_strings.ExtStrings()]
     return cel.NewEnv(variables={name: _TYPES.get(name, _T.DYN) for name in variables}, extensions=extensions, functions=declared,
-                      function_impls=bodies, options=cel.Options(enable_pratt_parser=True))
+                      function_impls=bodies, config=cel.NewEnvConfigFromYaml(_REWRITTEN), options=cel.Options(enable_pratt_parser=True))

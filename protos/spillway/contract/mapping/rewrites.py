@@ -21,6 +21,7 @@ NOT_PLAIN: Final = "@optional"  # the key that is missed if an optional value st
 _MIXED = "type(X) == double && type(Y) in [int, uint] || type(Y) == double && type(X) in [int, uint]"
 _FIELD = "type(X) == type({}) ? cel.bind(Y, X[?B], Y == optional.of(null) ? optional.none() : Y) : optional.none()"
 _OF_OPTIONAL, _OF_EITHER = "@of_optional", "@of_either"  # stand for `.?`, by what it is applied to
+_PLAIN = "cel.bind(Z, A, type(Z) == type(optional.none()) ? Z.orValue(null) : Z)"
 _TEMPLATES = {  # function -> what stands for a call of it. A, B, C are the receiver and the arguments; X, Y, Z are the template's own
     "_?._": f"cel.bind(X, A, {_FIELD})",
     _OF_OPTIONAL: f"cel.bind(X, A.orValue(null), {_FIELD})",
@@ -32,12 +33,15 @@ _TEMPLATES = {  # function -> what stands for a call of it. A, B, C are the rece
     "bytes": f"cel.bind(X, A, type(X) == string && X.contains('{MASK}') && _masked() ? bytes(X.replace('{MASK}', '\\000')) : bytes(X))",
     # The engine refuses the end of the string as the second argument.
     "substring": "cel.bind(X, A, cel.bind(Y, B, cel.bind(Z, C, Z == size(X) ? X.substring(Y) : X.substring(Y, Z))))",
+    "textOf": f"cel.bind(X, {_PLAIN}, type(X) == string ? optional.ofNonZeroValue(X) : type(X) in [int, uint, double] ? "
+              "optional.of(json.encode(X)) : optional.none())",
+    "mapOf": f"cel.bind(X, {_PLAIN}, type(X) == type({{}}) ? X : {{}})",
     "format": "string(bytes(A.format(B)))",  # it copies bytes unchecked
     NOT_PLAIN: f"cel.bind(X, A, type(X) == type(optional.none()) ? {{}}['{NOT_PLAIN}'] : X)",
 }
 _ARGUMENTS = {"A": 0, "B": 1, "C": 2}
 _OWN = {"X": "@x", "Y": "@y", "Z": "@z"}  # no expression can have these names
-_OPTIONAL = frozenset(("_?._", "_[?_]", "of", "ofNonZeroValue", "none", "or", "first", "last"))  # functions that give an optional value
+_OPTIONAL = frozenset(("_?._", "_[?_]", "of", "ofNonZeroValue", "none", "or", "first", "last", "textOf"))  # they give an optional value
 
 
 def rewrite(root: Node) -> None:

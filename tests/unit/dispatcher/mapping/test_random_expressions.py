@@ -19,7 +19,7 @@ FORMS = [
     *(f"{name}($)" for name in (
         "string", "bytes", "int", "uint", "double", "dyn", "type", "size", "timestamp", "duration", "optional.of",
         "optional.ofNonZeroValue", "json.encode", "json.decode", "escape", "sha256", "millis", "base64.encode", "base64.decode",
-        "math.round", "math.abs", "strings.quote", "optional.unwrap")),
+        "math.round", "math.abs", "strings.quote", "optional.unwrap", "textOf", "mapOf")),
     *(f"($).{name}()" for name in ("value", "first", "last", "trim", "lowerAscii", "reverse", "flatten", "sort", "distinct", "join",
                                    "unwrapOpt")),
     *(f"($).{name}($)" for name in ("orValue", "or", "split", "join", "charAt", "substring", "format", "matches", "indexOf", "getHours")),
