@@ -5,9 +5,10 @@ import asyncio
 import json
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
-from spillway.client import Client, DeliveryPolicy, Destination, HttpTarget, InvalidArgument, Record, Route, RouteTarget
+from spillway.client import Client, DeliveryPolicy, Destination, HttpMapping, HttpTarget, InvalidArgument, Record, Route, RouteTarget
 
 from tests.web.server import running
 
@@ -109,3 +110,10 @@ async def test_a_change_that_removes_the_fields_warns_as_older_clients_make_it_u
 async def test_a_bad_value_is_refused_with_its_field(client, field, value):
     with pytest.raises(InvalidArgument, match=field):
         await client.admin.create_destination(Destination("bad", DeliveryPolicy(**{field: value})))
+
+
+async def test_a_warehouse_from_before_there_were_fields_for_it_keeps_every_event(client):
+    mapping = HttpMapping(query='{"query": "INSERT INTO events FORMAT JSONEachRow"}')
+    await client.admin.create_destination(Destination("older", http=replace(HTTP, mapping=mapping)))
+    await by_producer(None, client, "older")
+    assert (await client.admin.destination_stats("older")).messages == len(SAYINGS) * len(USERS)

@@ -15,9 +15,10 @@ class Wanted:
 
     def __init__(self, destination: Destination, filters: Sequence[str]) -> None:
         """An event must pass one of the `filters`, if there are any."""
-        policy = destination.policy
+        policy, http = destination.policy, destination.http
+        query = http.mapping.query if http and http.mapping else ""
         self._tool = opt_outs.tool_of(destination.name, policy.segment_names, policy.consent_categories, policy.segment_all,
-                                      destination.http is not None)
+                                      http is not None and opt_outs.WAREHOUSE_QUERY not in query)
         self._filters = filters
 
     def opts_out(self, event: Event) -> bool:

@@ -14,6 +14,7 @@ import msgspec
 from spillway.contract.policy import IGNORE
 
 OBJECT_BYTES_MAX = 32 << 10  # of each of the two objects, as their keys cost far more than other bytes. Segment takes no larger event
+WAREHOUSE_QUERY = "FORMAT JSONEachRow"  # marks the destinations that the ClickHouse recipe of 0.5 made, which say nothing of `All`
 
 _TYPES = (b"track", b"identify", b"page", b"screen", b"group", b"alias")
 _INTEGRATIONS, _PREFERENCES = b'integrations"', b"categoryPreferences"
@@ -46,7 +47,9 @@ class OptOuts(NamedTuple):
 
 def tool_of(destination: str, names: Sequence[str], categories: Sequence[str], segment_all: str, http: bool) -> Tool:
     """Returns the tool of a destination with these fields of a policy. One that says nothing and has no HTTP target is exempt: nothing else
-    tells an archive, or the overflow of Kafka's records, from other destinations."""
+    tells an archive, or the overflow of Kafka's records, from other destinations.
+
+    `http` is False for a target with WAREHOUSE_QUERY."""
     exempt = segment_all == IGNORE if segment_all else not (http or names)
     return Tool(frozenset(map(str.casefold, (destination, *names))), frozenset(map(str.casefold, categories)), exempt)
 

@@ -9,7 +9,7 @@ from spillway.broker.runtime.base.context import Context
 from spillway.broker.runtime.base.meta_group import MetaRuntime
 from spillway.broker.runtime.limits.disk_share import DiskShare
 from spillway.broker.services.traffic.fanout import Fanout, dedup_ms_of, filtered_sources
-from spillway.contract.opt_outs import Tool, tool_of
+from spillway.contract.opt_outs import WAREHOUSE_QUERY, Tool, tool_of
 
 
 class Rule:
@@ -103,8 +103,9 @@ class Rules:
 
 def as_tool(destination: Destination) -> Tool:
     """Returns a destination in Segment's terms."""
-    policy = destination.policy
-    return tool_of(destination.name, policy.segment_names, policy.consent_categories, policy.segment_all, destination.http is not None)
+    policy, http = destination.policy, destination.http
+    return tool_of(destination.name, policy.segment_names, policy.consent_categories, policy.segment_all,
+                   http is not None and WAREHOUSE_QUERY.encode() not in http.delivery)
 
 
 def _is_plain(policy: Policy) -> bool:
