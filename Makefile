@@ -16,7 +16,7 @@ COMPILED := $(addprefix tests/,torture/test_torture.py delivery $(patsubst %,int
   web/test_segment.py tidy/test_tidy.py) $(COMPUTED)
 LATER := $(if $(ONCE),$(COMPUTED:%=--compiled-later=%))
 
-.PHONY: help archive kube tofu test-go go-code run native wheel demo test test-all test-native test-newest lock sim sim-priced sim-raft seeds torture delivery kafka fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
+.PHONY: help archive chdb kube tofu test-go go-code run native wheel demo test test-all test-native test-newest lock sim sim-priced sim-raft seeds torture delivery kafka fuzz lint released protos client-code cli-page settings-page policies screenshots bench plots clean venv dev
 
 help:  ## list these commands
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 15
@@ -49,6 +49,9 @@ test-all: dev  ## run all other tests that need no Go (ONCE=1 leaves simulations
 kube:  ## install a Kubernetes API server in build/kube, for the tests of the chart (needs micromamba)
 	@test -x build/kube/bin/kube-apiserver || micromamba create --quiet --yes --prefix $(CURDIR)/build/kube --channel conda-forge \
 	  kubernetes-server=1.34.3 etcd=3.4.16
+
+chdb: dev  ## install the engine of a current ClickHouse in build/chdb, for the tests of its recipe
+	@test -d build/chdb/chdb || $(PY) -m pip install --quiet --no-deps --target build/chdb chdb-core==26.11.1
 
 test-native: dev native  ## run the tests of compiled modules, compiled (COMPILED=tests for all tests, with the image)
 	@SPILLWAY_NATIVE=1 $(PY) -m pytest -n auto --dist loadgroup -m "not interpreted" $(COMPILED) $(ARGS)

@@ -28,9 +28,9 @@ class Batch:
     envelope: bool = False
     # Expect a 207 with a status for each event
     partial: bool = False
-    # List the failed events with this CEL expression over the response's body and status; implies partial (up to 4,096 bytes)
+    # List the failed events with this CEL expression over the response's body and status, and count; implies partial (up to 4,096 bytes)
     failed: str = ""
-    # Translate each item of that list with this expression. Neither may have loops, such as map (up to 4,096 bytes)
+    # Translate each item of that list with this expression (up to 4,096 bytes)
     failed_item: str = ""
     # After a 400 or 422, count the events that failed does not name as delivered, instead of sending them again
     stores_rest: bool = False

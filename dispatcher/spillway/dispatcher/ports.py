@@ -287,7 +287,7 @@ class Report(NamedTuple):
     """Tells what came of one request."""
 
     outcome: Outcome  # of all its messages but those in `refused`
-    refused: Mapping[int, Outcome]  # by position in a batch: what failed although `outcome` is ACK; else what is to blame that none was stored
+    refused: Mapping[int, Outcome]  # by position: what failed although `outcome` is ACK, or else is to blame that none was stored
     pressure: float | None  # how much it looks like an overloaded receiver, from 0 to 1; None for a success
     tenants_fault: bool  # a login or setting has failed that not all tenants use, so it says nothing about the destination
     ended_at: float  # seconds since 1970

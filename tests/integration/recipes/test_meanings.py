@@ -26,7 +26,8 @@ FURTHER = [
     ("clickhouse", Response(400, b"Code: 27. DB::Exception: Cannot parse input before: 'Code: 252'"), "dead_letter"),
     ("clickhouse", Response(200, b"Code: 159. DB::Exception: Timeout exceeded"), "retry"),
     ("sqs-fifo", aws_error(400, "com.amazonaws.sqs#BatchRequestTooLong"), "dead_letter"),
-    ("kinesis", aws_error(400, "ValidationException"), "dead_letter"), ("firehose", aws_error(400, "ValidationException"), "dead_letter"),
+    *((name, Response(400, {"__type": "ValidationException", "message": f"Value at '{field}' failed to satisfy constraint"}), meaning)
+      for name in ("kinesis", "firehose") for field, meaning in (("records.2.member.data", "dead_letter"), ("streamName", "park"))),
     *((name, Response(502, PAGE), "retry") for name in TOOLS)]
 
 
@@ -38,7 +39,7 @@ def target(name):
 @pytest.mark.parametrize(("name", "response", "meaning"), [(name, *one) for name, tool in TOOLS.items() for one in tool.troubles] + FURTHER)
 def test_a_response(name, response, meaning):
     http = target(name)
-    said = Mapper(Step(RESPONSE, (("outcome", http.mapping.outcome or '""'),))).evaluate(response.content, {"status": response.status})
+    said = Mapper(Step(RESPONSE, (("outcome", http.mapping.outcome),))).evaluate(response.content, {"status": response.status, "count": 1})
     by_status = decide(Result(response.status, {}), 0.0, rules_of(http.statuses)).action
     assert ACTIONS.get(said.outcome, by_status) is ACTIONS[meaning]
 

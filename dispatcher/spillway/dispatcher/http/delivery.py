@@ -213,7 +213,9 @@ class HttpBatchDelivery:
                 outcome = not_understood(error, result, sent) if outcome.action is Action.ACK else outcome
         if not stored:  # `mapping.outcome` has judged the response, and not its status
             refused = {at: one if refusals[at].status else replace(one, action=outcome.action) for at, one in refused.items()}
-        report = _report(sender, self._tenant, result, DELIVERED if stored and refusals else outcome, now, sent if self.maps else first.payload)
+        elif refusals:
+            outcome = DELIVERED
+        report = _report(sender, self._tenant, result, outcome, now, sent if self.maps else first.payload)
         return report._replace(refused=refused) if refused else report
 
     def _refused(self, refusals: dict[int, Refusal], result: Result, items: Sequence[Item], now: float) -> dict[int, Outcome]:
