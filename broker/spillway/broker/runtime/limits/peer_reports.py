@@ -15,9 +15,9 @@ from contextlib import suppress
 
 import grpc
 from spillway.broker.core import features, tallies
-from spillway.broker.core.limit_parts import NOBODY, TenantParts, part_of_limit, pooled_part, weight_of
 from spillway.broker.core.policy import UNLIMITED, Adaptive, Policy
 from spillway.broker.core.scheduler import Scheduler
+from spillway.broker.core.scheduler.limit_parts import NOBODY, TenantParts, part_of_limit, pooled_part, weight_of
 from spillway.broker.core.tallies import Tallies, Tally
 from spillway.broker.core.tenant_settings import LIMITS
 from spillway.broker.errors import Unavailable

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from spillway.broker.core.limit_parts import DEMAND_MIN, part_of_limit
 from spillway.broker.core.policy import Limit, Policy, Retention
+from spillway.broker.core.scheduler.limit_parts import DEMAND_MIN, part_of_limit
 from spillway.broker.runtime.limits import peer_reports
 from spillway.broker.runtime.replica import gates
 from spillway.peer.v1.share_service_pb2 import SharedSubject, ShareRequest
