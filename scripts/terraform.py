@@ -17,7 +17,7 @@ from spillway.contract import policy as kinds
 from spillway.contract.files import pem
 from spillway.contract.http import fields as http
 from spillway.contract.http.customers import ECHO
-from spillway.contract.http.guard import GUARD
+from spillway.contract.http.guard import GUARDS
 from spillway.contract.http.secrets import SEALED_PREFIX, STRUCTURE
 from spillway.contract.policy import Field
 from spillway.v1 import admin_service_pb2 as pb
@@ -84,7 +84,7 @@ def _from_field(table: str, field: Field, message: Descriptor, prefix: str) -> A
     elif field.kind == kinds.COUNT_OR_AUTO:
         found["auto"] = field.proto.removesuffix("max") + "auto"
     elif field.name == "secrets":
-        found["node_entries"] = [GUARD, ECHO]
+        found["node_entries"] = [*GUARDS, ECHO]
     if field.default is not None:
         found["default"] = _spelled(field)
     extras = {"choices": list(field.choices), "required": field.required, "range": "" if field.choices else field.range,

@@ -198,7 +198,14 @@ type OAuth2 struct {
 	// The JWT's `aud`; if empty, `token_url` without its query.
 	Audience string `protobuf:"bytes,11,opt,name=audience,proto3" json:"audience,omitempty"`
 	// More claims of the JWT, such as `scope`.
-	Claims        map[string]string `protobuf:"bytes,12,rep,name=claims,proto3" json:"claims,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Claims map[string]string `protobuf:"bytes,12,rep,name=claims,proto3" json:"claims,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// How the token request is written: "form" (the default) or "json". Since 0.6.0, as are the
+	// fields below.
+	RequestFormat string `protobuf:"bytes,13,opt,name=request_format,json=requestFormat,proto3" json:"request_format,omitempty"`
+	// The header that carries the access token; if empty, Authorization.
+	TokenHeader string `protobuf:"bytes,14,opt,name=token_header,json=tokenHeader,proto3" json:"token_header,omitempty"`
+	// The word before the access token. If this and `token_header` are empty, "Bearer".
+	TokenPrefix   string `protobuf:"bytes,15,opt,name=token_prefix,json=tokenPrefix,proto3" json:"token_prefix,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -315,6 +322,27 @@ func (x *OAuth2) GetClaims() map[string]string {
 		return x.Claims
 	}
 	return nil
+}
+
+func (x *OAuth2) GetRequestFormat() string {
+	if x != nil {
+		return x.RequestFormat
+	}
+	return ""
+}
+
+func (x *OAuth2) GetTokenHeader() string {
+	if x != nil {
+		return x.TokenHeader
+	}
+	return ""
+}
+
+func (x *OAuth2) GetTokenPrefix() string {
+	if x != nil {
+		return x.TokenPrefix
+	}
+	return ""
 }
 
 // Holds certificates for https, each as PEM text.
@@ -738,7 +766,7 @@ const file_spillway_v1_http_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a9\n" +
 	"\vValuesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xba\x04\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa7\x05\n" +
 	"\x06OAuth2\x12\x1b\n" +
 	"\ttoken_url\x18\x01 \x01(\tR\btokenUrl\x12\x1b\n" +
 	"\tclient_id\x18\x02 \x01(\tR\bclientId\x12#\n" +
@@ -755,7 +783,10 @@ const file_spillway_v1_http_proto_rawDesc = "" +
 	"\asubject\x18\n" +
 	" \x01(\tR\asubject\x12\x1a\n" +
 	"\baudience\x18\v \x01(\tR\baudience\x127\n" +
-	"\x06claims\x18\f \x03(\v2\x1f.spillway.v1.OAuth2.ClaimsEntryR\x06claims\x1a=\n" +
+	"\x06claims\x18\f \x03(\v2\x1f.spillway.v1.OAuth2.ClaimsEntryR\x06claims\x12%\n" +
+	"\x0erequest_format\x18\r \x01(\tR\rrequestFormat\x12!\n" +
+	"\ftoken_header\x18\x0e \x01(\tR\vtokenHeader\x12!\n" +
+	"\ftoken_prefix\x18\x0f \x01(\tR\vtokenPrefix\x1a=\n" +
 	"\x0fParametersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a9\n" +

@@ -64,6 +64,12 @@ class OAuth2:
     audience: str = ""
     # Add these claims to the JWT, such as scope (up to 32)
     claims: Mapping[str, str] = field(default_factory=dict, hash=False)
+    # Write the token request in this format (form, json, default "form")
+    request_format: str = "form"
+    # Send the access token in this header instead of Authorization, and without Bearer (up to 128 bytes)
+    token_header: str = ""
+    # Put this word before the access token, instead of Bearer (up to 128 bytes)
+    token_prefix: str = ""
 
 
 @dataclass(frozen=True, slots=True)

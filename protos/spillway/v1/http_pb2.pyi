@@ -254,6 +254,9 @@ class OAuth2(_message.Message):
     SUBJECT_FIELD_NUMBER: _builtins.int
     AUDIENCE_FIELD_NUMBER: _builtins.int
     CLAIMS_FIELD_NUMBER: _builtins.int
+    REQUEST_FORMAT_FIELD_NUMBER: _builtins.int
+    TOKEN_HEADER_FIELD_NUMBER: _builtins.int
+    TOKEN_PREFIX_FIELD_NUMBER: _builtins.int
     token_url: _builtins.str
     """Where tokens are fetched, under the same rules about addresses as the target's URL."""
     client_id: _builtins.str
@@ -280,6 +283,14 @@ class OAuth2(_message.Message):
     """The JWT's `sub`."""
     audience: _builtins.str
     """The JWT's `aud`; if empty, `token_url` without its query."""
+    request_format: _builtins.str
+    """How the token request is written: "form" (the default) or "json". Since 0.6.0, as are the
+    fields below.
+    """
+    token_header: _builtins.str
+    """The header that carries the access token; if empty, Authorization."""
+    token_prefix: _builtins.str
+    """The word before the access token. If this and `token_header` are empty, "Bearer"."""
     @_builtins.property
     def parameters(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """More fields of the token request, such as `scope` or `audience`."""
@@ -303,10 +314,13 @@ class OAuth2(_message.Message):
         subject: _builtins.str = ...,
         audience: _builtins.str = ...,
         claims: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        request_format: _builtins.str = ...,
+        token_header: _builtins.str = ...,
+        token_prefix: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["audience", b"audience", "claims", b"claims", "client_id", b"client_id", "client_secret", b"client_secret", "credentials_in_body", b"credentials_in_body", "issuer", b"issuer", "key_id", b"key_id", "parameters", b"parameters", "private_key", b"private_key", "refresh_token", b"refresh_token", "subject", b"subject", "token_url", b"token_url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["audience", b"audience", "claims", b"claims", "client_id", b"client_id", "client_secret", b"client_secret", "credentials_in_body", b"credentials_in_body", "issuer", b"issuer", "key_id", b"key_id", "parameters", b"parameters", "private_key", b"private_key", "refresh_token", b"refresh_token", "request_format", b"request_format", "subject", b"subject", "token_header", b"token_header", "token_prefix", b"token_prefix", "token_url", b"token_url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

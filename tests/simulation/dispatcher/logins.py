@@ -4,6 +4,7 @@ from __future__ import annotations
 import asyncio
 import json
 import random
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
@@ -21,7 +22,7 @@ from tests.simulation.dispatcher import checkers
 from tests.simulation.dispatcher.receivers import REFUSAL_SECONDS, Receivers
 from tests.simulation.dispatcher.scenes import Event, Scene, Site
 from tests.simulation.dispatcher.scenes import Tenant as Customer
-from tests.simulation.dispatcher.world import DispatcherWorld, _Operator
+from tests.simulation.dispatcher.world import LOGINS_FIRST, DispatcherWorld, _Operator
 from tests.token_server import TokenServer
 
 TOKEN_URL = "https://login.example/token"
@@ -72,11 +73,16 @@ class _Authorizing(_Operator):
 
 
 class _Guarded(Receivers):
-    """Refuses requests without the tenant's valid access token."""
+    """Refuses requests without the tenant's valid access token. In every other run it says that only by a status that parks, and tokens
+    end long before their time."""
 
     def __init__(self, world: LoginWorld) -> None:
         super().__init__(world.scene, lambda: world.loop.now - world.began, world._seen)
-        self.server = TokenServer(random.Random(f"tokens {world.seed}").choice((1.0, 3.0)))
+        rnd, self._world = random.Random(f"tokens {world.seed}"), world
+        self._parks = bool((world.seed - LOGINS_FIRST) % 2)
+        self.server = TokenServer(86_400.0 if self._parks else rnd.choice((1.0, 3.0)))
+        self._ends = {name: sorted(rnd.sample(range(2, 15), 2)) for name in (SITE.name, *OWN)}  # after so many requests of a grant
+        self._taken: Counter[str] = Counter()
         self._token_url = _TokenUrl(world, self.server)
 
     def of(self, target: Target) -> Receivers | _TokenUrl:
@@ -87,9 +93,13 @@ class _Guarded(Receivers):
         """See Sends."""
         if not (grant := self.server.accepts(headers["Authorization"])):
             await asyncio.sleep(REFUSAL_SECONDS)
-            return Result(401)
+            return Result(404 if self._parks else 401)
         tenant = self.events[json.loads(payload)][0].name
         assert grant == (tenant if tenant in OWN else SITE.name), f"{tenant} has the token of {grant}"
+        self._taken[grant] += 1
+        if self._parks and self._taken[grant] in self._ends[grant]:
+            self.server.grants[grant].access_ended = True
+            self._world.counts["access tokens ended early"] += 1
         return await super().post(payload, headers, *line)
 
 

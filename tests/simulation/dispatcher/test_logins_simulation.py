@@ -2,11 +2,14 @@
 from __future__ import annotations
 
 import pytest
+from spillway.dispatcher.http.logins.doubts import Doubts
 from spillway.dispatcher.http.logins.login_state import FamilyKey
 
 from tests.simulation.__main__ import REPLAY, some
 from tests.simulation.cluster.violation import Violation
-from tests.simulation.dispatcher.world import LOGINS_FIRST, world_of
+from tests.simulation.dispatcher.world import LOGINS_EVERY, LOGINS_FIRST, world_of
+
+PARKING = LOGINS_FIRST + LOGINS_EVERY  # a seed whose receiver never says 401
 
 
 def test_no_refresh_token_is_sent_twice_whatever_fails() -> None:
@@ -20,3 +23,16 @@ def test_dispatchers_that_ignore_the_stored_tokens_are_seen(monkeypatch: pytest.
     with pytest.raises(Violation) as raised:
         world_of(LOGINS_FIRST).run()
     assert raised.value.rule == "refresh token", raised.value
+
+
+def test_tokens_that_end_without_a_401_are_renewed() -> None:
+    counts, failures = some([PARKING])
+    assert not failures, f"{REPLAY.format(PARKING)}: {failures[0][1]}"
+    assert counts["access tokens ended early"] == 6
+
+
+def test_dispatchers_that_keep_a_token_that_parks_are_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Doubts, "raised", lambda *_: None)
+    with pytest.raises(Violation) as raised:
+        world_of(PARKING).run()
+    assert raised.value.rule == "progress", raised.value

@@ -58,7 +58,7 @@ from spillway.contract import policy as kinds
 from spillway.contract.http.customers import ECHO
 from spillway.contract.http.fields import FIELDS as HTTP_FIELDS
 from spillway.contract.http.fields import levels
-from spillway.contract.http.guard import GUARD, add_guard, needs
+from spillway.contract.http.guard import GUARDS, add_guard, needs
 from spillway.contract.policy import COUNT_MAX, Field, given, put
 from spillway.contract.reasons import is_throttling
 from spillway.v1 import admin_service_pb2 as pb
@@ -244,7 +244,7 @@ def _value_from_pb(field: Field, value: Any) -> Any:
     if field.kind == kinds.STATUSES:
         return {status: _OUTCOME_NAMES.get(outcome, str(outcome)) for status, outcome in sorted(value.items())}
     if field.kind in (kinds.TEXTS, kinds.CHOICES, kinds.TABLE):
-        return {name: one for name, one in value.items() if name not in (GUARD, ECHO)} if field.kind == kinds.TABLE else tuple(value)
+        return {name: one for name, one in value.items() if name not in (*GUARDS, ECHO)} if field.kind == kinds.TABLE else tuple(value)
     return _fields_from_pb(field.kind, value) if field.kind in FIELDS else value
 
 

@@ -22,7 +22,7 @@ from spillway.client.files.policy_file import Cell, parser_of
 from spillway.client.model import Destination, Tenant
 from spillway.contract import policy as kinds
 from spillway.contract.http.fields import HIDDEN, hidden
-from spillway.contract.http.guard import GUARD
+from spillway.contract.http.guard import GUARDS
 from spillway.contract.policy import Field
 
 T = TypeVar("T", Destination, Tenant)
@@ -168,6 +168,6 @@ def _texts_in(keys: Mapping[str, Field], table: Mapping[str, Any], prefix: str) 
             # A part of the HTTP target does something even if it has only defaults.
             yield from list(_texts_in(keys, value, f"{key}.")) or ([(key, "true")] if not value or key.startswith("http.") else [])
         elif field.kind in _TABLES:
-            yield from ((f"{key}.{entry}", text) for entry, text in hidden(field.secret, value).items() if entry != GUARD)
+            yield from ((f"{key}.{entry}", text) for entry, text in hidden(field.secret, value).items() if entry not in GUARDS)
         elif value != field.default:
             yield key, text_of(field, hidden(field.secret, value))

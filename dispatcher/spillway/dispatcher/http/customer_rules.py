@@ -28,7 +28,7 @@ def permitted(own: Endpoint, target: HttpTarget) -> Endpoint:
     destination may have changed since."""
     if not own.set_by_customer or URL in own.set_by_customer:
         return own
-    left_out = overriding(own, Endpoint() if own.url and CREDENTIALS in target.withhold_from_tenants else target)
+    left_out = overriding(own, Endpoint(mapping=target.mapping) if own.url and CREDENTIALS in target.withhold_from_tenants else target)
     return replace(own, headers={name: value for name, value in own.headers.items() if header_part(name) not in left_out},
                    values={name: value for name, value in own.values.items() if value_part(name) not in left_out},
                    oauth2=None if OAUTH2 in left_out else own.oauth2, aws=None if AWS in left_out else own.aws,

@@ -117,6 +117,8 @@ class HttpDelivery:
             raise
         if span is not None:
             _end_span(channel, span, result, outcome)
+        if result.judged is not None:
+            outcome = result.judged(outcome)
         return _report(sender, self._run.tenant, result, outcome, now, body)
 
 
@@ -211,6 +213,11 @@ class HttpBatchDelivery:
                     refused = self._refused(refusals, result, items, now)
             except Unreadable as error:
                 outcome = outcome if in_part else not_understood(error, result, sent)
+        if result.judged is not None:
+            if len(refused) == len(items):
+                refused[0] = result.judged(refused[0])
+            else:
+                outcome = result.judged(DELIVERED if refusals else outcome)
         report = _report(sender, self._tenant, result, DELIVERED if refusals else outcome, now, sent if self.maps else first.payload)
         return report._replace(refused=refused) if refused else report
 

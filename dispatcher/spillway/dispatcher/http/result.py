@@ -8,6 +8,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from spillway.dispatcher.http.excerpt import excerpt
+from spillway.dispatcher.ports import Outcome
 
 _NO_HEADERS: Mapping[str, str] = MappingProxyType({})
 
@@ -41,3 +42,5 @@ class Result(NamedTuple):
     excerpt: Callable[[bytes], str] = _plain_excerpt  # returns the first words of a part of the body, without the request's secrets
     # Returns a context that charges the receiver for the CPU time of its body, beyond the given seconds.
     metered: Callable[[float], AbstractContextManager[object]] = nullcontext
+    # If the request had an access token: tells its login what the response meant. Returns the outcome, with what the login adds.
+    judged: Callable[[Outcome], Outcome] | None = None

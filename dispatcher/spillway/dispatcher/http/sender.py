@@ -22,6 +22,7 @@ from typing import Final, Self
 from weakref import WeakValueDictionary
 
 from spillway.contract.http.customers import alike
+from spillway.contract.http.headers import token_header
 from spillway.contract.limits import CONCURRENCY_MAX
 from spillway.dispatcher.http.excerpt import excerpt, in_base64, pieces
 from spillway.dispatcher.http.failure_text import NO_HANDSHAKE, no_response, not_connected
@@ -104,7 +105,9 @@ class Sender:
             own.setdefault("authorization", f"Authorization: Basic {b64encode(':'.join(user).encode()).decode()}\r\n")
         self._own = own  # the target's headers, as Lines
         self._customer_headers = target.customer_headers
-        self._withheld = _CREDENTIALS | own.keys() - _FOR_ANYBODY  # headers that other origins do not get
+        self._token_header = token_header(http.oauth2).lower()
+        self._token_prefix = f"{http.oauth2.token_prefix} " if http.oauth2 else ""  # is no secret, and errors may name it
+        self._withheld = _CREDENTIALS | {self._token_header} | own.keys() - _FOR_ANYBODY  # headers that other origins do not get
         self._defaults = {"user-agent": f"User-Agent: {user_agent}\r\n", "accept": "Accept: */*\r\n"}
         reads = http.batch is not None or (http.mapping is not None and bool(http.mapping.outcome))  # the body of a success
         if reads:
@@ -348,7 +351,8 @@ class Sender:
                 *(_value(line) for name, line in self._own.items() if name not in _FOR_ANYBODY),
                 *_URL_PARTS.findall(query),
                 *(part for part in _URL_PARTS.findall(path) if self._path_is_secret or _DIGIT.search(part))])  # words have no digits
-        of_message = [_value(line) for name, line in lines.items() if name not in self._own and _SECRET_NAME.match(name)]
+        of_message = [_value(line).removeprefix(self._token_prefix) for name, line in lines.items()
+                      if name not in self._own and (name == self._token_header or _SECRET_NAME.match(name))]
         return excerpt(body, self._hidden | pieces(of_message) if of_message else self._hidden)
 
 

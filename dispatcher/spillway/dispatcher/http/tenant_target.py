@@ -10,6 +10,7 @@ from spillway.client.endpoints import Batch, Endpoint
 from spillway.client.model import HttpTarget
 from spillway.contract.http.customers import URL
 from spillway.contract.http.fields import CREDENTIALS, PRIVATE_ADDRESSES, with_texts
+from spillway.contract.http.headers import token_header
 from spillway.contract.http.sealed import Owner
 from spillway.contract.http.secrets import SEALED_PREFIX
 from spillway.dispatcher.http.customer_rules import added_headers, lent_to, permitted
@@ -110,25 +111,28 @@ def _merged(target: HttpTarget, inherited: Endpoint, own: Endpoint) -> HttpTarge
         target = replace(target, aws=None)
     if own.url and PRIVATE_ADDRESSES in target.withhold_from_tenants:
         target = replace(target, allow_private_addresses=False)
-    logs_in, headers = _logs_in(own), _inherited_headers(inherited, own) | dict(own.headers)
+    logs_in, headers = _logs_in(own, inherited), _inherited_headers(inherited, own) | dict(own.headers)
     return replace(target, url=own.url or inherited.url, headers=headers, tls=own.tls or inherited.tls,
                    signing_secrets=signing_secrets(inherited, own), oauth2=own.oauth2 if logs_in else inherited.oauth2,
                    aws=own.aws if logs_in else target.aws, mapping=merged(target.mapping, own.mapping))
 
 
-def _logs_in(own: Endpoint) -> bool:
-    return (bool(own.oauth2 or own.aws) or any(name.lower() == "authorization" for name in own.headers)
+def _logs_in(own: Endpoint, inherited: Endpoint) -> bool:
+    logins = "authorization", token_header(inherited.oauth2).lower()
+    return (bool(own.oauth2 or own.aws) or any(name.lower() in logins for name in own.headers)
             or ("@" in own.url and credentials(own.url) is not None))
 
 
 def _inherited_headers(inherited: Endpoint, own: Endpoint) -> dict[str, str]:
-    replaced = {name.lower() for name in own.headers} | ({"authorization"} if _logs_in(own) else set())
+    replaced = {name.lower() for name in own.headers}
+    if _logs_in(own, inherited):
+        replaced |= {"authorization", token_header(own.oauth2).lower()}
     return {name: value for name, value in inherited.headers.items() if name.lower() not in replaced}
 
 
 def _not_replaced(lent: Endpoint, own: Endpoint, batch: Batch | None) -> Endpoint:
     """Returns what a tenant inherits, without the credentials that it replaces and the secrets that only those refer to."""
-    kept = replace(lent, headers=_inherited_headers(lent, own), oauth2=None if _logs_in(own) else lent.oauth2,
+    kept = replace(lent, headers=_inherited_headers(lent, own), oauth2=None if _logs_in(own, lent) else lent.oauth2,
                    tls=None if own.tls else lent.tls, values={name: one for name, one in lent.values.items() if name not in own.values})
     spare = (_referred(lent, batch) | set(own.values) | set(own.secrets)) - _referred(kept, batch)
     return replace(kept, secrets={name: one for name, one in lent.secrets.items() if name not in spare})

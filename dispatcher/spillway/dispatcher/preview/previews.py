@@ -8,6 +8,7 @@ from spillway.client.admin.convert import tenant_to_pb
 from spillway.client.endpoints import Endpoint, HttpTarget
 from spillway.client.errors import InvalidArgument
 from spillway.client.model import Destination, Tenant
+from spillway.contract.http.headers import token_header
 from spillway.dispatcher.http.customer_rules import lent_to
 from spillway.dispatcher.mapping.runner import Runner
 from spillway.dispatcher.ports import Target
@@ -36,6 +37,7 @@ async def preview(destination: Destination, tenant: Tenant, key: str, events: It
 def _left_out(http: HttpTarget, own: Endpoint) -> list[str]:
     """Returns what a dispatcher does beyond the request that is shown."""
     lent = lent_to(own, http)
-    login = own if own.oauth2 or own.aws or any(name.lower() == "authorization" for name in own.headers) else lent
+    logins = "authorization", token_header(lent.oauth2).lower()
+    login = own if own.oauth2 or own.aws or any(name.lower() in logins for name in own.headers) else lent
     return [what for what, has in (("OAuth token", login.oauth2), ("AWS signature", login.aws), ("gzip", http.compression),
                                    ("webhook signature", own.signing_secrets or lent.signing_secrets)) if has]

@@ -12,6 +12,7 @@ import re
 from typing import Any
 
 from spillway.contract.http.aws import steers
+from spillway.contract.http.headers import token_header
 
 URL, OAUTH2, AWS, TLS = "url", "oauth2", "aws", "tls"  # the parts, beside each header and each value
 ECHO = "(set_by_customer)"  # not a valid name, so older nodes refuse it
@@ -38,11 +39,15 @@ def overriding(own: Any, lent: Any) -> list[str]:
     taken = {alike(name) for name in (*lent.headers, *(name for name in own.headers if header_part(name) not in theirs))}
     signed = _has_aws(lent) or (_has_aws(own) and AWS not in theirs)
     if signed or _has_login(lent) or (_has_login(own) and OAUTH2 not in theirs) or _LOGIN.match(own.url or lent.url):
-        taken.add(_AUTHORIZATION)
+        taken |= {_AUTHORIZATION, alike(token_header(lent.oauth2))}
+    if _has_login(own) and OAUTH2 not in theirs:
+        taken.add(alike(token_header(own.oauth2)))
     found = [header_part(name) for name in sorted(own.headers) if alike(name) in taken or (signed and steers(name))]
     found += [value_part(name) for name in sorted(own.values) if name in lent.values or name in lent.secrets or name in own.secrets]
     if _AUTHORIZATION in taken:
         found += [OAUTH2, AWS]
+    elif (header := alike(token_header(own.oauth2))) in taken or (header != _AUTHORIZATION and (_maps_headers(own) or _maps_headers(lent))):
+        found.append(OAUTH2)  # the customer's token URL chooses the value of that header
     if (own.tls and own.tls.ca) or (lent.tls and (lent.tls.ca or lent.tls.certificate)):
         found.append(TLS)
     return [part for part in found if part in theirs]
@@ -50,6 +55,10 @@ def overriding(own: Any, lent: Any) -> list[str]:
 
 def _has_login(http: Any) -> bool:
     return bool(http.oauth2 and http.oauth2.token_url)
+
+
+def _maps_headers(http: Any) -> bool:
+    return bool(http.mapping and http.mapping.headers)
 
 
 def _has_aws(http: Any) -> bool:

@@ -85,6 +85,10 @@ FIELDS = named({
         Field("subject", TEXT, level=5, help="Set the JWT's `sub`, the user to act for"),
         Field("audience", TEXT, level=5, help="Set the JWT's `aud`; if empty, `token_url` without its query"),
         Field("claims", TABLE, most=32, level=5, help="Add these claims to the JWT, such as `scope`"),
+        Field("request_format", CHOICE, default="form", level=6, choices=("form", "json"), help="Write the token request in this format"),
+        Field("token_header", TEXT, most=128, level=6,
+              help="Send the access token in this header instead of `Authorization`, and without `Bearer`"),
+        Field("token_prefix", TEXT, most=128, level=6, help="Put this word before the access token, instead of `Bearer`"),
     ),
     "Certificates": (
         Field("certificate", TEXT, secret=PEM,

@@ -1,13 +1,13 @@
-"""Keeps programs of 0.4 from misusing a target or endpoint that they would understand only in part. Pure.
+"""Keeps older programs from misusing a target or endpoint that they would understand only in part. Pure.
 
-Such a one has the entry GUARD in `secrets`, which 0.4 knows and carries along. The entry refers to an environment variable whose name
-says what is new.
+Such a one has an entry in `secrets` for each feature level that it needs. Programs from 0.4 on know `secrets`, and carry along the entries
+of later levels than their own. An entry refers to an environment variable whose name says what is new.
 
-- A dispatcher of 0.4 misses that variable, so it sends nothing, and gives the name as its reason.
-- A node of 0.4 refuses the request, because GUARD is no valid name.
-- A client of 0.4 writes back the entry without the fields that it has dropped. So nodes notice the loss, and refuse the change.
+- An older dispatcher misses that variable, so it sends nothing, and gives the name as its reason.
+- An older node refuses the request, because the entry has no valid name.
+- An older client writes back the entry without the fields that it has dropped. So nodes notice the loss, and refuse the change.
 
-Everything newer drops the entry when it reads.
+A program drops the entries that it knows when it reads.
 """
 from __future__ import annotations
 
@@ -18,13 +18,16 @@ from spillway.contract.http.fields import FIELDS, PATHS, levels
 from spillway.contract.http.sealed import has_sealed
 from spillway.contract.http.secrets import wrapper_names
 
-GUARD, LEVEL = "(needs 0.5.0)", 5
+GUARD, LEVEL = "(needs 0.5.0)", 5  # the first entry, and its level
+_ENTRIES = {LEVEL: GUARD, 6: "(needs 0.6.0)"}  # by feature level
+GUARDS = tuple(_ENTRIES.values())
 # What needs the guard, beside fields. Older clients lose none of these; for the last, see `customers`.
 SEALED_SECRETS, WRAPPER_VALUES, CUSTOMER_PARTS = "sealed_secrets", "names_in_the_wrapper", "parts_of_a_customer"
 _PREFIX, _AND = "env:SPILLWAY_SECRET_UPGRADE_THE_DISPATCHER_FOR_", "_AND_"
 # Fields from that level on without which a dispatcher still sends what the receiver expects. The last is CUSTOMER_PARTS.
 _UNGUARDED = frozenset(("withhold_from_tenants", "compression", "signing_secret_ends", "batch.stores_rest", "set_by_customer"))
-_FIELDS = sorted({*(field.name for field in FIELDS["HttpTarget"]), *(path.removeprefix("http.") for path in PATHS)})
+_LEVELS = {field.name: field.level for field in FIELDS["HttpTarget"]} | {
+    path.removeprefix("http."): field.level for path, field in PATHS.items()}
 
 
 def guarded_fields(http: Any) -> list[str]:
@@ -33,7 +36,7 @@ def guarded_fields(http: Any) -> list[str]:
 
 
 def needs(http: Any) -> list[str]:
-    """Returns all that a dispatcher of 0.4 would get wrong in a target or endpoint of the protocol."""
+    """Returns all that an older dispatcher would get wrong in a target or endpoint of the protocol."""
     found = guarded_fields(http)
     if has_sealed(http.SerializeToString()):
         found.append(SEALED_SECRETS)
@@ -45,27 +48,41 @@ def needs(http: Any) -> list[str]:
 
 
 def add_guard(http: Any, names: Iterable[str]) -> None:
-    """Gives a target or endpoint of the protocol the entry for these needs, if there are any and it has no entry yet."""
-    if (names := list(names)) and GUARD not in http.secrets:
-        http.secrets[GUARD] = guard_reference(names)
+    """Gives a target or endpoint of the protocol the entries for these needs, unless it has them."""
+    names = list(names)
+    for entry in GUARDS:
+        if (own := [name for name in names if guard_of(name) == entry]) and entry not in http.secrets:
+            http.secrets[entry] = guard_reference(own)
+
+
+def remove_guard(http: Any) -> None:
+    """Removes the entries from a target or endpoint of the protocol."""
+    for entry in GUARDS:
+        if entry in http.secrets:
+            del http.secrets[entry]
+
+
+def guard_of(name: str) -> str:
+    """Returns the entry that names a need."""
+    return _ENTRIES[max(_LEVELS.get(name, LEVEL), LEVEL)]
 
 
 def guard_reference(names: Iterable[str]) -> str:
-    """Returns the value of the entry."""
+    """Returns the value of an entry."""
     return _PREFIX + _AND.join(map(_word, names))
 
 
 def says(http: Any, name: str) -> bool:
-    """Returns whether the entry of a target or endpoint of the protocol names a need."""
-    return _word(name) in http.secrets.get(GUARD, "").removeprefix(_PREFIX).split(_AND)
+    """Returns whether an entry of a target or endpoint of the protocol names a need."""
+    return _word(name) in http.secrets.get(guard_of(name), "").removeprefix(_PREFIX).split(_AND)
 
 
 def dropped_fields(http: Any) -> list[str]:
-    """Returns the fields that the entry names, and that are not set."""
-    if GUARD not in http.secrets:
+    """Returns the fields that the entries name, and that are not set."""
+    if not any(entry in http.secrets for entry in GUARDS):
         return []
     present = guarded_fields(http)
-    return [name for name in _FIELDS if says(http, name) and name not in present]
+    return [name for name in sorted(_LEVELS) if says(http, name) and name not in present]
 
 
 def _word(name: str) -> str:

@@ -322,13 +322,13 @@ async def test_the_tokens_of_a_deleted_tenant_are_given_up(world):
 
 
 @simulated
-async def test_a_receiver_that_refuses_every_token_causes_two_writes_a_second(world):
+async def test_a_receiver_that_refuses_every_token_causes_ever_fewer_refreshes(world):
     one, world.refuses_all = Dispatcher(world), True
     time = asyncio.get_running_loop().time
     end = time() + 10
     while time() < end:
         await one.post()
-    assert 10 < world.writes <= 2 * 11
+    assert (world.grant.number, world.writes) == (5, 10)
 
 
 @simulated

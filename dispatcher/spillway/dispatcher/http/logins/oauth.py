@@ -6,6 +6,7 @@ import asyncio
 import math
 from collections.abc import Mapping
 
+from spillway.dispatcher.http.logins.doubts import Doubts
 from spillway.dispatcher.http.logins.token_url import LoginFailed, TokenUrl, access_token_in, request
 from spillway.dispatcher.http.result import Result
 from spillway.dispatcher.http.retry_after import retry_after
@@ -15,8 +16,6 @@ RENEW_PART = 0.8  # of a token's life, after which the next request fetches anot
 AGAIN_SECONDS = 1.0  # after a failed fetch; requests that waited for it fail with it
 AGAIN_SECONDS_MAX = 3600.0  # whatever the server's Retry-After says
 PACE_SECONDS = 1.0  # between fetches that cost a signature or commits, even if the receiver refuses every token
-# A 403 may mean an expired token, or something that no token mends. So the time between renewals for it doubles until one helps.
-DOUBT_SECONDS_MIN, DOUBT_SECONDS_MAX = 1.0, 60.0
 _CLIENT_REFUSED = frozenset((400, 401, 403))
 
 
@@ -30,42 +29,50 @@ class Token:
         self.value = ""
         self.fetched = True  # false if another dispatcher has fetched it, perhaps long ago
         self._renew_at = self._ends_at = self._asked_at = -math.inf
-        self._failure = ""
+        self.failure = ""  # why the last fetch has failed, if it has
         self._again_at = -math.inf  # no fetch before this, after one has failed
-        self._doubt_at, self._doubt_seconds = -math.inf, DOUBT_SECONDS_MIN  # no renewal for a 403 before this; the next pause
+        self.doubts = Doubts()
+        self._doubted = False  # a renewal for a doubt is under way, and all requests wait for it
+        self._unauthorized = ""  # a token that got a 401 when it was new
         self._escaped = True  # whether the next Basic header has id and secret form-encoded
         self._has_worked = False
 
     async def get(self, url: TokenUrl) -> str:
-        """Returns a valid token. Raises LoginFailed."""
+        """Returns a valid token. One that is in doubt stays in use until there is another: it may serve some requests. Raises
+        LoginFailed."""
         now = self._clock()
-        if now < self._ends_at and (now < self._renew_at or self._lock.locked()):
+        if now < self._ends_at and now < self.doubts.renew_at and (now < self._renew_at or self._lock.locked()) and not self._doubted:
             return self.value
 
         async with self._lock:
-            if self._clock() >= self._renew_at and await self._renew(url):
-                return self.value
+            self._doubted = self.doubts.take_due(self._clock())
+            try:
+                if (self._doubted or self._clock() >= self._renew_at) and await self._renew(url):
+                    return self.value
+            finally:
+                self._doubted = False
         if self._clock() >= self._ends_at:
-            raise LoginFailed(self._failure)
+            raise LoginFailed(self.failure)
         return self.value
 
-    async def instead_of(self, value: str, url: TokenUrl) -> str:
-        """Returns a newer token than one that got a 403, or the same if there is none. That stays in use: it may serve other requests."""
-        async with self._lock:
-            if value == self.value and self._clock() >= self._doubt_at:
-                await self._renew(url)
-                self._doubt_at = self._clock() + self._doubt_seconds
-                self._doubt_seconds = min(2 * self._doubt_seconds, DOUBT_SECONDS_MAX)
-        return self.value
+    def doubt(self, value: str) -> None:
+        """Notes a response to a token that a new one might mend."""
+        if value == self.value:
+            self.doubts.raised(self._clock())
 
-    def renewal_helped(self) -> None:
-        """Notes that a request which got a 403 was taken with a newer token."""
-        self._doubt_at, self._doubt_seconds = -math.inf, DOUBT_SECONDS_MIN
-
-    def refused(self, value: str) -> None:
-        """Notes that a receiver responded with 401 to a token. Does nothing if another request has noted that before."""
-        if value == self.value and self._ends_at > -math.inf:
+    def refused(self, value: str) -> bool:
+        """Ends a token that got a 401, unless a 401 says nothing of its age. Returns whether `get` will give another."""
+        if value == self._unauthorized:
+            return value != self.value
+        if value == self.value:
             self._renew_at = self._ends_at = -math.inf
+        return True
+
+    def unauthorized(self, value: str, fresh: bool) -> None:
+        """Notes that a request is given up with a 401. If its token was `fresh`, further ones renew it only at the pace of doubts."""
+        if fresh:
+            self._unauthorized = value
+        self.doubt(value)
 
     async def _renew(self, url: TokenUrl) -> bool:
         return self._clock() >= self._again_at and await self._fetch(url)
@@ -108,7 +115,8 @@ class Token:
         self.value, self.fetched = value, fetched
         self._has_worked |= fetched
         self._renew_at, self._ends_at = asked_at + RENEW_PART * seconds, asked_at + seconds
-        self._again_at = -math.inf
+        self.failure, self._again_at = "", -math.inf
+        self.doubts.renewed(self._clock())
 
     def _refused_by(self, result: Result, why: str) -> bool:
         asked = retry_after(result.headers.get("Retry-After"), self._wall())
@@ -116,5 +124,5 @@ class Token:
         return self._fail(f"token URL, which asked to wait {wait:.0f} s: {why}" if asked else f"token URL: {why}", wait)
 
     def _fail(self, why: str, wait: float = AGAIN_SECONDS) -> bool:
-        self._failure, self._again_at = why, self._clock() + wait
+        self.failure, self._again_at = why, self._clock() + wait
         return False

@@ -16,6 +16,7 @@ import hashlib
 import logging
 import math
 import os
+import re
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from importlib import import_module
@@ -39,6 +40,9 @@ LEASE_SECONDS = 45.0  # the rest is for storing
 BEGIN_SECONDS_MAX = 5.0  # of a lease. A holder that was held up for longer takes a new one before it refreshes
 LOOK_SECONDS_MIN, LOOK_SECONDS_MAX = 0.05, 1.0  # between two calls that wait for a lease, or fail
 STOP_SECONDS = 10.0  # for which a dispatcher that stops waits for its refreshes
+# How servers say that a refresh token is of no more use: RFC 6749, Zoho, Slack, and GitHub or HubSpot.
+_ENDED = re.compile(rb"invalid_grant|invalid_code|token_(revoked|expired)|(bad|invalid|expired)[_ ]refresh[_ ]token", re.IGNORECASE)
+_ERROR_CHARACTERS_MAX = 110  # so that the remedy still fits into a reason
 
 Swap = Callable[[SwapLoginStateRequest], Awaitable[SwapLoginStateResponse]]
 """See Broker.swap_login_state."""
@@ -188,8 +192,7 @@ class RefreshedToken(Token):
             access_token, seconds = access_token_in(result)
         except LoginFailed as error:
             await self._store(key, value, None if new.refresh_token == old.refresh_token else new)
-            spent = b"invalid_grant" in result.body
-            return self._refused_by(result, f"{error}{'; authorize again, and set the new refresh token' * spent}")
+            return self._refused_by(result, _with_remedy(str(error)) if _ENDED.search(result.body) else str(error))
         new = structs.replace(new, access_token=access_token, request=_digest(url.login), asked_at=wall, seconds=seconds)
         await self._store(key, value, new)
         self._take(access_token, asked_at, seconds)
@@ -237,6 +240,11 @@ def _after_refresh(state: LoginState, key: FamilyKey, mine: bytes, new: Family |
         return state.next(b"", None if new is None else key.encrypted(new))
     stored = key.family_in(state)
     return state.next(state.holder, key.encrypted(new)) if new and (stored is None or stored.generation < new.generation) else None
+
+
+def _with_remedy(error: str) -> str:
+    short = error if len(error) <= _ERROR_CHARACTERS_MAX else f"{error[:_ERROR_CHARACTERS_MAX - 1]}…"
+    return f"{short}; authorize again, and set the new refresh token"
 
 
 def _digest(login: OAuth2) -> bytes:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import closing
 from dataclasses import replace
 from typing import NamedTuple
-from urllib.parse import quote_plus, urlencode, urlsplit
+from urllib.parse import parse_qsl, quote_plus, urlencode, urlsplit
 
 import msgspec
 from spillway.client.endpoints import Endpoint, HttpTarget, OAuth2
@@ -47,12 +47,21 @@ class _Issued(msgspec.Struct):
     access_token: object = None
     expires_in: object = None
     refresh_token: object = None
+    # Of a refusal. Nothing else of a 2xx is shown, as it may have tokens that no excerpt knows of.
+    error: object = None
+    error_description: object = None
+    errors: object = None
+    message: object = None
+    msg: object = None
+    errmsg: object = None
 
 
 def request(login: OAuth2, grant: Mapping[str, str], escaped: bool) -> tuple[bytes, dict[str, str]]:
     """Returns body and headers of a request for a token. `escaped`: a Basic header has id and secret form-encoded."""
     form = {"grant_type": "client_credentials", **login.parameters, **grant}
-    headers = {"Content-Type": "application/x-www-form-urlencoded", "Accept": "application/json", "Accept-Encoding": "identity"}
+    as_json = login.request_format == "json"
+    headers = {"Content-Type": "application/json" if as_json else "application/x-www-form-urlencoded", "Accept": "application/json",
+               "Accept-Encoding": "identity"}
     if not login.client_secret:
         if login.client_id:
             form["client_id"] = login.client_id
@@ -61,17 +70,20 @@ def request(login: OAuth2, grant: Mapping[str, str], escaped: bool) -> tuple[byt
     else:
         both = ":".join(quote_plus(one) if escaped else one for one in (login.client_id, login.client_secret))
         headers["Authorization"] = f"Basic {b64encode(both.encode()).decode()}"
-    return urlencode(form).encode(), headers
+    return msgspec.json.encode(form) if as_json else urlencode(form).encode(), headers
 
 
 def access_token_in(result: Result) -> tuple[str, float]:
     """Returns the token in a response, and for how many seconds it is valid. Raises LoginFailed."""
     if result.failure is not None:
         raise LoginFailed(f"{result.failure.value}: {result.detail}".removesuffix(": "))
-    if not 200 <= result.status <= 299:
-        raise LoginFailed(f"HTTP {result.status}: {result.text}".removesuffix(": "))
     issued = _issued(result)
+    if not 200 <= result.status <= 299:
+        said = (result.text.endswith("…") and _error_in(issued, result)) or result.text  # a long body may name its error late
+        raise LoginFailed(f"HTTP {result.status}: {said}".removesuffix(": "))
     if not (isinstance(issued.access_token, str) and _TOKEN.fullmatch(issued.access_token)):
+        if error := _error_in(issued, result):
+            raise LoginFailed(f"HTTP {result.status}: {error}")
         raise LoginFailed(result.detail or f"the response is {'not JSON with an access_token' if result.complete else 'cut off'}")
     # Some servers write the time as a string, and some write -1 for a token that does not end.
     said = str(issued.expires_in)
@@ -87,8 +99,18 @@ def refresh_token_in(result: Result) -> str:
 def _issued(result: Result) -> _Issued:
     try:
         return msgspec.json.decode(result.body.removeprefix(BOM_UTF8), type=_Issued)
-    except (ValueError, RecursionError):
-        return _Issued()
+    except (ValueError, RecursionError):  # some servers respond with a form, whatever is asked for; a cut one would give half a token
+        form = parse_qsl(result.body.decode(errors="replace").strip()) if result.complete else []
+        return _Issued(**{name: value for name, value in form if name in _Issued.__struct_fields__})
+
+
+def _error_in(issued: _Issued, result: Result) -> str:
+    """Returns the error that a response names, without the request's secrets; or ""."""
+    parts = issued.error, issued.error_description, issued.errors, issued.message, issued.msg, issued.errmsg
+    try:
+        return result.excerpt(b": ".join(one.encode() if isinstance(one, str) else msgspec.json.encode(one) for one in parts if one))
+    except RecursionError:
+        return ""
 
 
 def token_server(stored: HttpTarget, target: ResolvedTarget, inherited: Endpoint, own: Endpoint,

@@ -24,7 +24,7 @@ from spillway.broker.services.admin.convert.tenant import etag_of, parse_tenant,
 from spillway.broker.services.rpc.fields import entry
 from spillway.contract.http.customers import URL
 from spillway.contract.http.fields import PRIVATE_ADDRESSES
-from spillway.contract.http.guard import GUARD
+from spillway.contract.http.guard import remove_guard
 from spillway.contract.http.sealed import Owner
 from spillway.v1 import admin_service_pb2 as pb
 
@@ -67,9 +67,8 @@ def new_settings(item: Item, request: pb.PatchTenantsRequest, paths: list[Path],
         raise NotFound(f"{field}.name", f"{given.name!r} has no settings here yet; an operator must create them, or a token with its name")
     before = tenant_proto(given.name, old or UNSET)
     tenant = patched(before, given, paths)
-    if GUARD in tenant.http.secrets:
-        check_nothing_dropped(f"{field}.http", tenant.http, given.http)
-        del tenant.http.secrets[GUARD]
+    check_nothing_dropped(f"{field}.http", tenant.http, given.http)
+    remove_guard(tenant.http)
     if isinstance(place, Route):
         for other in (one.name for one, _ in tenant.ListFields() if one.name not in ("name", "subscriptions")):
             raise RequestError(f"{field}.{other}", f"cannot be set on {place.source!r}, which is a route; set it in a target, or in a "

@@ -88,7 +88,7 @@ def check_and_mark(field: str, old: Tenant, new: Tenant, given: Tenant, target: 
         raise _denied(_path(field, left[0]), "was set by an operator, and cannot be combined with this change; in the same call, replace "
                                              f"or remove all of {', '.join(left)}")
     if URL not in theirs and (new.http.url or target.url):
-        lent = HttpTarget() if new.http.url and CREDENTIALS in target.withhold_from_tenants else target
+        lent = HttpTarget(mapping=target.mapping) if new.http.url and CREDENTIALS in target.withhold_from_tenants else target
         for part in sorted(chosen.intersection(overriding(new.http, lent))):
             raise _denied(_path(field, part), "would replace what the operator sends to this URL; leave it out, or give a URL of your own")
     _check_signing(f"{field}.signing_secrets", old.http, new.http, bool(target.url))
@@ -149,7 +149,8 @@ def _parts(http: Endpoint) -> Parts:
         parts[URL] = (http.url,)
     if http.HasField("oauth2"):
         login = http.oauth2
-        parts[OAUTH2] = (*texts_of(login), str(login.credentials_in_body), *sorted(login.parameters), "", *sorted(login.claims))
+        parts[OAUTH2] = (*texts_of(login), str(login.credentials_in_body), login.request_format, *sorted(login.parameters), "",
+                         *sorted(login.claims))
     if http.HasField("aws"):
         parts[AWS] = (http.aws.role_arn, http.aws.service, http.aws.region)
     if http.HasField("tls"):

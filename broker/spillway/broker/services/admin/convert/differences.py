@@ -8,7 +8,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 from spillway.broker.services.rpc.hidden_secrets import host_only
 from spillway.contract.http.fields import EXPRESSIONS, URL, secret_at
-from spillway.contract.http.guard import GUARD
+from spillway.contract.http.guard import GUARDS
 
 TEXT_CHARACTERS_MAX = 100
 _LEFT_OUT = ("disabled_reason", "disabled_time", "etag", "name", "source")
@@ -45,7 +45,7 @@ def _of_value(path: str, was: Any, is_: Any) -> Iterator[tuple[str, Any, Any]]:
     if isinstance(kind, Message) and not isinstance(kind, Duration):
         yield from _differing(was if was is not None else type(kind)(), is_ if is_ is not None else type(kind)(), path + ".")
     elif hasattr(kind, "items"):
-        for key in sorted({*(was or ()), *(is_ or ())} - {GUARD}):
+        for key in sorted({*(was or ()), *(is_ or ())} - {*GUARDS}):
             yield from _of_value(f"{path}.{key}", was[key] if was and key in was else None, is_[key] if is_ and key in is_ else None)
     elif hasattr(kind, "__len__") and not isinstance(kind, str | bytes):
         old, new = list(was or ()), list(is_ or ())

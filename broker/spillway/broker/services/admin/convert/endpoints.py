@@ -13,9 +13,10 @@ from spillway.broker.services.rpc.fields import entry
 from spillway.contract.files import pem
 from spillway.contract.http.addresses import special_host
 from spillway.contract.http.aws import signing_scope
+from spillway.contract.http.customers import alike
 from spillway.contract.http.fields import HIDDEN, KEY, PEM, secrets_in, texts_of
-from spillway.contract.http.guard import GUARD, dropped_fields
-from spillway.contract.http.headers import HEADER_NAME, is_reserved
+from spillway.contract.http.guard import dropped_fields, guard_of
+from spillway.contract.http.headers import HEADER_NAME, is_reserved, token_header
 from spillway.contract.http.sealed import clear_message_size, clear_size, is_sealed, signing_secret_id
 from spillway.contract.http.secrets import NAME, REFERENCE, REFERENCE_FORMS, SIGNING_FORMS, WRAPPER_WORDS, signing_key, used_in
 from spillway.contract.limits import HTTP_HEADERS_BYTES_MAX, HTTP_VALUES_BYTES_MAX
@@ -50,8 +51,8 @@ def check_nothing_dropped(field: str, http: Endpoint | HttpTarget, given: Endpoi
     of the change, and `given` what the request has."""
     for name in dropped_fields(http):
         if name in dropped_fields(given):
-            raise RequestError(f"{field}.{name}", "is missing, though it was there when this was read: clients before 0.5.0 drop it, so "
-                                                  f'upgrade the client. To remove it, also remove the entry "{GUARD}" of `secrets`')
+            raise RequestError(f"{field}.{name}", "is missing, though it was there when this was read: older clients drop it, so upgrade "
+                                                  f'the client. To remove it, also remove the entry "{guard_of(name)}" of `secrets`')
 
 
 def hide_secrets(http: Endpoint | HttpTarget) -> None:
@@ -183,8 +184,14 @@ def _check_oauth2(field: str, http: Endpoint | HttpTarget, has_credentials: bool
     if _check_url(f"{field}.token_url", http.oauth2.token_url):
         raise RequestError(f"{field}.token_url", "has credentials; give them as client_id and client_secret")
     check_grant(field, http.oauth2, not _refers(http.oauth2.private_key, http))
-    if has_credentials or any(name.lower() == "authorization" for name in http.headers):
-        raise RequestError(field, "sets the Authorization header; remove that from the headers, and credentials from the URL")
+    for name, example in (("token_header", "X-Access-Token"), ("token_prefix", "Token")):
+        if (word := getattr(http.oauth2, name)) and not HEADER_NAME.fullmatch(word):
+            raise RequestError(f"{field}.{name}", f"must be one word without spaces or a colon, such as {example}")
+    header = token_header(http.oauth2)
+    if is_reserved(alike(header)):
+        raise RequestError(f"{field}.token_header", "is set by the dispatcher; name another header")
+    if has_credentials or alike(header) in map(alike, http.headers):
+        raise RequestError(field, f"sets the {header} header; remove that from the headers, and credentials from the URL")
 
 
 def _check_aws(field: str, http: Endpoint | HttpTarget, has_credentials: bool) -> None:

@@ -24,7 +24,7 @@ from spillway.broker.services.admin.convert.endpoints import (
 from spillway.broker.services.admin.convert.inherited_credentials import destination_warnings
 from spillway.broker.services.rpc.fields import count, duration, entry
 from spillway.contract.http.fields import FIELDS
-from spillway.contract.http.guard import GUARD
+from spillway.contract.http.guard import GUARDS
 from spillway.contract.http.sealed import clear_size, is_sealed
 from spillway.contract.http.secrets import expanded, used_in, wrapper_names
 from spillway.contract.limits import CONCURRENCY
@@ -74,8 +74,8 @@ def checked(path: str, message: M) -> M:
     """Returns a target, an endpoint or a part of one with the defaults of the table of HTTP fields. Raises RequestError for a value outside
     the table's range."""
     found = {field.name: value for field, value in message.ListFields()}
-    if GUARD in found.get("secrets", ()):  # the caller sends back what it has read
-        found["secrets"] = {name: reference for name, reference in found["secrets"].items() if name != GUARD}
+    if "secrets" in found:  # the caller sends back what it has read
+        found["secrets"] = {name: reference for name, reference in found["secrets"].items() if name not in GUARDS}
     for field in FIELDS[message.DESCRIPTOR.name]:
         if field.kind == SECONDS:
             ms = duration(path, message, field.name, *(round(float(one) * 1000) for one in (field.least, field.most, field.default)))
@@ -127,7 +127,7 @@ def warnings(field: str, http: d.HttpTarget | None, roles: AwsRoles, traits: int
     found = unreachable(f"{field}.url", http.url, http.allow_private_addresses)
     delivery = pb.HttpTarget.FromString(http.delivery)
     found += roles.advice(field, delivery, pb.HttpTarget.FromString(b"" if before is None else before.delivery))
-    if not delivery.secrets.keys() - {GUARD}:
+    if not delivery.secrets.keys() - {*GUARDS}:
         found += unresolved(f"{field}.secrets", (http.url, *http.headers.values()))
     found += [f"{field}.batch.wrapper: neither values nor secrets has an entry for ${{{name}}}; add one, unless every tenant has its own"
               for name in dict.fromkeys(wrapper_names(delivery.batch.wrapper))

@@ -7,7 +7,8 @@ from urllib.parse import urlsplit
 from spillway.contract.http.addresses import special_host
 from spillway.contract.http.customers import AWS, OAUTH2, TLS, header_part, value_part
 from spillway.contract.http.fields import CREDENTIALS, PRIVATE_ADDRESSES
-from spillway.contract.http.guard import GUARD
+from spillway.contract.http.guard import GUARDS
+from spillway.contract.http.headers import token_header
 from spillway.contract.http.secrets import wrapper_names
 from spillway.v1.admin_service_pb2 import HttpTarget
 from spillway.v1.http_pb2 import Endpoint
@@ -61,11 +62,11 @@ def _credentials(http: HttpTarget, own: Endpoint) -> list[str]:
     lent = []
     if own.url:
         replaced = {name.lower() for name in own.headers}
-        if own.HasField("oauth2") or own.HasField("aws") or "@" in own.url.split("/")[2]:
-            replaced.add("authorization")
+        if own.HasField("oauth2") or own.HasField("aws") or "@" in own.url.split("/")[2] or token_header(http.oauth2).lower() in replaced:
+            replaced |= {"authorization", token_header(own.oauth2).lower()}
         lent += [f"header {name}" for name in sorted(http.headers) if name.lower() not in replaced][:NAMED_MAX]
         referred = http.secrets.keys() if http.HasField("mapping") or own.HasField("mapping") else wrapper_names(http.batch.wrapper)
-        values = {*http.values, *http.secrets.keys() & referred} - {GUARD, *own.values, *own.secrets}
+        values = {*http.values, *http.secrets.keys() & referred} - {*GUARDS, *own.values, *own.secrets}
         lent += [f"value {name}" for name in sorted(values)][:NAMED_MAX]
         if http.HasField("oauth2") and "authorization" not in replaced:
             lent.append("OAuth token")

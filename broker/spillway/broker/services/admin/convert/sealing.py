@@ -17,7 +17,7 @@ from spillway.broker.errors import RequestError
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
 from spillway.broker.services.admin.convert.http_target import http_proto, stored_http
 from spillway.broker.services.admin.convert.signing_ends import keep_ends
-from spillway.contract.http.guard import GUARD, LEVEL, SEALED_SECRETS, WRAPPER_VALUES, add_guard, needs, says
+from spillway.contract.http.guard import LEVEL, SEALED_SECRETS, WRAPPER_VALUES, add_guard, needs, remove_guard, says
 from spillway.contract.http.sealed import Owner, has_sealed, listed_secrets, secrets_of, with_secrets
 from spillway.contract.http.secrets import SEALED
 from spillway.v1.admin_service_pb2 import HttpTarget, Tenant
@@ -76,7 +76,7 @@ class Sealer:
     def _stored(self, field: str, owner: Owner, http: H, before: H) -> H:
         """Returns a checked target or endpoint as it is stored in the place of `before`. Raises RequestError, or Unavailable during an
         upgrade: with a key, nothing is ever stored in clear."""
-        http.secrets.pop(GUARD, None)
+        remove_guard(http)
         keep_ends(http, before)
         self.roles.assign(owner, http)
         if self._key is not None or has_sealed(http.SerializeToString()):

@@ -11,7 +11,7 @@ from spillway.broker.services.admin.convert.destination import parse_tenant_poli
 from spillway.broker.services.admin.convert.endpoints import check_endpoint
 from spillway.broker.services.admin.convert.http_target import checked
 from spillway.broker.services.rpc.fields import check_name, entry
-from spillway.contract.http.guard import GUARD
+from spillway.contract.http.guard import remove_guard
 from spillway.contract.http.sealed import clear_message_size
 from spillway.contract.limits import SUBSCRIPTIONS_MAX
 from spillway.v1 import admin_service_pb2 as pb
@@ -45,7 +45,7 @@ def tenant_proto(name: str, settings: TenantSettings) -> pb.Tenant:
         tenant.disabled_reason = settings.disabled_reason
     if settings.endpoint:
         tenant.http.MergeFromString(settings.endpoint)
-        tenant.http.secrets.pop(GUARD, None)
+        remove_guard(tenant.http)
     if settings.weight or settings.limit is not None or settings.retention is not None:
         tenant.policy.CopyFrom(tenant_policy_proto(TenantPolicy(settings.weight, settings.limit, settings.retention)))
     return tenant
