@@ -1388,7 +1388,7 @@ type HttpTarget struct {
 	// "env:SPILLWAY_SECRET_...". `${name}` stands for one in the path and query of `url`, and in the
 	// values of `headers`, `values`, `signing_secrets`, `oauth2` and `tls`. Each also counts as an
 	// entry of `values`. Up to 16. If older dispatchers must not send, as with sealed secrets or a
-	// `mapping`, nodes add the entry "(needs 0.5.0)". It names the new fields. A request that has the
+	// `mapping`, nodes add an entry such as "(needs 0.5.0)". It names the new fields. A request that has the
 	// entry but lacks such a field is refused, since older clients drop them.
 	Secrets map[string]string `protobuf:"bytes,13,rep,name=secrets,proto3" json:"secrets,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Sends many messages in a request, if set.
@@ -5294,7 +5294,7 @@ func (x *FindMessageResponse) GetDeliverTime() *timestamppb.Timestamp {
 // Request of SearchMessages.
 type SearchMessagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The id that the producer gave the message, or "shard-sequence".
+	// The id that the producer gave the message, its uid, or "shard-sequence".
 	MessageId string `protobuf:"bytes,1,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
 	// Where to search; empty: everywhere that the token covers. The source of a route stands for the
 	// destinations that it leads to.

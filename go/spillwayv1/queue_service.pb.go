@@ -856,7 +856,10 @@ type Subscribe struct {
 	Endpoints bool `protobuf:"varint,15,opt,name=endpoints,proto3" json:"endpoints,omitempty"`
 	// With a session: gives back no leases, because `held` is outdated. A node sets it when it passes
 	// a subscription on to another node for the second time. Since 0.4.0.
-	Reopened      bool `protobuf:"varint,16,opt,name=reopened,proto3" json:"reopened,omitempty"`
+	Reopened bool `protobuf:"varint,16,opt,name=reopened,proto3" json:"reopened,omitempty"`
+	// With `http_only`: the consumer puts `uid_tag` into the names that it sends. While one is
+	// connected that does not, the node's shards do not begin to tag. Since 0.6.0.
+	UidTags       bool `protobuf:"varint,17,opt,name=uid_tags,json=uidTags,proto3" json:"uid_tags,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -999,6 +1002,13 @@ func (x *Subscribe) GetEndpoints() bool {
 func (x *Subscribe) GetReopened() bool {
 	if x != nil {
 		return x.Reopened
+	}
+	return false
+}
+
+func (x *Subscribe) GetUidTags() bool {
+	if x != nil {
+		return x.UidTags
 	}
 	return false
 }
@@ -1444,7 +1454,10 @@ type LeasedMessage struct {
 	// When the broker accepted the message, in milliseconds since 1970.
 	EnqueueUnixMs uint64 `protobuf:"fixed64,3,opt,name=enqueue_unix_ms,json=enqueueUnixMs,proto3" json:"enqueue_unix_ms,omitempty"`
 	// The event, exactly as produced.
-	Message       *Message `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
+	Message *Message `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
+	// Tells the message from those of other clusters: its uid is "shard-sequence-uid_tag". Empty if it
+	// was stored below feature level 6; then its uid is "shard-sequence". It never changes.
+	UidTag        string `protobuf:"bytes,5,opt,name=uid_tag,json=uidTag,proto3" json:"uid_tag,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1505,6 +1518,13 @@ func (x *LeasedMessage) GetMessage() *Message {
 		return x.Message
 	}
 	return nil
+}
+
+func (x *LeasedMessage) GetUidTag() string {
+	if x != nil {
+		return x.UidTag
+	}
+	return ""
 }
 
 // Describes a hole in a queue's order: messages that became dead letters.
@@ -1814,7 +1834,7 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\x05bytes\x18\x02 \x01(\rR\x05bytes\x12\x17\n" +
 	"\await_ms\x18\x03 \x01(\rR\x06waitMs\x12\"\n" +
 	"\rone_per_queue\x18\x04 \x01(\bR\vonePerQueue\x12\x18\n" +
-	"\abatches\x18\x05 \x01(\rR\abatches\"\xce\x04\n" +
+	"\abatches\x18\x05 \x01(\rR\abatches\"\xe9\x04\n" +
 	"\tSubscribe\x12\"\n" +
 	"\fdestinations\x18\x01 \x03(\tR\fdestinations\x12\x1a\n" +
 	"\bconsumer\x18\x02 \x01(\tR\bconsumer\x12+\n" +
@@ -1833,7 +1853,8 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\rrelease_after\x18\r \x01(\v2\x19.google.protobuf.DurationR\freleaseAfter\x12\x14\n" +
 	"\x05hints\x18\x0e \x01(\bR\x05hints\x12\x1c\n" +
 	"\tendpoints\x18\x0f \x01(\bR\tendpoints\x12\x1a\n" +
-	"\breopened\x18\x10 \x01(\bR\breopened\"F\n" +
+	"\breopened\x18\x10 \x01(\bR\breopened\x12\x19\n" +
+	"\buid_tags\x18\x11 \x01(\bR\auidTags\"F\n" +
 	"\tHeldLease\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\aR\x05shard\x12#\n" +
 	"\rfencing_token\x18\x02 \x01(\x06R\ffencingToken\":\n" +
@@ -1866,12 +1887,13 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\x04lane\x18\n" +
 	" \x01(\x0e2\x11.spillway.v1.LaneR\x04lane\x12\x1a\n" +
 	"\bendpoint\x18\v \x01(\fR\bendpoint\x12\x1c\n" +
-	"\tfollowers\x18\f \x01(\rR\tfollowers\"\x9d\x01\n" +
+	"\tfollowers\x18\f \x01(\rR\tfollowers\"\xb6\x01\n" +
 	"\rLeasedMessage\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x06R\bsequence\x12\x18\n" +
 	"\aattempt\x18\x02 \x01(\aR\aattempt\x12&\n" +
 	"\x0fenqueue_unix_ms\x18\x03 \x01(\x06R\renqueueUnixMs\x12.\n" +
-	"\amessage\x18\x04 \x01(\v2\x14.spillway.v1.MessageR\amessage\"g\n" +
+	"\amessage\x18\x04 \x01(\v2\x14.spillway.v1.MessageR\amessage\x12\x17\n" +
+	"\auid_tag\x18\x05 \x01(\tR\x06uidTag\"g\n" +
 	"\x03Gap\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\x04R\x05count\x12%\n" +
 	"\x0efirst_sequence\x18\x02 \x01(\x06R\rfirstSequence\x12#\n" +

@@ -89,7 +89,7 @@ async def test_the_dispatchers_headers_become_fields(hooks):
                BulkRecord(hooks.name, b"\xff\x00", tenant, key, {"spillway-replay": "1"}, "é.1%2E")]
     rejected, receipt = await hooks.send(records, statuses={"422": "dead_letter"})
     first, second = await hooks.next(), await hooks.next()
-    assert first["ID"] == f"{rejected.shard}-{rejected.sequence}"
+    assert first["ID"].rpartition("-")[0] == f"{rejected.shard}-{rejected.sequence}"
     assert second.pop("FencingToken") > first["FencingToken"] > 0 and second.pop("Timestamp")
     assert second == {
         "ID": "é.1%2E", "Body": b"\xff\x00", "Encoding": "", "Destination": hooks.name, "Tenant": tenant, "BatchSize": 0, "Key": key,

@@ -32,6 +32,7 @@ from spillway.client import (
     Unavailable,
 )
 from spillway.contract.stores import StoreError
+from spillway.contract.uids import uid
 
 log = logging.getLogger("spillway.archive")
 
@@ -183,7 +184,8 @@ class Replay:
 
     async def _store(self, producer: Producer, batch: Batch) -> dict[int, SpillwayError]:
         """Returns the errors, by position."""
-        records = [BulkRecord(self._destination, event.content, event.tenant, event.key, event.headers, event.id or f"{shard}-{sequence}",
+        records = [BulkRecord(self._destination, event.content, event.tenant, event.key, event.headers,
+                              event.id or uid(shard, sequence, f"{ms:011x}"),  # the archive has no tags; the time tells clusters apart
                               dedup_id=f"{self.mark.id}-{ms:x}-{sequence:x}-{shard:x}") for (ms, shard, sequence), event in batch]
         try:
             await producer.send_many(records)

@@ -4,7 +4,7 @@ from pathlib import Path
 from spillway.contract.native import Library
 
 _PACKAGES = {
-    "broker.core": "gates outbox producers queue rows subjects",
+    "broker.core": "gates outbox producers queue rows subjects uid_tags",
     "broker.core.admission": "lease_funds",
     "broker.core.diagnosis": "history last_deliveries",
     "broker.core.directory": "colocation",

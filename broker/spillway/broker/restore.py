@@ -17,6 +17,9 @@ from spillway.broker import datadir
 from spillway.broker.config import NodeConfig
 from spillway.broker.core.directory import Directory, is_restored, succeeds
 from spillway.broker.core.errors import CorruptEntry
+from spillway.broker.core.shard import Shard
+from spillway.broker.core.uid_tags import tag_from
+from spillway.broker.core.view import Checkpoint
 from spillway.broker.errors import ConfigError, DataDirError
 from spillway.broker.runtime.base.meta_group import DIRECTORY_ROWS
 from spillway.broker.runtime.jobs.moves.restored import fit
@@ -61,6 +64,9 @@ def restore_into(config: NodeConfig, backup: Path | Bucket, manifest: Manifest) 
                 filled.level = directory.level
                 try:
                     fit({number: rows for number, rows in groups if number != META_GROUP}, directory.colocation)
+                    for number, rows in groups:
+                        if number != META_GROUP:
+                            _tag_anew(rows, cluster_id)
                 except CorruptEntry as error:
                     raise BackupInvalid(f"a shard of {backup} cannot be restored: {error}") from None
                 above = restored.jump(int(elapsed.total_seconds() * 1000))
@@ -84,6 +90,15 @@ async def _install(store: StateStore, backup: Path | Bucket, group: GroupFile) -
     except SnapshotInvalid as error:
         raise BackupInvalid(f"{where(backup, group.name)} cannot be restored: {error}") from None
     return store.group(group.group)
+
+
+def _tag_anew(rows: GroupRows, cluster_id: str) -> None:
+    """Gives a shard's future messages uids of the new cluster. One without a tag gets its first from its leader, as in any cluster."""
+    state, made = Shard(rows), Checkpoint()
+    if state.uid_tags.all:
+        state.uid_tags.begin(state.base(rows.applied_index + 1), tag_from(cluster_id))
+        state.uid_tags.save(made)
+        rows.commit(rows.applied_index, rows.applied_term, made.puts, [], [])
 
 
 def _adopt_directory(rows: GroupRows, cluster_id: str, file: str) -> Directory:

@@ -377,6 +377,11 @@ class LeasedMessage:
         return self._sequence
 
     @property
+    def uid_tag(self) -> str:
+        """Tells it from the messages of other clusters; empty if it was stored below feature level 6. For the dispatcher."""
+        return self._pb.uid_tag
+
+    @property
     def attempt(self) -> int:
         """1 for the first delivery."""
         return self._pb.attempt

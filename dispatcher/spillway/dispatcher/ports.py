@@ -81,6 +81,10 @@ class Message(Protocol):
         """Its place in the shard."""
 
     @property
+    def uid_tag(self) -> str:
+        """See `contract.uids`."""
+
+    @property
     def attempt(self) -> int:
         """1 for the first delivery."""
 

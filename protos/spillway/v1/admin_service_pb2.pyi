@@ -1011,7 +1011,7 @@ class HttpTarget(_message.Message):
         "env:SPILLWAY_SECRET_...". `${name}` stands for one in the path and query of `url`, and in the
         values of `headers`, `values`, `signing_secrets`, `oauth2` and `tls`. Each also counts as an
         entry of `values`. Up to 16. If older dispatchers must not send, as with sealed secrets or a
-        `mapping`, nodes add the entry "(needs 0.5.0)". It names the new fields. A request that has the
+        `mapping`, nodes add an entry such as "(needs 0.5.0)". It names the new fields. A request that has the
         entry but lacks such a field is refused, since older clients drop them.
         """
 
@@ -3004,7 +3004,7 @@ class SearchMessagesRequest(_message.Message):
     PAYLOADS_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     message_id: _builtins.str
-    """The id that the producer gave the message, or "shard-sequence"."""
+    """The id that the producer gave the message, its uid, or "shard-sequence"."""
     destination: _builtins.str
     """Where to search; empty: everywhere that the token covers. The source of a route stands for the
     destinations that it leads to.

@@ -251,7 +251,7 @@ class ReplayMessagesRequest(_message.Message):
     key: _builtins.str
     """With a tenant: selects only this queue's, if set."""
     message_id: _builtins.str
-    """Selects only messages with this id. A message without one has the id "shard-sequence"."""
+    """Selects only messages with this id, uid or "shard-sequence"."""
     validate_only: _builtins.bool
     """Only counts, and changes nothing."""
     request_id: _builtins.str

@@ -466,6 +466,7 @@ class Subscribe(_message.Message):
     HINTS_FIELD_NUMBER: _builtins.int
     ENDPOINTS_FIELD_NUMBER: _builtins.int
     REOPENED_FIELD_NUMBER: _builtins.int
+    UID_TAGS_FIELD_NUMBER: _builtins.int
     consumer: _builtins.str
     """The consumer's display name, also used by Explain; up to 255 bytes."""
     run_messages_max: _builtins.int
@@ -503,6 +504,10 @@ class Subscribe(_message.Message):
     reopened: _builtins.bool
     """With a session: gives back no leases, because `held` is outdated. A node sets it when it passes
     a subscription on to another node for the second time. Since 0.4.0.
+    """
+    uid_tags: _builtins.bool
+    """With `http_only`: the consumer puts `uid_tag` into the names that it sends. While one is
+    connected that does not, the node's shards do not begin to tag. Since 0.6.0.
     """
     @_builtins.property
     def destinations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -559,10 +564,11 @@ class Subscribe(_message.Message):
         hints: _builtins.bool = ...,
         endpoints: _builtins.bool = ...,
         reopened: _builtins.bool = ...,
+        uid_tags: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credit", b"credit", "lease_duration", b"lease_duration", "release_after", b"release_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consumer", b"consumer", "credit", b"credit", "destinations", b"destinations", "endpoints", b"endpoints", "held", b"held", "hints", b"hints", "http_only", b"http_only", "lease_duration", b"lease_duration", "local_only", b"local_only", "on_demand", b"on_demand", "release_after", b"release_after", "reopened", b"reopened", "run_messages_max", b"run_messages_max", "session", b"session", "stream", b"stream", "streams_open", b"streams_open"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consumer", b"consumer", "credit", b"credit", "destinations", b"destinations", "endpoints", b"endpoints", "held", b"held", "hints", b"hints", "http_only", b"http_only", "lease_duration", b"lease_duration", "local_only", b"local_only", "on_demand", b"on_demand", "release_after", b"release_after", "reopened", b"reopened", "run_messages_max", b"run_messages_max", "session", b"session", "stream", b"stream", "streams_open", b"streams_open", "uid_tags", b"uid_tags"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -807,12 +813,17 @@ class LeasedMessage(_message.Message):
     ATTEMPT_FIELD_NUMBER: _builtins.int
     ENQUEUE_UNIX_MS_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
+    UID_TAG_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """The message's place in its shard; grows along the queue."""
     attempt: _builtins.int
     """Number of this delivery attempt; 1 for the first."""
     enqueue_unix_ms: _builtins.int
     """When the broker accepted the message, in milliseconds since 1970."""
+    uid_tag: _builtins.str
+    """Tells the message from those of other clusters: its uid is "shard-sequence-uid_tag". Empty if it
+    was stored below feature level 6; then its uid is "shard-sequence". It never changes.
+    """
     @_builtins.property
     def message(self) -> _message_pb2.Message:
         """The event, exactly as produced."""
@@ -824,10 +835,11 @@ class LeasedMessage(_message.Message):
         attempt: _builtins.int = ...,
         enqueue_unix_ms: _builtins.int = ...,
         message: _message_pb2.Message | None = ...,
+        uid_tag: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "enqueue_unix_ms", b"enqueue_unix_ms", "message", b"message", "sequence", b"sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "enqueue_unix_ms", b"enqueue_unix_ms", "message", b"message", "sequence", b"sequence", "uid_tag", b"uid_tag"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

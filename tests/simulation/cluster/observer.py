@@ -254,7 +254,7 @@ def check_replays(observers: dict[int, Observer]) -> int:
         if name == OUTBOX or not body.endswith(REPLAYED):
             continue
         copy = Message.FromString(body)  # its id is that of the original, or else says where that was
-        original = tuple(map(int, copy.id.split("-"))) if copy.id[0].isdigit() else min(
+        original = tuple(map(int, copy.id.split("-")[:2])) if copy.id[0].isdigit() else min(
             (place for place, (queue, was) in stored.items() if queue.partition(PART)[0] == name.partition(PART)[0]
              and not was.endswith(REPLAYED) and Message.FromString(was).id == copy.id),
             key=lambda place: (place not in acked, place in copied))

@@ -52,3 +52,13 @@ async def test_a_damaged_bookmark_is_named_with_the_remedy(archive):
     await archive.store.put("replays/one", b"cut")
     with pytest.raises(Damaged, match=r"replays/one.*--restart"):
         await bookmark.load(archive, "replays/one")
+
+
+async def test_events_of_two_clusters_with_one_place_get_different_ids(replay):
+    sent, event = [], SimpleNamespace(content=b"", tenant="t", key="k", headers={}, id="")
+
+    async def send_many(records):
+        sent.extend(records)
+
+    await replay._store(SimpleNamespace(send_many=send_many), [((ms, 3, 7), event) for ms in (1_900_000_000_000, 1_900_000_000_001)])
+    assert [one.id for one in sent] == ["3-7-1ba60d33800", "3-7-1ba60d33801"]

@@ -26,6 +26,7 @@ class Message:
     headers: dict[str, str] = field(default_factory=dict)
     id: str = ""
     attempt: int = 1
+    uid_tag: str = ""
 
 
 class Gap(NamedTuple):

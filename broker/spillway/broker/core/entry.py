@@ -174,6 +174,7 @@ class Notes(Operation):
     fanned: dict[int, list[int]] = {}  # by enqueue, for each of its records: an index into `fans`, or -1
     releases: list[tuple[bytes, Number]] = []  # (holding queue, the last sequence that becomes copies)
     placed: Placed | None = None
+    uid_tag: str = ""  # of this entry's messages and later ones; see `uid_tags`
 
 
 class Enqueue(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):

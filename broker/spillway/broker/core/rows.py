@@ -6,6 +6,7 @@
     Bu <seq>                how many message rows use it
     Bd <dest>               a destination whose messages may share bodies: how many of them are held
     P                       what the shard knows of moves
+    U <seq>                 the tag in the uids of messages from this one on
     l <token>               a live lease: its queue
     d <dest> NUL <tenant> NUL <seq>   a dead letter
     p <producer>            an idempotent producer: its last number
@@ -85,6 +86,7 @@ BODY: Final = b"Bb"
 BODY_USERS: Final = b"Bu"
 SHARING: Final = b"Bd"
 PLACED: Final = b"P"
+UID_TAG: Final = b"U"
 LEASE: Final = b"l"
 DEAD: Final[bytes] = b"d"
 PRODUCER: Final = b"p"

@@ -121,7 +121,8 @@ class Node:
         self.linger = linger = Linger(clock, admission)
         self.releasing = Releasing(context, shards, scheduler)
         self._shared = Surroundings(context, scheduler, self.timers, shards.deliveries, shards.history, gates, self.checkpoints,
-                                    self.topology, self.reroute, linger, self.releasing, meta.ttl_destinations, unscheduled)
+                                    self.topology, self.reroute, linger, self.releasing, meta.ttl_destinations,
+                                    lambda: self.on_demand.has_old_dispatchers(), unscheduled)
 
         # Leases, budgets, and what nodes tell each other of them
         self.settings = scheduler.settings = TenantCache(context, shards, scheduler, gates, leaders, links)

@@ -46,7 +46,7 @@ def find(
     receipt: Annotated[Any, typer.Option(parser=receipt_of, metavar="SHARD/SEQUENCE", help=(
         "Receipt that the producer got, also as `produce -o json` prints it."))] = None,
     message_id: Annotated[str | None, typer.Option("--id", metavar="ID", help=(
-        "Id that the producer gave the message, or SHARD-SEQUENCE."))] = None,
+        "Id that the producer gave the message, its uid, or SHARD-SEQUENCE."))] = None,
     first: Annotated[bool, typer.Option("--first", help="With --id: stop at the first tenant and key that have it.")] = False,
     output: Format = Output.TABLE,
     connection: Connection = HERE,

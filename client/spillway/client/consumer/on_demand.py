@@ -172,7 +172,7 @@ class OnDemandConsumer(Consumer):
         request = super().subscription(0, 0, local_only)
         subscribe = request.subscribe
         subscribe.on_demand = True
-        subscribe.http_only = self._http_only
+        subscribe.http_only = subscribe.uid_tags = self._http_only
         subscribe.release_after.FromMilliseconds(round(RELEASE_SECONDS * 1000))
         return request
 

@@ -343,8 +343,8 @@ class Admin:
     def search_messages(self, message_id: str, destination: str | None = None, tenant: str | None = None, key: str | None = None, *,
                         payloads: bool = False, first: bool = False, progress: Callable[[int], None] | None = None,
                         timeout: float = TIMEOUT_SECONDS) -> MessageSearch:
-        """Finds the copies of a message by the id that its producer gave it, or by "shard-sequence". `destination` may be the source of a
-        route. Until a new leader has indexed a large backlog, it may take minutes without a `tenant`.
+        """Finds the copies of a message by its producer's id, its uid or "shard-sequence". `destination` may be the source of a route.
+        Until a new leader has indexed a large backlog, it may take minutes without a `tenant`.
 
         `payloads` adds headers and payloads, where the token may see them. `first` stops once it has the copies of the first tenant and key
         that have the id. `progress` is called after each page with the number of rows so far, and `timeout` is for each page. Raises

@@ -7,6 +7,7 @@ from types import MappingProxyType
 import msgspec
 from spillway.client.endpoints import Batch
 from spillway.contract.http.secrets import expanded, wrapper_names
+from spillway.contract.uids import uid
 from spillway.dispatcher.http.headers import JSON, encode
 from spillway.dispatcher.mapping.parts import Mapped
 from spillway.dispatcher.ports import Action, Item, Message, Outcome, Run
@@ -58,7 +59,7 @@ class BatchFormat:
         """Returns the body and the headers for a batch. Its id is new with each lease, because a retry may have other messages."""
         body = b"".join((self._before, self._between.join([one.events[position] for one, position in items]), self._after))
         first, position = items[0]
-        name = f"batch-{first.run.shard}-{first.run.fencing_token}-{position}-{len(items)}"
+        name = f"batch-{uid(first.run.shard, first.run.fencing_token, first.run.message_at(position).uid_tag)}-{position}-{len(items)}"
         return body, {**self._headers, "Spillway-Message-Id": name, "Spillway-Batch-Size": str(len(items))}
 
 
@@ -68,8 +69,8 @@ def id_of(run: Run, message: Message) -> str:
 
 
 def uid_of(run: Run, message: Message) -> str:
-    """Returns a name that no other message of the cluster has."""
-    return f"{run.shard}-{message.sequence}"
+    """Returns a name that no other message has."""
+    return uid(run.shard, message.sequence, message.uid_tag)
 
 
 def _checked(payload: bytes, one_line: bool) -> bytes | None:

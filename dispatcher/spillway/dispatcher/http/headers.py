@@ -15,6 +15,7 @@ import msgspec
 from spillway.contract.http.customers import alike
 from spillway.contract.http.headers import HEADER_NAME
 from spillway.contract.trial import TEST_HEADER
+from spillway.contract.uids import uid
 from spillway.dispatcher.ports import Gap, Message, Run
 
 JSON, TEXT, BYTES = "application/json", "text/plain; charset=utf-8", "application/octet-stream"
@@ -75,7 +76,7 @@ def request_headers(shared: dict[str, str], shard: int, message: Message, gap: G
     if "Content-Type" not in headers:
         headers["Content-Type"] = content_type or type_of(message.payload)
     headers.update(shared)
-    headers["Spillway-Message-Id"] = encode(message_id) if message_id else f"{shard}-{sequence}"
+    headers["Spillway-Message-Id"] = encode(message_id) if message_id else uid(shard, sequence, message.uid_tag)
     headers["Spillway-Sequence"] = str(sequence)
     headers["Spillway-Attempt"] = str(message.attempt)
     if gap is not None:

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, cast
 
+from spillway.contract.uids import TAG_DIGITS
 from spillway.dispatcher.http.delivery import HttpChannel
 from spillway.dispatcher.http.network import USER_AGENT, HttpNetwork, HttpSenders, open_network
 from spillway.dispatcher.http.resolved_target import ResolvedTarget
@@ -25,6 +26,7 @@ class Event(NamedTuple):
     id: str
     headers: Mapping[str, str]
     attempt: int = 1
+    uid_tag: str = "0" * TAG_DIGITS
 
 
 class Reply(NamedTuple):

@@ -25,6 +25,7 @@ class Message:
     id: str = "evt-1"
     headers: dict[str, str] = field(default_factory=dict)
     payload: bytes = b"{}"
+    uid_tag: str = ""
 
 
 @dataclass

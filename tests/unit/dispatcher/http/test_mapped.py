@@ -1,6 +1,7 @@
 """Tests deliveries with a mapping against a real server: what is sent, what a response comes to, and whose values are used."""
 import json
 from base64 import b64encode
+from functools import partial
 
 import pytest
 from aiohttp import web
@@ -14,6 +15,7 @@ from spillway.dispatcher.http.tenant_senders import Shared
 from spillway.dispatcher.ports import Clocks
 from spillway.v1 import http_pb2 as pb
 
+from tests.unit.dispatcher import broker_model
 from tests.unit.dispatcher.broker_model import FakeBroker, Gap
 from tests.unit.dispatcher.http.leased import guarded
 from tests.unit.dispatcher.sending import connecting, local
@@ -227,3 +229,12 @@ async def test_a_refused_batch_is_halved_unless_the_receiver_took_the_rest(api, 
     api.respond = lambda _, body: web.json_response({"failed": listed}, status=status) if b"2" in body else web.json_response({})
     await api.deliver([1], [2], batch=Batch(**LISTED, stores_rest=True), **fields)
     assert (api.bodies, api.broker.dead) == ([b"[1,2]", b"[1]", b"[2]"], [2])
+
+
+async def test_every_name_of_a_message_or_batch_has_the_tag_of_its_cluster(api, monkeypatch):
+    monkeypatch.setattr(broker_model, "Message", partial(broker_model.Message, uid_tag="0123456789a"))
+    await api.deliver([1], mapping=HttpMapping(body="[message.id, message.uid]"))
+    assert [api.requests[0].headers["Spillway-Message-Id"], *json.loads(api.bodies[0])] == ["1-1-0123456789a"] * 3
+    api.says(200, ["1-1-0123456789a"])
+    assert (await api.deliver([1], batch=Batch(envelope=True, failed="body")))[0][0] != "ack"
+    assert json.loads(api.bodies[1])[0]["id"] == "1-1-0123456789a" and "-0123456789a-" in api.requests[1].headers["Spillway-Message-Id"]

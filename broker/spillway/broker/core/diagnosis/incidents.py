@@ -93,6 +93,12 @@ class Notice(NamedTuple):
             named = b"%d\0" % self.since_ms + named
         return blake2b(named, digest_size=ID_BYTES).hexdigest()
 
+    def id_in(self, cluster_id: str) -> str:
+        """Returns the id of its event. An `id` without a time in it comes again in the next cluster."""
+        if self.kind is not Kind.DEAD_LETTERED:
+            return self.id
+        return blake2b(f"{self.id} {cluster_id}".encode(), digest_size=ID_BYTES).hexdigest()
+
 
 class Incidents:
     """Remembers incidents. `look` decides what to tell. `told` notes what was stored; anything else comes again with the next look.

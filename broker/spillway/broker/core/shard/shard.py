@@ -39,6 +39,7 @@ from spillway.broker.core.shard.queues import Queues
 from spillway.broker.core.shard.routed.copiers import Copiers
 from spillway.broker.core.shard.tenant_settings import StoredSettings
 from spillway.broker.core.shard.usage import Usage
+from spillway.broker.core.uid_tags import UidTags
 from spillway.broker.core.view import Checkpoint, View
 
 SEQUENCE_SHIFT = 20  # sequence = (log index + Shard.ahead) << 20 | position: an entry holds fewer than 2^20 messages
@@ -56,6 +57,7 @@ class Shard:
         self.producers = Producers()
         self.copiers = Copiers()
         self.gates = Gates()
+        self.uid_tags = UidTags()
         self._overlay = Overlay()
         self._indexes = Overlay()  # of rows that are scanned often: a scan looks at all changes of its overlay
         self.settings = StoredSettings(self._overlay)
@@ -105,6 +107,7 @@ class Shard:
         self.placed, self.ahead = placed.revision, placed.ahead
         self.failures.clear()
         self.counts.load(self.view)
+        self.uid_tags.load(self.view)
         for part in (self._usage, self.producers, self.copiers, self.gates, self._dedup_ids, self._dead_letters, self._heads, self.erasures,
                      self._overlay, self._indexes, self.settings, self.kept, self._queues, self._leases):  # leases load their queues
             part.load(self.view)
@@ -158,6 +161,8 @@ class Shard:
             self.accounts.lapse(self.now_ms)
         notes = entry.notes if isinstance(entry, HeadsEntry) else None
         if notes is not None:
+            if notes.uid_tag:
+                self.uid_tags.begin(sequence, notes.uid_tag)
             self.kept.begin(notes.keeps, entry.version >= VERSION_OF_SHARES)
             for name, last in notes.releases:
                 self._fans.release(name, last, effects)
@@ -254,6 +259,7 @@ class Shard:
         self.producers.save(made)
         self.copiers.save(made)
         self.gates.save(made)
+        self.uid_tags.save(made)
         self._usage.save(made)
         self._usage.keep_tenants(self.queues.values())
         self._dedup_ids.save(made, self.now_ms)
@@ -299,6 +305,8 @@ class Shard:
         if self.placed:
             sharing = sorted([(c.name, c.held) for c in self.counters.values() if c.shares])
             total = zlib.crc32(repr((self.placed, self.ahead, sharing)).encode(), total)
+        if self.uid_tags.all:
+            total = zlib.crc32(repr(self.uid_tags.all).encode(), total)
         total = zlib.crc32(repr(self.health.all()).encode(), total)
         for subject, slots in sorted(self.counts.kept(self.now_ms).items()):
             total = zlib.crc32(repr((subject, sorted(slots.items()))).encode(), total)

@@ -11,6 +11,7 @@ from typing import Final
 
 from spillway.broker.core.message import Gap, Message
 from spillway.broker.core.queue import Queue
+from spillway.broker.core.uid_tags import UidTags
 from spillway.contract.hashing import BULK, PART
 from spillway.contract.varint import varint
 
@@ -44,18 +45,21 @@ def gap_field(gap: Gap) -> bytes:
     return b"\x42" + varint(len(inner)) + inner
 
 
-def run_parts(shard: int, queue: Queue, messages: list[Message], now_ms: int) -> tuple[list[bytes], int]:
+def run_parts(shard: int, queue: Queue, messages: list[Message], now_ms: int, tags: UidTags | None = None) -> tuple[list[bytes], int]:
     """Returns a LeasedRun, granted now, as `runs = 1` of a LeaseResponse: (pieces to join, their total size)."""
     lease_ms = min(max(queue.deadline - now_ms, 0), 0xFFFF_FFFF)
     fixed, names = _run(0x0D, shard, 0x11, queue.token, 0x19, queue.deadline, 0x4D, lease_ms), name_fields(queue.key)
     parts = [b""]
     size = 0
     attempt = queue.attempts + 1
+    tag, tag_field = "", b""  # uid_tag = 5 of a LeasedMessage
     for message in messages:
+        if tags is not None and (own := tags.of(message.sequence)) != tag:
+            tag, tag_field = own, b"\x2a" + LENGTHS[len(own)] + own.encode()
         body = message.body
         length = _varint(len(body))
-        head = b"\x3a%b%b%b" % (_varint(_MESSAGE_SIZE + len(length) + len(body)),
-                                _message(0x09, message.sequence, 0x15, attempt, 0x19, message.enqueue_ms, 0x22), length)
+        head = b"\x3a%b%b%b%b" % (_varint(len(tag_field) + _MESSAGE_SIZE + len(length) + len(body)), tag_field,
+                                  _message(0x09, message.sequence, 0x15, attempt, 0x19, message.enqueue_ms, 0x22), length)
         parts.append(head)
         parts.append(body)
         size += len(head) + len(body)

@@ -67,9 +67,10 @@ class Notices:
             log.info("events: cannot explain %s now, retrying later: %s", notice.subject, error)
             return False
 
-        body = json.dumps(event(notice, explained, self._context.now_ms()), ensure_ascii=False).encode()
+        name = notice.id_in(self._meta.directory.cluster_id)
+        body = json.dumps(event(name, notice, explained, self._context.now_ms()), ensure_ascii=False).encode()
         record = ProduceRecord(destination=EVENTS, tenant=destination, dedup_id=notice.id,
-                               message=Message(id=notice.id, payload=body, headers={"event-type": notice.kind, "event-tenant": tenant}))
+                               message=Message(id=name, payload=body, headers={"event-type": notice.kind, "event-tenant": tenant}))
 
         if not self.wanted:  # producing to it would create it
             return False
@@ -83,12 +84,12 @@ class Notices:
         return call.done.done() and not call.errors
 
 
-def event(notice: Notice, explained: ExplainResponse, now: int) -> dict[str, Any]:
+def event(name: str, notice: Notice, explained: ExplainResponse, now: int) -> dict[str, Any]:
     """Returns the payload of an event. docs/deliver/failures.md describes it."""
     destination, is_tenant, tenant = notice.subject.decode().partition("\0")
     failure = explained.last_failure
     return {
-        "id": notice.id,
+        "id": name,
         "type": notice.kind,
         "time": _moment(now),
         "destination": destination,

@@ -29,14 +29,16 @@ STANDING_MS, STANDING_MAX, STANDING_PART = 2000, 8, 4
 class DemandStream:
     """Knows what one Lease stream on demand wants, and who leases for it."""
 
-    def __init__(self, sink: LeaseBuffer, session: str, wants: Callable[[Destination], bool]) -> None:
+    def __init__(self, sink: LeaseBuffer, session: str, wants: Callable[[Destination], bool], old_dispatcher: bool = False) -> None:
         """
         Args:
             sink: where its leases go. Its consumer has the settings for them.
             session: the consumer's, which is the same at every node.
             wants: whether it leases from a destination.
+            old_dispatcher: it is of a dispatcher that knows no tags of uids.
         """
         self.sink = sink
+        self.old_dispatcher = old_dispatcher
         self.wants = wants
         self._session = session.encode()
         self._consumers: dict[bytes, Consumer] = {}  # by destination
@@ -125,6 +127,10 @@ class OnDemand:
             return 0
         destination = self._destination(name.decode())
         return 0 if destination is None else sum(stream.wants(destination) for stream in self._streams.values())
+
+    def has_old_dispatchers(self) -> bool:
+        """Returns whether a dispatcher is connected that knows no tags of uids."""
+        return any(stream.old_dispatcher for stream in self._streams.values())
 
     # Streams
 

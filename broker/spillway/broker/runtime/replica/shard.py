@@ -26,6 +26,7 @@ from spillway.broker.core.scheduler import Pick, Scheduler
 from spillway.broker.core.shard import Effects, SettleStatus, Shard
 from spillway.broker.core.shard.fans import names_of_copies, rest_of
 from spillway.broker.core.subjects import tenant_subject_of
+from spillway.broker.core.uid_tags import tag_from
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.base.calls import REPETITION, Call, RecordBatch, Releases, Reroutes, joined
 from spillway.broker.runtime.base.context import Context
@@ -98,6 +99,8 @@ class Surroundings:
     linger: Linger
     releases: Releases
     ttl_destinations: Callable[[], Iterable[bytes]]
+    old_dispatchers: Callable[[], bool]
+    """Returns whether a dispatcher is connected that knows no tags of uids."""
     unscheduled: list[ShardRuntime]
     """Shards that this node has come to lead, and whose queues the scheduler does not know yet."""
 
@@ -355,6 +358,8 @@ class ShardRuntime:
         enqueues = [Enqueue(b.producer, b.first, b.names, b.bodies, None, b.options, b.copies, b.epoch) for b in batches]
         expired = self.leases.expired
         notes = self.fanning.add_to(self._notes(settles), enqueues, batches)
+        if enqueues and not self.state.uid_tags.all:
+            notes = self._with_first_tag(notes, now)
 
         kind, version = (HeadsEntry, e.VERSION_OF_HEADS) if self.chores.heads_wait or notes is not None else (Entry, e.VERSION)
         if self._context.feature(features.COUNTS):
@@ -380,6 +385,15 @@ class ShardRuntime:
         if self._colocation.revision > self.state.placed or self._floor[0]:
             notes = notes or e.Notes([], [], [])
             notes.placed, self._floor = e.Placed(self._colocation.revision, self._floor[0], self._floor[1]), (0, 0)
+        return notes
+
+    def _with_first_tag(self, notes: e.Notes | None, now: int) -> e.Notes | None:
+        """Begins to tag uids, unless a dispatcher would send a message without the tag that its successor sends it with."""
+        context = self._context
+        if context.feature(features.UID_TAGS) and not self._shared.old_dispatchers():
+            notes = notes or e.Notes([], [], [])
+            # Not the cluster's identity: a new cluster takes messages before it has one.
+            notes.uid_tag = tag_from(f"{context.config.cluster} {context.config.node_id} {now} {context.clock.monotonic()}")
         return notes
 
     def _take_grants(self) -> tuple[list[e.Grant], list[Pick], list[str]]:
@@ -757,7 +771,7 @@ class ShardRuntime:
         if sink.taker is not None:
             sink.taker.take_local(self.number, queue, messages)
         else:
-            parts, size = run_parts(self.number, queue, messages, self.state.now_ms)
+            parts, size = run_parts(self.number, queue, messages, self.state.now_ms, self.state.uid_tags)
             if isinstance(pick.bundle, Bundle):
                 pick.bundle.add(self.number, queue.token, parts, size)
             elif pick.endpoint and sink.endpoints:

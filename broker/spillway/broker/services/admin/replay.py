@@ -33,6 +33,7 @@ from spillway.broker.services.rpc.subjects import gate_of, subject_of_request
 from spillway.broker.services.rpc.unhurried import UNHURRIED
 from spillway.broker.services.traffic.record_checks import DIGEST_BYTES
 from spillway.contract.hashing import BULK, PART
+from spillway.contract.uids import uid
 from spillway.v1 import history_pb2 as pb
 from spillway.v1.message_pb2 import Message
 
@@ -134,7 +135,9 @@ class Replay:
         while True:
             async with self._shards.page():
                 page = self._page(number, gate_of(request), after)
-                chosen = [(key, place, row) for key, row in page if _fits(request, place := f"{number}-{sequence_of(key)}", row)]
+                tags = self._shards.led_here(number).state.uid_tags
+                chosen = [(key, place, row) for key, row in page
+                          if _fits(request, place := uid(number, sequence := sequence_of(key), tags.of(sequence)), row)]
             if not page:
                 break
             if chosen and unchecked:
@@ -240,10 +243,11 @@ def _add(total: pb.ReplayMessagesResponse, part: pb.ReplayMessagesResponse) -> N
 
 
 def _fits(request: pb.ReplayMessagesRequest, place: str, row: KeptRow) -> bool:
-    """Returns whether a request means a kept message."""
+    """Returns whether a request means a kept message. `place` is its uid, which a request may name without the tag."""
     return (_ms(request.start_time) <= row.enqueue_ms < _ms(request.end_time)
             and (not request.HasField("key") or row.queue.partition(PART)[0].rpartition(b"\0")[2] == request.key.encode())
-            and (request.message_id in ("", place) or request.message_id == Message.FromString(row.body).id))
+            and (request.message_id in ("", place, "-".join(place.split("-")[:2]))
+                 or request.message_id == Message.FromString(row.body).id))
 
 
 def _ms(time: Any) -> int:

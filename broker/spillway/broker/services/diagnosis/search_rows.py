@@ -6,7 +6,6 @@ may be gone by now: rows are deleted only with the next checkpoint.
 """
 from __future__ import annotations
 
-import re
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -26,13 +25,13 @@ from spillway.broker.services.diagnosis import search_token as stages
 from spillway.broker.services.diagnosis.search_token import Copy
 from spillway.contract.hashing import shard_of_tenant
 from spillway.contract.limits import NAME_BYTES_MAX
+from spillway.contract.uids import UID
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.history_pb2 import Attempt
 from spillway.v1.message_pb2 import Message
 
 STEP_BYTES, ROW_BYTES = 128 << 10, 1 << 10  # that one step reads, and what a row counts for beside its value
 STEP_SPANS = 64  # that one step plans or tests
-_PLACE = re.compile(r"([1-9]\d{0,3})-([1-9]\d{0,17})", re.ASCII)
 _KINDS = {stages.OUTBOX: rows.MESSAGE, stages.ATTEMPTS: rows.ATTEMPTS, stages.DEAD: rows.DEAD, stages.QUEUES: rows.MESSAGE,
           stages.DEAD_AGAIN: rows.DEAD, stages.KEPT: rows.KEPT, stages.ATTEMPTS_AGAIN: rows.ATTEMPTS}
 
@@ -59,9 +58,10 @@ class Wanted:
         self.tenant = request.tenant if request.HasField("tenant") else None
         self.key = request.key if request.HasField("key") else None
         self.shards = shards
-        place = _PLACE.fullmatch(request.message_id)
+        place = UID.fullmatch(request.message_id)
         self.place = (int(place[1]), int(place[2])) if place else (0, 0)
         """The shard and sequence that the id may stand for."""
+        self._tag = place[3] if place else None
         self.needle = Message(id=request.message_id).SerializeToString()[1:]  # its length and bytes, as an Attempt has them, too
         self.tenants: set[str] = set()
         """Those whose messages are wanted, after `plan`; empty for all."""
@@ -80,6 +80,11 @@ class Wanted:
         return (destination in self._destinations and (key is None or self.key in (None, key))
                 and (self.tenant in (None, tenant) or self.tenant == owner_of(self._policy(destination.encode()), tenant))
                 and (self._grants is None or self._grants.allows(READ, destination, tenant)))
+
+    def check_tag(self, shard: int, state: Shard) -> None:
+        """Forgets the place if the id is the uid of another cluster's message. Call it before a shard is searched."""
+        if self._tag and shard == self.place[0] and state.uid_tags.of(self.place[1]) != self._tag:
+            self.place = 0, 0
 
     def is_it(self, shard: int, sequence: int, body: bytes) -> bool:
         """Returns whether a message has the id."""
@@ -170,6 +175,7 @@ class Sweep:
         """Adds to `found`. The steps of `wanted.plan` must have been taken."""
         self.searched = 0
         """Rows of wanted tenants that were looked at."""
+        wanted.check_tag(number, state)
         self._wanted = wanted
         self._number = number
         self._state = state

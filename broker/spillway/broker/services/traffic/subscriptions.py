@@ -154,7 +154,8 @@ class Subscriptions:
                 self._granting.hints.add(consumer, proxy.dry_here, self._context.now_ms())
         elif subscribe.on_demand:
             buffer.push_frame(_ON_DEMAND)
-            self._on_demand.add(DemandStream(buffer, subscribe.session, _wanted(patterns, subscribe.http_only, grants, admin)))
+            self._on_demand.add(DemandStream(buffer, subscribe.session, _wanted(patterns, subscribe.http_only, grants, admin),
+                                             old_dispatcher=subscribe.http_only and not subscribe.uid_tags))
         else:
             self._scheduler.subscribe(consumer, patterns)
             self._credit(consumer, subscribe.credit.messages, subscribe.credit.bytes)

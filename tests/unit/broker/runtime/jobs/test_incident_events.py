@@ -206,6 +206,11 @@ def test_the_page_shows_an_event() -> None:
                                 last_failure=Failure(outcome=OUTCOME_DOWN, reason=last["reason"]))
     explained.last_failure.fail_time.FromMilliseconds(ms(last["time"]))
     notice = Notice(Kind.FAILING, b"billing", ms(example["since"]), 1)
-    assert event(notice, explained, ms(example["time"])) == example
+    assert event(notice.id, notice, explained, ms(example["time"])) == example
     assert [name for name in example if f"`{name}`" not in page] == []
     assert [kind for kind in Kind if f"| `{kind}` |" not in page] == []
+
+
+def test_the_first_dead_letters_of_two_clusters_are_two_events():
+    notice = Notice(Kind.DEAD_LETTERED, b"d", 0, 1)
+    assert notice.id_in("a") == Notice(Kind.DEAD_LETTERED, b"d", 5, 1).id_in("a") != notice.id_in("b")

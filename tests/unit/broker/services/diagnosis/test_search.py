@@ -368,3 +368,25 @@ async def test_wrong_requests_are_refused(world: World) -> None:
     world.node.meta.directory.level = 4
     with pytest.raises(Refused, match="this needs 5: upgrade every node"):
         await pages(world)
+
+
+async def test_a_uid_finds_and_replays_its_message_unless_it_is_of_another_cluster(world: World) -> None:
+    """The message from before the feature level shares a lease with the later one, and has no tag."""
+    await put(world, "d/t/k", message_id="")
+    world.node.meta.directory.level = 6
+    sequence, = await put(world, "d/t/k", message_id="")
+    save(world)
+    world.node.shards[home("d/t/k")].state.uid_tags.load(world.node.shards[home("d/t/k")].rows)
+    run, = await world.take(world.consumer(2))
+    assert [len(one.uid_tag) for one in run.messages] == [0, 11]
+    place = f"{run.shard}-{sequence}"
+    uid, foreign = f"{place}-{run.messages[1].uid_tag}", f"{place}-0123456789a"
+    assert [len(await copies(world, name)) for name in (uid, place, foreign)] == [1, 1, 0]
+
+    world.clock_runs = True
+    world.settle(run)
+    for name, wanted in (uid, 1), (place, 1), (foreign, 0):
+        request = history_pb2.ReplayMessagesRequest(destination="d", message_id=name, request_id="once")
+        assert (await world.admin("ReplayMessages", request)).messages == wanted
+    run, = await world.take(world.consumer(2))
+    assert [one.message.id for one in run.messages] == [uid]

@@ -1,0 +1,56 @@
+"""Knows the tag in the uid of each message of a shard; see `contract.uids`.
+
+A tag applies from a sequence on, so no message needs room for it, and none ever gets another. Those from before the first tag have none.
+A restore adds one: its cluster gives out sequences that another restore of the same backup gives out, too.
+"""
+from __future__ import annotations
+
+import re
+from hashlib import blake2b
+
+from spillway.broker.core import rows
+from spillway.broker.core.errors import CorruptEntry
+from spillway.broker.core.view import Checkpoint, View
+from spillway.contract.uids import TAG, TAG_DIGITS
+
+
+class UidTags:
+    """Holds the tags of a shard."""
+
+    def __init__(self) -> None:
+        self.all: list[tuple[int, str]] = []  # (first sequence, tag), the newest first
+        self._unsaved: list[tuple[bytes, bytes]] = []
+
+    def load(self, view: View) -> None:
+        """Starts with what is in the store."""
+        stored = view.scan(rows.UID_TAG, rows.prefix_end(rows.UID_TAG))
+        self.all = [(rows.sequence_of(key), _checked(value.decode("latin-1"))) for key, value in stored][::-1]
+        self._unsaved = []
+
+    def save(self, checkpoint: Checkpoint) -> None:
+        """Adds the rows that are new."""
+        checkpoint.puts += self._unsaved
+        self._unsaved = []
+
+    def begin(self, sequence: int, tag: str) -> None:
+        """Gives a tag to the messages from a sequence on, which no message has yet. Raises CorruptEntry."""
+        self.all.insert(0, (sequence, _checked(tag)))
+        self._unsaved.append((rows.UID_TAG + sequence.to_bytes(8, "big"), tag.encode()))
+
+    def of(self, sequence: int) -> str:
+        """Returns the tag of a message, or ""."""
+        for first, tag in self.all:
+            if sequence >= first:
+                return tag
+        return ""
+
+
+def tag_from(unique: str) -> str:
+    """Returns a tag that is as unlikely to come again as the text is."""
+    return blake2b(unique.encode()).hexdigest()[:TAG_DIGITS]
+
+
+def _checked(tag: str) -> str:
+    if not re.fullmatch(TAG, tag):
+        raise CorruptEntry(f"{tag[:40]!r} is no tag of uids")
+    return tag
