@@ -35,6 +35,7 @@ from spillway.client import (
 )
 from spillway.contract.limits import HEADERS_BYTES_MAX
 from spillway.contract.stores import StoreError
+from spillway.contract.uids import uid
 
 log = logging.getLogger("spillway.archive")
 
@@ -196,8 +197,8 @@ class Replay:
     async def _store(self, producer: Producer, batch: Batch) -> dict[int, SpillwayError]:
         """Returns the errors, by position."""
         records = [BulkRecord(self._destination, event.content, event.tenant, event.key, event.headers | REPLAYED,
-                              event.id or f"{shard}-{sequence}", dedup_id=f"{self.mark.id}-{ms:x}-{sequence:x}-{shard:x}")
-                   for (ms, shard, sequence), event in batch]
+                              event.id or uid(shard, sequence, f"{ms:011x}"),  # the archive has no tags; the time tells clusters apart
+                              dedup_id=f"{self.mark.id}-{ms:x}-{sequence:x}-{shard:x}") for (ms, shard, sequence), event in batch]
         # For one such event the client would refuse the whole batch, and the replay could never go on.
         errors: dict[int, SpillwayError] = {i: InvalidArgument("headers", "leave no room for spillway-replay")
                                             for i, (_, event) in enumerate(batch) if event.headers and not _has_room(event.headers)}

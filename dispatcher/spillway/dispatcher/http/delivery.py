@@ -117,6 +117,8 @@ class HttpDelivery:
             raise
         if span is not None:
             _end_span(channel, span, result, outcome)
+        if result.judged is not None:
+            outcome = result.judged(outcome)
         return _report(sender, self._run.tenant, result, outcome, now, body)
 
 
@@ -215,6 +217,11 @@ class HttpBatchDelivery:
             refused = {at: one if refusals[at].status else replace(one, action=outcome.action) for at, one in refused.items()}
         elif refusals:
             outcome = DELIVERED
+        if result.judged is not None:
+            if stored and len(refused) == len(items):
+                refused[0] = result.judged(refused[0])
+            else:
+                outcome = result.judged(outcome)
         report = _report(sender, self._tenant, result, outcome, now, sent if self.maps else first.payload)
         return report._replace(refused=refused) if refused else report
 
