@@ -28,7 +28,7 @@ class Batch:
     envelope: bool = False
     # Expect a 207 with a status for each event
     partial: bool = False
-    # List the failed events with this CEL expression over the response's body and status, and count; implies partial (up to 4,096 bytes)
+    # List the failed events with this CEL expression over body, status and count; implies partial (up to 4,096 bytes)
     failed: str = ""
     # Translate each item of that list with this expression (up to 4,096 bytes)
     failed_item: str = ""

@@ -67,7 +67,7 @@ FIELDS = named({
               help="Send each payload as the `data` of an object with `id`, `key`, `lane`, `sequence`, `attempt`, `headers` and any `gap`"),
         Field("partial", SWITCH, default=False, help="Expect a 207 with a status for each event"),
         Field("failed", TEXT, most=4096,
-              help="List the failed events with this CEL expression over the response's `body` and `status`, and `count`; implies `partial`"),
+              help="List the failed events with this CEL expression over `body`, `status` and `count`; implies `partial`"),
         Field("failed_item", TEXT, most=4096,
               help="Translate each `item` of that list with this expression"),
         Field("stores_rest", SWITCH, default=False, level=6,

@@ -73,7 +73,7 @@ export const FIELDS = [
   {"key": "http.batch.wrapper", "kind": "text", "group": "Batch", "help": "Send this JSON, with the array in place of `${events}`; `${tenant}` is a JSON string, and `${NAME}` inside a string is one of the `values`", "range": "up to 4,096 bytes", "secret": "value"},
   {"key": "http.batch.envelope", "kind": "switch", "group": "Batch", "help": "Send each payload as the `data` of an object with `id`, `key`, `lane`, `sequence`, `attempt`, `headers` and any `gap`", "default": "false"},
   {"key": "http.batch.partial", "kind": "switch", "group": "Batch", "help": "Expect a 207 with a status for each event", "default": "false"},
-  {"key": "http.batch.failed", "kind": "text", "group": "Batch", "help": "List the failed events with this CEL expression over the response's `body` and `status`, and `count`; implies `partial`", "range": "up to 4,096 bytes"},
+  {"key": "http.batch.failed", "kind": "text", "group": "Batch", "help": "List the failed events with this CEL expression over `body`, `status` and `count`; implies `partial`", "range": "up to 4,096 bytes"},
   {"key": "http.batch.failed_item", "kind": "text", "group": "Batch", "help": "Translate each `item` of that list with this expression", "range": "up to 4,096 bytes"},
   {"key": "http.batch.stores_rest", "kind": "switch", "group": "Batch", "help": "After a 400 or 422, count the events that `failed` does not name as delivered, instead of sending them again", "default": "false"},
   {"key": "http.url_per_tenant", "kind": "switch", "group": "HttpTarget", "help": "Send each tenant's messages to its own URL; the concurrency limit then applies per tenant", "default": "false"},
