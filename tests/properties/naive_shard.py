@@ -360,7 +360,7 @@ class NaiveShard:
             if outcome in (RETRY, THROTTLED, DOWN, REJECT, DISCARD):
                 self._count(lease.queue, "failed")
             if outcome == RETRY:
-                queue.attempts += 1
+                queue.attempts += not (queue.attempts and self.version >= 5 and ", only its key waits" in settle.reason[:50])
                 queue.not_before = argument
                 self._count(lease.queue, "retried")
             elif outcome in (THROTTLED, DOWN):

@@ -27,11 +27,13 @@ class Effects:
     """What one entry did. The leader may act on it at once, as an entry is applied only after it is committed."""
 
     __slots__ = ("acked", "base", "counted", "delayed", "duplicates", "enqueued", "gates", "granted", "heads", "history", "index", "now_ms",
-                 "overflows", "purged", "ready", "redriven", "released", "removed_bytes", "sequences", "settled", "skipped", "trimmed")
+                 "overflows", "purged", "ready", "redriven", "released", "removed_bytes", "sequences", "settled", "skipped", "trimmed",
+                 "version")
 
     def __init__(self, history: History | None = None) -> None:
         self.history = history  # counts what the entry does, in the process that proposed it
         self.index = 0  # of the entry in the log
+        self.version = 0  # of the entry
         self.now_ms = 0  # the shard's clock while it was applied
         self.base = 0  # sequence of the entry's first message
         self.enqueued: list[int] = []  # per Enqueue: messages skipped as duplicates, or -1 out of sequence

@@ -7,7 +7,7 @@ from spillway.broker.core import rows
 from spillway.broker.core.bounds import check_time
 from spillway.broker.core.diagnosis.history import History
 from spillway.broker.core.diagnosis.last_failures import Failures
-from spillway.broker.core.entry import ACK, EXPIRED, EXTEND, KEEP, SKIP, Expire, Grant, Settle
+from spillway.broker.core.entry import ACK, EXPIRED, EXTEND, KEEP, SKIP, VERSION_OF_ACCOUNTS, Expire, Grant, Settle
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.outcomes import OUTCOMES
 from spillway.broker.core.queue import Queue
@@ -17,6 +17,7 @@ from spillway.broker.core.shard.gates import Gates
 from spillway.broker.core.shard.kept import Kept
 from spillway.broker.core.shard.queues import Queues
 from spillway.broker.core.view import View
+from spillway.contract.reasons import is_for_key
 
 SETTLED_MAX = 4_096  # recent settled leases remembered, to tell "already settled" from "stale"
 
@@ -180,8 +181,11 @@ class Leases:
             raise CorruptEntry(f"a settlement has the outcome {outcome}")
 
         self._remember(queue)  # before the head is dropped, or a late ACK of a dead letter would count as a repetition
+        failures = queue.attempts + 1
         if rules.is_attempt:
-            queue.attempts += 1
+            # A key that waits in its tenant's place uses up only one attempt, which tells dispatchers that it has failed before.
+            if not (queue.attempts and effects.version >= VERSION_OF_ACCOUNTS and is_for_key(settle.reason)):
+                queue.attempts = failures
             queue.counters.retried += 1
             queue.not_before = settle.until_ms
         elif rules.closes is not None:
@@ -189,7 +193,7 @@ class Leases:
         elif rules.fate != KEEP:
             self._drop_head(queue, rules.fate, settle.reason, effects)
         if rules.is_failure:
-            self._failures.note(queue.key, queue.attempts, effects.now_ms, outcome, settle.reason)
+            self._failures.note(queue.key, failures if rules.is_attempt else queue.attempts, effects.now_ms, outcome, settle.reason)
             effects.counted.append((queue.tenant.subject, FAILED, 1))
 
         self.end(queue, outcome, effects)

@@ -152,7 +152,7 @@ class Shard:
         part."""
         if effects is None:
             effects = Effects()
-        effects.index = index
+        effects.index, effects.version = index, entry.version
         effects.now_ms = self.now_ms = max(self.now_ms, entry.now_ms)
         effects.base = sequence = self.base(index)
         if not self.accounts.since and entry.version >= VERSION_OF_ACCOUNTS:

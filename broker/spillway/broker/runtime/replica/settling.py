@@ -185,9 +185,14 @@ class Settling:
             at_head = position == queue.lease_acked
             attempts = queue.attempts + 1 if at_head else 1
             dead = dead_reason(policy, attempts, now - queue.front[position - queue.lease_acked].enqueue_ms)
-            if dead is not None and not is_for_key(reason):
+            for_key = is_for_key(reason)
+            if dead is not None and not for_key:
                 return (e.DISCARD if policy.discard else e.REJECT), position, 0, f"{dead}: {reason}" if reason else dead
             wait = delay_ms if delay_ms >= 0 else backoff_ms(policy, attempts - 1, context.random())
+            if for_key and attempts > 1 and delay_ms < 0:  # its attempts do not grow, so it waits about as long as it has failed
+                failure = self._state.failures.of(queue.key)
+                lasted = now - (queue.front[0].enqueue_ms if failure is None else failure.since_ms)
+                wait = max(wait, int(min(policy.backoff_cap_ms, lasted) * (1 + context.random()) / 2))
             return outcome, position, now + wait, reason[:REASON_CHARACTERS_MAX]
         if outcome == e.DOWN and context.tenancy(queue.counters.name).traits & URLS:
             outcome = e.THROTTLED  # other tenants have other endpoints

@@ -10,9 +10,10 @@ import grpc
 import pytest
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core import features
-from spillway.broker.core.policy import Policy
+from spillway.broker.core.policy import Nack, Policy
 from spillway.broker.runtime.replica import stuck_queues as index
 from spillway.broker.services.admin import stuck_queues
+from spillway.contract.reasons import for_key
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_RETRY, OUTCOME_THROTTLED
 
@@ -67,6 +68,22 @@ async def test_stuck_queues_are_listed_with_what_failed(world: World) -> None:
     assert first.since_time.ToMilliseconds() == world.now - 1000 and first.retry_time.ToMilliseconds() == world.now + 59_000
     assert [one.key for one in await listed(world, tenant="x")] == ["a", "b"]
     assert not await listed(world, tenant="none")
+
+
+async def test_a_throttled_key_waits_ever_longer_and_keeps_its_attempts(world: World) -> None:
+    world.know("few", policy=Policy(nack=Nack.BLOCK_UNTIL, attempts_max=3))
+    await world.put("few", b"hot", key="robot")
+    consumer, began = world.consumer(1000, 1 << 20, "few"), world.now
+    for reason in [for_key("HTTP 429")] * 5 + ["HTTP 500"]:
+        await world.admin("RetryStuckQueues", pb.RetryStuckQueuesRequest(destination="few"))
+        run, = await world.take(consumer)
+        world.now += 20_000
+        world.settle(run, OUTCOME_RETRY, 0, reason=reason)
+        stuck, = (await world.admin("ListStuckQueues", pb.ListStuckQueuesRequest(destination="few"))).queues
+        if reason != "HTTP 500":
+            lasted = world.now - began - 20_000
+            assert stuck.attempts == 1 and min(lasted, 60_000) / 2 <= stuck.retry_time.ToMilliseconds() - world.now <= 60_000
+    assert stuck.attempts == 2
 
 
 async def test_a_queue_that_is_delivered_is_not_stuck_any_more(world: World) -> None:
