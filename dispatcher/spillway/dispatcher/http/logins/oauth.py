@@ -32,7 +32,6 @@ class Token:
         self.failure = ""  # why the last fetch has failed, if it has
         self._again_at = -math.inf  # no fetch before this, after one has failed
         self.doubts = Doubts()
-        self._doubted = False  # a renewal for a doubt is under way, and all requests wait for it
         self._unauthorized = ""  # a token that got a 401 when it was new
         self._escaped = True  # whether the next Basic header has id and secret form-encoded
         self._has_worked = False
@@ -41,16 +40,12 @@ class Token:
         """Returns a valid token. One that is in doubt stays in use until there is another: it may serve some requests. Raises
         LoginFailed."""
         now = self._clock()
-        if now < self._ends_at and now < self.doubts.renew_at and (now < self._renew_at or self._lock.locked()) and not self._doubted:
+        if now < self._ends_at and (now < min(self._renew_at, self.doubts.renew_at) or self._lock.locked()):
             return self.value
 
         async with self._lock:
-            self._doubted = self.doubts.take_due(self._clock())
-            try:
-                if (self._doubted or self._clock() >= self._renew_at) and await self._renew(url):
-                    return self.value
-            finally:
-                self._doubted = False
+            if (self.doubts.take_due(self._clock()) or self._clock() >= self._renew_at) and await self._renew(url):
+                return self.value
         if self._clock() >= self._ends_at:
             raise LoginFailed(self.failure)
         return self.value
