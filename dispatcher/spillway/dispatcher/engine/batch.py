@@ -23,6 +23,7 @@ from spillway.contract.limits import BATCH_BYTES, BATCH_MESSAGES
 from spillway.dispatcher.ports import DELIVERED, RELEASED, Action, BatchDelivery, Outcome, Run
 
 LIVE = "live"
+FEW = 4
 _OF_EVENTS = (Action.RETRY, Action.REJECT)
 
 
@@ -73,8 +74,8 @@ class Batches:
 
     @property
     def halving(self) -> bool:
-        """Whether it has yet to find the first message that a receiver refuses. To stop now would waste that work."""
-        return bool(self._halves) and (bool(self._blamed) or not any(one.failure for one in self.progress))
+        """Whether parts of a batch are left of which the receiver refuses only a few messages. To stop now would waste their mapping."""
+        return bool(self._halves) and (bool(self._blamed) or sum([one.failure is not None for one in self.progress]) <= FEW)
 
     def remove_finished_live(self) -> list[Progress]:
         """Removes and returns the live runs with nothing more to send, if there are bulk runs that they would have to wait for."""

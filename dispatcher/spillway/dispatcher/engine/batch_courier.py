@@ -10,7 +10,7 @@ from spillway.client.errors import SpillwayError
 from spillway.contract.limits import BATCH_BYTES, BATCH_MESSAGES, BUNDLE_BATCHES_MAX
 from spillway.contract.trial import TEST_KEY_PREFIX
 from spillway.dispatcher.engine.batch import Batches, Item, Progress
-from spillway.dispatcher.engine.blame import Event
+from spillway.dispatcher.engine.blame import KEY_SECONDS, Event
 from spillway.dispatcher.engine.courier import LATENCY_GAIN, Courier, Sent
 from spillway.dispatcher.engine.culprits import Patience, Search, for_its_key
 from spillway.dispatcher.ports import PARKING, RELEASED, Action, BatchDelivery, Outcome, Run, message_of
@@ -164,13 +164,12 @@ class BatchCourier:
         """Handles a batch of which nothing was taken."""
         courier, outcome, named = self._courier, sent.report.outcome, sent.report.refused
         again, repeats, noted = True, False, 0
-        current = sent.request is not None
-        if current and outcome.action is Action.THROTTLED and (all(map(_has_failed, items)) or (len(items) == 1 and bool(named))):
-            outcome, again = for_its_key(outcome), False
-            batches.taken(items, dict.fromkeys(range(len(items)), outcome))
-        elif current and 0 < len(named) < len(items) and search.bears_refusal():
+        if sent.request is not None and 0 < len(named) < len(items) and search.bears_refusal():
             batches.blame(items, {at: for_its_key(one) if one.action in PARKING else one for at, one in named.items()})
             noted = min(named)
+        elif outcome.action is Action.THROTTLED and self._are_hot(sent, items):
+            outcome, again = for_its_key(outcome), False
+            batches.taken(items, dict.fromkeys(range(len(items)), outcome))
         else:
             outcome = self._judged(sent, search, items)
             if outcome.action not in PARKING or not _splits(sent, batches, search, items):
@@ -183,6 +182,14 @@ class BatchCourier:
                                   replace(outcome, action=Action.RETRY) if again else outcome, len(items), len(items))
         if repeats:
             await asyncio.sleep(AGAIN_SECONDS)
+
+    def _are_hot(self, sent: Sent, items: list[Item]) -> bool:
+        """Returns whether a batch was throttled for its own keys: they have failed before, while their tenant does not."""
+        if sent.request is None:
+            return False
+        if len(items) == 1:
+            return bool(sent.report.refused) or _has_failed(items[0])
+        return self._monotonic() - sent.request.account.taken_at < KEY_SECONDS and all(map(_has_failed, items))
 
     def _judged(self, sent: Sent, search: Search, items: list[Item]) -> Outcome:
         """Returns the outcome of a batch that was refused as a whole."""
@@ -210,6 +217,7 @@ class BatchCourier:
             failures[at] = for_its_key(failures[at])
 
         if len(failures) < len(items):
+            failures.update({at: replace(one, action=Action.RETRY) for at, one in failures.items() if one.action is Action.DOWN})
             events = [_event(item) for position, item in enumerate(items) if position not in failures] if sent.follows_failures else []
             self._courier.taken(sent, events)
             if sent.request is not None and (patience := sent.request.account.patience) is not None:

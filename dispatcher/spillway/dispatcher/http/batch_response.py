@@ -80,13 +80,13 @@ def rules_for_events(rules: Rules, status: int) -> Rules:
 
 
 def outcome_of(refusal: Refusal, result: Result, payload: bytes, now: float, rules: Rules) -> Outcome:
-    """Judges the status of one message as that of a request. It never parks the destination, which has just responded."""
+    """Judges the status of one message as that of a request."""
     text = _shown(refusal.text, result, payload)
     if status := refusal.status or (result.status if result.status >= 400 else 0):
         outcome = decide(Result(status, result.headers, text=text), now, rules)
     else:
         outcome = Outcome(Action.RETRY, reason=f"refused in a batch: {text}".removesuffix(": "))
-    return replace(outcome, action=Action.RETRY if outcome.action is Action.DOWN else outcome.action, detail=outcome.reason)
+    return replace(outcome, detail=outcome.reason)
 
 
 def not_understood(error: Unreadable, result: Result, body: bytes) -> Outcome:

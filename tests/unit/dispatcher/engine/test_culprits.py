@@ -118,3 +118,11 @@ def test_searches_that_find_nothing_become_rare():
 def test_the_mark_of_a_reason(reason):
     assert is_for_key(for_key(reason)) and kind_of(for_key(reason)) == kind_of(reason)
     assert not is_for_key(reason) and not is_for_key(f"HTTP 500: {for_key(reason)}")
+
+
+async def test_keys_that_have_failed_before_are_not_blamed_for_their_neighbour(monkeypatch):
+    runs = singles(8)
+    for run in runs:
+        run.messages[0].attempt = 2
+    await deliver(monkeypatch, runs, naming(429, 3), LISTS)
+    assert settled(runs) == {"ack": 7, "retry": 1}
