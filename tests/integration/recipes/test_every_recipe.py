@@ -126,6 +126,7 @@ async def test_nothing_is_lost_while_the_tool_stores_nothing(hub, name, outage):
     for _ in range(2):
         await hub.round()
     assert hub.requests and hub.broker.left("d") == 12
+    assert hub.broker.parked and not hub.settled["retry"], "attempts would run out in a long outage"
 
     hub.outage = None
     await hub.round()
@@ -225,3 +226,23 @@ def test_attempts_outlast_hours_in_which_a_part_of_the_tool_is_down(name):
     policy = destination(name).policy
     waits = [min(policy.backoff_cap, 0.2 * 2 ** attempt) / 2 for attempt in range(policy.attempts_max - 1)]  # on average
     assert sum(waits) > 3 * 3600
+
+
+@pytest.mark.parametrize("name", ["meta-conversions"])
+async def test_meta_gets_the_first_value_that_is_a_number(hub, name):
+    for number, total in enumerate(("", [], "$10", "7.50", 3)):
+        one = event(name, number)
+        one["properties"] |= {"total": total, "revenue": 9.5}
+        hub.put(one)
+    await hub.round()
+    assert [one["custom_data"]["value"] for one in hub.stored.values()] == [9.5, 9.5, 9.5, "7.50", 3]
+
+
+@pytest.mark.parametrize("name", ["elasticsearch"])
+async def test_a_document_has_a_time_whatever_its_event_says(hub, name):
+    for number, time in enumerate(("", [], "2026-01-02T03:04:05.678+01:00", "1969-12-31T23:59:59.5Z", "9999-01-01T00:00:00Z")):
+        hub.put(event(name, number) | {"timestamp": time, "receivedAt": "2026-03-04T05:06:07Z"})
+    await hub.round()
+    assert [datetime.fromisoformat(one["@timestamp"]).isoformat()[:23] for one in hub.stored.values()] == [
+        "2026-03-04T05:06:07+00:", "2026-03-04T05:06:07+00:", "2026-01-02T02:04:05.678", "1969-12-31T23:59:59.500",
+        "9999-01-01T00:00:00+00:"]

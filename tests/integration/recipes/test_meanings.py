@@ -19,7 +19,7 @@ from tests.integration.recipes.tool_server import Response
 
 PAGE = b"<html>from a proxy</html>"
 FURTHER = [
-    ("slack", slack_error("msg_too_long"), "dead_letter"), ("slack", Response(200, PAGE), "retry"),
+    ("slack", slack_error("msg_too_long"), "dead_letter"), ("slack", Response(200, PAGE), "park"),
     ("meta-conversions", meta_error(100, "Unsupported post request", error_subcode=33), "park"),
     ("meta-conversions", meta_error(200, "Permissions error"), "park"),
     ("clickhouse", Response(500, b"Code: 117. DB::Exception: Unknown field found while parsing JSONEachRow format"), "park"),
