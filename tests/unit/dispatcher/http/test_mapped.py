@@ -249,10 +249,10 @@ async def test_a_batch_that_is_refused_as_a_whole_loses_no_good_event(api, statu
 @pytest.mark.parametrize(("status", "listed", "fields"), [
     (400, [], {}), (400, "unreadable", {}), (413, [1], {}), (400, [1], {"mapping": HttpMapping(outcome=REFUSED)}),
     (400, [1], {"statuses": {"400": "dead_letter"}})])
-async def test_a_refused_batch_is_halved_unless_the_receiver_took_the_rest(api, status, listed, fields):
+async def test_the_rest_of_a_refused_batch_is_sent_again_unless_the_receiver_took_it(api, status, listed, fields):
     api.respond = lambda _, body: web.json_response({"failed": listed}, status=status) if b"2" in body else web.json_response({})
     await api.deliver([1], [2], batch=Batch(**LISTED, stores_rest=True), **fields)
-    assert (api.bodies, api.broker.dead) == ([b"[1,2]", b"[1]", b"[2]"], [2])
+    assert (api.bodies, api.broker.dead) == ([b"[1,2]", b"[1]"] + [b"[2]"] * (listed != [1]), [2])
 
 
 async def test_every_name_of_a_message_or_batch_has_the_tag_of_its_cluster(api, monkeypatch):

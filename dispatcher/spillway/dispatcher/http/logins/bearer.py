@@ -45,7 +45,7 @@ async def post_with_token(post: Post, headers: Mapping[str, str], token: Token, 
             token.unauthorized(value, fresh)
     elif result.status == _FORBIDDEN and (rules.get(_FORBIDDEN) or rules.get(_FORBIDDEN // 100)) is not Action.ACK:
         token.doubt(value)
-        if not fresh and (other := await token.get(url)) != value:
+        if not fresh and (other := await token.get(url, refused=True)) != value:
             value, result = other, await send(other)
             if 200 <= result.status <= 299:
                 token.doubts.helped()

@@ -36,11 +36,11 @@ class Token:
         self._escaped = True  # whether the next Basic header has id and secret form-encoded
         self._has_worked = False
 
-    async def get(self, url: TokenUrl) -> str:
-        """Returns a valid token. One that is in doubt stays in use until there is another: it may serve some requests. Raises
-        LoginFailed."""
+    async def get(self, url: TokenUrl, refused: bool = False) -> str:
+        """Returns a valid token. One that is in doubt stays in use until there is another, as it may serve some requests. Only a request
+        that was `refused` waits for a renewal that is under way. Raises LoginFailed."""
         now = self._clock()
-        if now < self._ends_at and (now < min(self._renew_at, self.doubts.renew_at) or self._lock.locked()):
+        if now < self._ends_at and (not refused if self._lock.locked() else now < min(self._renew_at, self.doubts.renew_at)):
             return self.value
 
         async with self._lock:
