@@ -17,7 +17,7 @@ from collections import OrderedDict
 from collections.abc import Mapping
 from typing import Any, NamedTuple, NoReturn
 
-from spillway.contract.expressions import compile_expression
+from spillway.contract.mapping.basic_engine import compile_expression
 from spillway.contract.mapping.errors import MappingError
 
 BASIC_LEVEL, WHOLE_LEVEL = 1, 6  # the feature levels of the subset of CEL that all nodes and dispatchers have, and of the rest

@@ -4,7 +4,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
-from spillway.contract.expressions import compile_expression
+from spillway.contract.mapping.basic_engine import compile_expression
 from spillway.contract.mapping.errors import MappingError
 from spillway.contract.mapping.expression import Expression
 from spillway.contract.mapping.json_values import JSON, PATIENCE

@@ -5,7 +5,7 @@ import re
 
 import pytest
 from spillway.client import Batch
-from spillway.contract.expressions import compile_expression
+from spillway.contract.mapping.basic_engine import compile_expression
 from spillway.dispatcher.http.batch_response import Refusal, Unreadable, refusals_in
 from spillway.dispatcher.http.result import Result
 from spillway.dispatcher.mapping.failed_items import FailedItems
