@@ -22,7 +22,7 @@ MUTANTS = {  # each with the row that shows it
     "copies cost nothing": ("fanout", ONE, patch.object(prices, "of_records", lambda records, size, copies: OF_RECORDS(records, size, 0))),
     "a backlog is live work": ("archiver", THREE._replace(seconds=4.0, price="message", factor=2.0),
                                patch.object(granting, "BACKLOG_MS", 1 << 40)),
-    "shards are saved in a row, and for free": ("all", THREE._replace(cores=None, price="row", factor=2.0),
+    "shards are saved in a row, and for free": ("all", THREE._replace(cores=None, price="row", factor=2.0, seed=2),
                                                 patch.object(checkpoints, "REST_TIMES", 0), patch.object(Admission, "spent")),
 }
 

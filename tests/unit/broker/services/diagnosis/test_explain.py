@@ -108,7 +108,8 @@ async def test_only_throttling_is_called_so(leader, reason, throttled):
     told = await explain(leader, "t")
     assert "is parked until" in told.sentence and ("throttled" in told.sentence) == throttled
     assert explanation_from_pb(told).last_failure.kind is (FailureKind.THROTTLED if throttled else FailureKind.PARKED)
-    assert event(Notice(Kind.FAILING, b"d\0t", 0, 1), told, 0)["last_failure"]["outcome"] == ("throttled" if throttled else "parked")
+    failure = event("id", Notice(Kind.FAILING, b"d\0t", 0, 1), told, 0)["last_failure"]
+    assert failure["outcome"] == ("throttled" if throttled else "parked")
 
 
 def test_no_failure_of_the_dispatcher_is_throttling():
