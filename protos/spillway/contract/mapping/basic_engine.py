@@ -1,4 +1,4 @@
-"""Loads the CEL engine of basic filters, without the rest of its package. All other expressions have that of `mapping`.
+"""Loads the CEL engine of basic expressions, without the rest of its package. All others have that of `language`.
 
 `cel/__init__.py` imports a command line with a terminal library. That nearly doubles what a node's imports take: 0.42 s of a processor
 with it, 0.23 s without. A node that starts takes this time from the others on its machine.

@@ -41,7 +41,7 @@ def test_a_failure_names_the_field_and_the_remedy():
         read("[{}]", "body", "item.at")
 
 
-BODY = {"s": "ab", "e": "", "n": 3, "d": 2.5, "z": None, "t": True, "l": [1, "ab", None], "m": {"s": "12", "z": None}}
+BODY = {"s": "ab", "u": "é", "w": 2.0, "e": "", "n": 3, "d": 2.5, "z": None, "t": True, "l": [1, "ab", None], "m": {"s": "12", "z": None}}
 LEAVES = [*(f"body.{name}" for name in BODY), "body.none", "body.m.s", "status", "0", "1", "2u", "1.5", "true", "null", '"ab"', "[]", "{}"]
 FORMS = ["[$, $]", '{"a": $}', "($).s", "($)[$]", "has(($).s)", "($) ? ($) : ($)", "!($)", "-($)", '($).matches("^[a-z]+$")',
          *(f"($) {sign} ($)" for sign in ("+", "-", "*", "/", "%", "==", "!=", "<", ">=", "in", "||", "&&")),
@@ -70,6 +70,5 @@ def comparisons(seeds):
 
 
 def test_released_expressions_keep_their_results():
-    """Except where that engine took what is no CEL: the negative of a bool, and the sum of a list and a map. These are unreadable now."""
-    found = [one for one in comparisons(range(1500)) if not str(one[2]).endswith(("- (bool)", "+ (list, map)"))]
+    found = list(comparisons(range(1500)))
     assert len(found) > 500 and [one for one in found if one[1] != one[2]] == []
