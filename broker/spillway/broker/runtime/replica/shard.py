@@ -362,8 +362,11 @@ class ShardRuntime:
             notes = self._with_first_tag(notes, now)
 
         kind, version = (HeadsEntry, e.VERSION_OF_HEADS) if self.chores.heads_wait or notes is not None else (Entry, e.VERSION)
-        if self._context.feature(features.COUNTS):
-            kind, version = HeadsEntry, e.VERSION_OF_ACCOUNTS if self._context.feature(features.ACCOUNTS) else e.VERSION_OF_SHARES
+        # A node that has lost its disk may lead a shard before it knows the cluster's level. Its entries must be counted all the same.
+        if self.state.accounts.since or self._context.feature(features.ACCOUNTS):
+            kind, version = HeadsEntry, e.VERSION_OF_ACCOUNTS
+        elif self._context.feature(features.COUNTS):
+            kind, version = HeadsEntry, e.VERSION_OF_SHARES
         made = kind(version, now, enqueues, settles, expired[:EXPIRES_PER_ENTRY_MAX], self._gate_changes, grants, consumers)
         if isinstance(made, HeadsEntry):
             made.notes = notes
