@@ -479,14 +479,16 @@ class World:
         return may and not all(self.remembers(n) for n in self.nodes.values())
 
     def voters(self) -> list[list[str]]:
-        """Returns the voters of all groups, for every configuration that may count."""
+        """Returns the voters of all groups, for every configuration that may count. A learner may be promoted after it has gone, for
+        what it had acknowledged before."""
         meta = self.configurations.last(0)[1]
         found = [list(meta.voters) if meta else sorted(self.names)[:VOTERS_MAX],
                  *(nodes for shard, nodes in self.placement.items() if self.configurations.last(shard)[1] is None)]
         for node in self.nodes.values():
             if hasattr(node, "host"):
-                found += [list(c.voters) for group in node.host.groups.values()
-                          for i, c in group.journal._configurations if c.voters and i >= self.configurations.last(group.number)[0]]
+                found += [[*c.voters, *promoted] for group in node.host.groups.values()
+                          for i, c in group.journal._configurations if c.voters and i >= self.configurations.last(group.number)[0]
+                          for promoted in [(), *([one] for one in c.learners)]]
         return found
 
     # What clients are told
