@@ -30,6 +30,12 @@ def test_slots_are_used_and_neighbours_unharmed(seed: int, pairs: int) -> None:
     assert counts["requests"] and counts["pairs compared"] == pairs
 
 
+def test_a_quick_tenant_that_begins_to_hang_takes_few_requests() -> None:
+    """It has a third of the leases at that moment."""
+    counts, failures = some([574134571])
+    assert not failures and counts["pairs compared"]
+
+
 @pytest.mark.parametrize("broken", [False, pytest.param(True, marks=pytest.mark.interpreted)])
 def test_a_slow_tenant_gets_its_share_of_the_requests_and_not_of_the_leases(broken: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """One of four tenants has one of four requests, though it is granted several of the leases that are asked for ahead. In

@@ -4,11 +4,13 @@ argument.
 A lease takes a commit to come. So that no request waits for that, as many leases are asked for ahead as are worked off in that time. By
 Little's law, none waits longer than it would have taken to come. Slow receivers get few or none.
 
-Leases start in the order in which they came, which is the broker's fair one, with two exceptions:
+Leases start in the order in which they came, which is the broker's fair one, with three exceptions:
 
 - As in the broker's reserve of credit, a tenant without any other lease goes before one that holds more than an eighth of them.
 - The broker shares out leases, not requests. The leases of quick tenants are mostly on their way, and a slow tenant's are all requests. So
   while tenants compete for requests, one that is slow or new gets only the part of them that it has of the leases. The rest stand aside.
+- A quick tenant may begin to hang just as it has many leases. So beyond a quarter of the requests, and one and a half times an equal part,
+  it lets the leases of others go first, and starts none while its requests take unusually long.
 """
 from __future__ import annotations
 
@@ -23,6 +25,8 @@ AHEAD_SECONDS_MAX: Final = 0.15  # of work, which covers the longest rest of a n
 WAIT_SECONDS_MAX = 0.25  # then requests hang or have slowed down, and the broker is to decide anew
 RATE_SECONDS: Final = 0.25  # over which the rate is averaged
 HEAVY_PART: Final = 8
+RISKED_PART: Final = 4
+RISKED_TIMES: Final = 1.5
 COMPETING_SECONDS: Final = 1.0  # after a lease had to wait while several tenants had some
 USUAL_GAIN, USUAL_TIMES_MAX = 1 / 16, 4  # a few requests that time out must not make that usual
 
@@ -118,13 +122,17 @@ class Line:
         return None
 
     def _has_its_part(self, tenant: _Tenant, requests: int, ahead: int, now: float) -> bool:
-        """Returns whether a tenant may be slow, and has an equal part of the requests and the part that it has of the leases."""
+        """Returns whether a tenant has more than an equal part of the requests, and must not begin another now."""
         running = tenant.running
         if not running or (running + 1) * self._competing <= requests:
             return False
         if not tenant.proven and (2 * ahead >= requests or len(self._aside) < ahead):  # so few aside leave no request idle
             return True  # its leases say nothing yet, as the broker does not know what they cost
-        return running * (requests + ahead) >= requests * tenant.leases and running * now - tenant.began_sum > running * self._usual
+        lasted = now - tenant.began_sum / running
+        if running * RISKED_PART >= requests and (running + 1) * self._competing > RISKED_TIMES * requests and (
+                lasted > RISKED_TIMES * self._usual or self.waiting > tenant.leases - running + len(self._aside)):
+            return True
+        return running * (requests + ahead) >= requests * tenant.leases and lasted > self._usual
 
     def _begin(self, lease: Lease, tenant: _Tenant, now: float) -> None:
         lease.began_at = now
