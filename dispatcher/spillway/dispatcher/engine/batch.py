@@ -23,7 +23,7 @@ from spillway.contract.limits import BATCH_BYTES, BATCH_MESSAGES
 from spillway.dispatcher.ports import DELIVERED, RELEASED, Action, BatchDelivery, Outcome, Run
 
 LIVE = "live"
-FEW = 4
+FEW = 4  # refused messages, up to which the halves of a batch are finished after its slice of time
 _OF_EVENTS = (Action.RETRY, Action.REJECT)
 
 

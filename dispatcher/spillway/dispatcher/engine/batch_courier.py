@@ -184,7 +184,7 @@ class BatchCourier:
             await asyncio.sleep(AGAIN_SECONDS)
 
     def _are_hot(self, sent: Sent, items: list[Item]) -> bool:
-        """Returns whether a batch was throttled for its own keys: they have failed before, while their tenant does not."""
+        """Returns whether a batch was throttled for its own keys: they have failed before, and their tenant has lately succeeded."""
         if sent.request is None:
             return False
         if len(items) == 1:

@@ -97,6 +97,7 @@ def _call(call: Node, parts: list[Amount]) -> tuple[Amount, Amount]:
     name, whole = call.function.removeprefix("optional."), total(*parts)
     if (qualified := f"{call.target.ident.name}.{name}") in _OURS_GROWTH:
         name = qualified
+
     if name in _CHOOSING:
         return largest(_ONE, *parts), fixed(4 * NODE_TIME)
     if name in ("textOf", "mapOf"):
@@ -105,6 +106,7 @@ def _call(call: Node, parts: list[Amount]) -> tuple[Amount, Amount]:
         return marked(parts[0], HELD), total(fixed(4 * NODE_TIME), scaled(total(*parts[1:]), SCAN_TIME))
     if name in _TESTING or (name in _OF_TIME and not call.args):  # a time zone would be read from a file
         return _ONE, fixed(4 * NODE_TIME)
+
     if name in _COMPARING:
         return _ONE, scaled(min(filter(is_fixed, parts), key=lambda one: one.get((), 0.0), default=whole), SCAN_TIME)
     if name == "@in" and call.args[1].HasField("list"):
@@ -113,6 +115,7 @@ def _call(call: Node, parts: list[Amount]) -> tuple[Amount, Amount]:
         return _ONE, scaled(whole, SCAN_TIME)
     if name in _SEARCHING and len(parts) > 1:
         return _ONE, scaled(product(parts[0], parts[1]), SCAN_TIME)
+
     if name in _GROWTH:
         size = scaled(whole, _GROWTH[name])
         return marked(size, HELD), scaled(size, SCAN_TIME)
