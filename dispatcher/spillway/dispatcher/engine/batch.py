@@ -12,6 +12,8 @@ Runs of the live lane come first, and need not stay leased while the bulk of the
 
 A receiver that fails a whole batch does not say which message it means. So the halves are sent, and their halves, until single messages
 fail: only these count an attempt or become dead letters. They do not spoil the next batch, because retries go in a batch of their own.
+Where the size of a batch cannot be the reason, as a larger one was taken, a half that must have the fault is halved unsent, and the
+halves that were passed over go together. That saves a quarter of the requests.
 If it names them, the others are sent again at once, and their success confirms it. For responses that park or throttle, see `culprits`.
 """
 from __future__ import annotations
@@ -59,6 +61,17 @@ Item = tuple[Progress, int]
 """A message of a batch, as in `ports`."""
 
 
+class _Part:
+    """Holds messages that wait for a request of their own."""
+
+    __slots__ = ("first_of", "items", "joins")
+
+    def __init__(self, items: list[Item], first_of: int = 0, joins: bool = False) -> None:
+        self.items = items
+        self.first_of = first_of  # messages in the refused batch of which it is the first half
+        self.joins = joins  # it is a second half of which nothing is known
+
+
 class Batches:
     """Makes the batches of one bundle. Call `take`, send what it returns, and report with `taken` or `failed`."""
 
@@ -66,7 +79,9 @@ class Batches:
         self.progress = [Progress(run, delivery) for run in sorted(runs, key=lambda run: run.lane != LIVE)]
         self._settings = settings
         self._frame_bytes = delivery.frame_bytes
-        self._halves: list[list[Item]] = []  # the next one last
+        self._halves: list[_Part] = []  # the next one last
+        self._first_of = 0  # of the part that is being sent
+        self._took = 0  # messages in the largest batch that was taken since halves last went together
         self._stopped = False
         self._blamed: list[tuple[Progress, Outcome]] = []  # by a refusal that no success has followed yet
         self._retried = [one for one in self.progress if one.events and one.run.message_at(0).attempt > 1]
@@ -93,7 +108,7 @@ class Batches:
         if self._stopped:
             return []
         while self._halves:
-            if items := [item for item in self._halves.pop() if item[0].failure is None]:
+            if items := [item for item in self._next_part() if item[0].failure is None]:
                 return items
 
         # Retries come second: they must neither hold up the first batch, nor wait for ever behind a backlog.
@@ -101,8 +116,19 @@ class Batches:
         waiting = set(retried)
         self._whole = self._fill([one for one in self.progress if one not in waiting], one_of_each)
         if retried:
-            self._halves.append(self._fill(retried, True))
-        return self._whole or (self._halves.pop() if retried else [])
+            self._halves.append(_Part(self._fill(retried, True)))
+        self._first_of = 0
+        return self._whole or (self._next_part() if retried else [])
+
+    def _next_part(self) -> list[Item]:
+        halves = self._halves
+        part = halves.pop()
+        items, self._first_of = part.items, part.first_of
+        while part.joins and halves and halves[-1].joins and len(items) + len(halves[-1].items) <= self._took:
+            items = items + halves.pop().items
+        if items is not part.items:
+            self._took = 0  # if they are refused, too, faults are too dense for it
+        return items
 
     def _fill(self, runs: list[Progress], one_of_each: bool) -> list[Item]:
         items: list[Item] = []
@@ -133,6 +159,14 @@ class Batches:
                     one.done += 1
                     one.pass_skipped()
 
+        if not failures and 0 < self._first_of <= self._took:
+            second = self._halves.pop().items
+            if len(second) > 1:
+                self.halve(second)
+            else:
+                self._halves.append(_Part(second))
+        self._took = max(self._took, len(items))
+
     def failed(self, items: list[Item], outcome: Outcome) -> bool:
         """Notes that the receiver took nothing of a batch. Returns whether its messages will be sent again."""
         if outcome.action not in _OF_EVENTS or len(items) == 1:
@@ -142,27 +176,27 @@ class Batches:
             return False
 
         if self.repeats(items, outcome):
-            self._halves.append(list(items))
+            self._halves.append(_Part(list(items)))
         else:
             self.halve(items)
         return True
 
     def halve(self, items: list[Item]) -> None:
         """Has a batch sent again in halves."""
-        self._halves += items[len(items) // 2:], items[:len(items) // 2]
+        self._halves += _Part(items[len(items) // 2:], joins=True), _Part(items[:len(items) // 2], len(items))
 
     def probe(self, items: list[Item]) -> None:
         """Has one message of a batch sent again, and then the halves of the rest. It is of the last run: a culprit is usually old."""
         chosen = max([at for at, (one, position) in enumerate(items) if position == one.done])
         self.halve(items[:chosen] + items[chosen + 1:])
-        self._halves.append([items[chosen]])
+        self._halves.append(_Part([items[chosen]]))
 
     def blame(self, items: list[Item], failures: Mapping[int, Outcome]) -> None:
         """Has a batch sent again without the messages at some positions. These are given back, unless `confirm` follows."""
         for at in sorted(failures):
             items[at][0].failure = RELEASED
             self._blamed.append((items[at][0], failures[at]))
-        self._halves.append(list(items))
+        self._halves.append(_Part(list(items)))
 
     def confirm(self) -> list[Outcome]:
         """Lets the blamed messages fail, as others were taken. Returns their outcomes."""

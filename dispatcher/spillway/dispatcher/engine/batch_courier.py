@@ -66,7 +66,7 @@ class BatchCourier:
                 if (extension := courier.extend_if_short(shortest)) is not None:
                     await asyncio.gather(extension, *filter(None, [courier.extend_if_short(run) for run in runs if run is not shortest]))
                     shortest = min(runs, key=lambda run: run.seconds_left())
-                if any(run.ended for run in runs):
+                if any([one.run.ended for one, _ in items]):
                     break
                 await self._send(delivery, batches, search, items)
                 if self._monotonic() > until and not batches.halving:
@@ -218,7 +218,8 @@ class BatchCourier:
 
         if len(failures) < len(items):
             failures.update({at: replace(one, action=Action.RETRY) for at, one in failures.items() if one.action is Action.DOWN})
-            events = [_event(item) for position, item in enumerate(items) if position not in failures] if sent.follows_failures else []
+            failing = () if sent.request is None else sent.request.account.keys
+            events = [_event(item) for at, item in enumerate(items) if item[0].run.key in failing and at not in failures] if failing else []
             self._courier.taken(sent, events)
             if sent.request is not None and (patience := sent.request.account.patience) is not None:
                 patience.taken(len(items))

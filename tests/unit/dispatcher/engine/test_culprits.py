@@ -126,3 +126,15 @@ async def test_keys_that_have_failed_before_are_not_blamed_for_their_neighbour(m
         run.messages[0].attempt = 2
     await deliver(monkeypatch, runs, naming(429, 3), LISTS)
     assert settled(runs) == {"ack": 7, "retry": 1}
+
+
+@pytest.mark.parametrize("status", [400, 403])
+async def test_one_culprit_costs_little_more_than_a_request_for_each_halving(monkeypatch, status):
+    requests = []
+    for culprit in range(5, 990, 71):
+        runs = singles(1000)
+        sent = await deliver(monkeypatch, runs, lambda events, culprit=culprit: Result(status if culprit in events else 200),
+                             Batch(messages_max=1000))
+        assert settled(runs)["ack"] == 999 and [culprit] in sent
+        requests.append(len(sent))
+    assert sum(requests) / len(requests) < 17  # both halves of each refused batch would be 21 or 22
