@@ -59,8 +59,10 @@ async def at_each_load(counters: Counters, addresses: list[str], web_port: int, 
         quarter, account = summary(job.waits()), job.account()
         await asyncio.sleep(FORGOTTEN_SECONDS)
         importer = await _import(Flood(scene), round(full * seconds * 1.5 / TOOLS))
+        again = await job.run(job.flat_out(job.neighbours), LEAD_IN_SECONDS, seconds)  # the host's speed drifts meanwhile
 
-    return {"full_speed": full, "importer": importer, "light": light["quiet"], "quarter": quarter, **account,
+    return {"full_speed": full, "importer": importer, "around_importer": (full + again["neighbours"] / again["seconds"]) / 2,
+            "light": light["quiet"], "quarter": quarter, **account,
             "cpu_us": {"idle_per_second": {name: 1e6 * idle["cores"][name] for name in pids},
                        "light_per_copy": {name: 1e6 * light["cores"][name] / (LIGHT_RATE * TOOLS) for name in pids},
                        "full_per_copy": {name: 1e6 * sum(used[f"{name} {pid}"] for pid in some) / used["neighbours"]

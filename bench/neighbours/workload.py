@@ -100,7 +100,7 @@ def floors(directory: Path, _quick: bool, plan: Plan, say: Callable[[str], None]
 
         rows += [{"title": f"{nodes} node(s)", **compare(figure, list(zip(*runs.values(), strict=True)))} for figure in FLOORS]
         importers.append({"title": f"{nodes} node(s), today's importer",
-                          **compare(IMPORTER, [({"rate": run["full_speed"]}, {"rate": run["importer"]}) for run in runs[TODAY]])})
+                          **compare(IMPORTER, [({"rate": run["around_importer"]}, {"rate": run["importer"]}) for run in runs[TODAY]])})
         costs += [{"checkout": side.name, "nodes": nodes, **medians(runs[side])["cpu_us"]} for side in sides]
         prices += _prices(nodes, costs[-1])
     errors += [f"{one['title']}: {one['what']} has the ratio {one['ratio']}" for one in rows + importers if one["met"] is False]

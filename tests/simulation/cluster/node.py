@@ -589,7 +589,7 @@ def underneath(world: World) -> Iterator[None]:
             stack.enter_context(patch.multiple(id_index, BLOCK_IDS=3, FEW_ROWS=2))
             stack.enter_context(patch.multiple(id_indexes, LOOK_SECONDS=0.2, TIDY_SECONDS=1.0))
         if options.moves:
-            stack.enter_context(patch.multiple(releasing, BACKLOG=1, READY_MIN=1, READY_MAX=1))
+            stack.enter_context(patch.multiple(releasing, BACKLOG=1, READY_MIN=1, READY_MAX=1, READY_ALONE=1))
         if price := options.scarce:
             stack.enter_context(patch.multiple(accounts, BURST=price, ALLOWANCE_MAX=10 * price, ALLOWANCE_MIN=price))
             stack.enter_context(patch.multiple(controller, SLICE_MIN=price, SLICE_MAX=price, SLICE_ALONE=2 * price, RATE_MIN=100 * price,

@@ -66,7 +66,7 @@ class BatchCourier:
                 if (extension := courier.extend_if_short(shortest)) is not None:
                     await asyncio.gather(extension, *filter(None, [courier.extend_if_short(run) for run in runs if run is not shortest]))
                     shortest = min(runs, key=lambda run: run.seconds_left())
-                if any([one.run.ended for one, _ in items]):
+                if any(one.run.ended for one, _ in items):
                     break
                 await self._send(delivery, batches, search, items)
                 if self._monotonic() > until and not batches.halving:

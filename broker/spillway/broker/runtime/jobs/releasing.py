@@ -28,6 +28,7 @@ from spillway.contract.hashing import BULK
 BACKLOG = 1024  # ready queues with which a destination is behind
 STOCK = 512  # that its tenants share. They last for a round or two; more would be written by a checkpoint before they are leased
 READY_MIN, READY_MAX = 2, 256  # of one tenant
+READY_ALONE = 512  # at full speed in a process that leads all shards, or its dispatchers would run dry between two rounds
 SLICE_MAX = 0.04
 SLICE_DRAINING = 0.12  # without quiet tenants, once the burst has ended
 SATURATED, SATURATED_PART = 0.75, 0.03  # above this load, only that part of a burst is released meanwhile: queueing it comes first
@@ -62,6 +63,11 @@ class Releasing:
         self._tasks: dict[_Line, asyncio.Task[None]] = {}
         self._resting: dict[bytes, list[_Line]] = {}  # by tenant; the chore goes on with the first
         self._chore: asyncio.Task[None] | None = None
+        self._alone = False
+
+    @property
+    def _ready_max(self) -> int:
+        return READY_ALONE if self._alone else READY_MAX
 
     def add(self, shard: int, name: bytes) -> None:
         """See calls.Releases."""
@@ -130,7 +136,7 @@ class Releasing:
         if chore and line.names:
             await self._release(line, min(READY_MAX, len(next(iter(line.names.values())))))  # one entry
         while line.names and (queues := self._wanted(line)):
-            await self._release(line, min(queues, _share(len(self._lines))))
+            await self._release(line, min(queues, _share(len(self._lines), self._ready_max)))
 
         del self._tasks[line]
         if not line.names:
@@ -164,7 +170,7 @@ class Releasing:
                 if flow is None or not flow.ready.in_lane(line.bulk):
                     most = max(most, 1)  # for a probe, and for the lease that wakes this line
             elif self._wants(flow, line.bulk):
-                return READY_MAX
+                return self._ready_max
         return most
 
     def _flows(self, tenant: bytes, target: str) -> tuple[Destination | None, Tenant | None]:
@@ -185,7 +191,8 @@ class Releasing:
         if flow is None or flow.choosy:
             return True
         destination = flow.destination
-        enough = _share(len(destination.tenants)) * max(1.0, flow.weight) if destination.ready >= READY_MAX else READY_MAX
+        enough = (_share(len(destination.tenants), self._ready_max) * max(1.0, flow.weight) if destination.ready >= self._ready_max
+                  else self._ready_max)
         if flow.ready.in_lane(bulk) < enough:
             return True
         return flow.waits_until not in (0, FOR_EVER) and flow.waits_until > self._context.now_ms()  # its batch is not full
@@ -203,6 +210,7 @@ class Releasing:
     async def _release(self, line: _Line, looks: int) -> None:
         """Releases one slice from at most `looks` queues."""
         admission = self._context.admission
+        self._alone = not admission.limited and len(self._shards.led()) == self._context.config.shards
         looks = min(looks, sum(map(len, line.names.values())))
         likely = looks * 2 * (line.price or prices.of_leases(len(line.targets) + 1, 0))  # twice, so that the runs of a key grow
         most = min(self._slice_max(line), admission.slice, likely, max(SLICE_MIN, TURNS_MAX / len(self._lines)))
@@ -236,5 +244,5 @@ class Releasing:
         admission.leave(waiter, single=price > 2 * SLICE_MAX)
 
 
-def _share(among: int) -> int:
-    return max(READY_MIN, min(READY_MAX, STOCK // among))
+def _share(among: int, most: int) -> int:
+    return max(READY_MIN, min(most, STOCK // among))

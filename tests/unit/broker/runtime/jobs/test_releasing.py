@@ -23,7 +23,7 @@ HELD = [b"secret %d" % n * 50 for n in range(3)]
 @pytest.fixture(params=["in memory", "after a restart"])
 async def receipts(request, hub, time, monkeypatch):
     """Both targets have a backlog of one queue, so three events for KEY are held."""
-    for name in ("BACKLOG", "READY_MIN", "READY_MAX"):
+    for name in ("BACKLOG", "READY_MIN", "READY_MAX", "READY_ALONE"):
         monkeypatch.setattr(releasing, name, 1)
     await hub.put("s", b"first", key="other")
     call = hub.ingest(*(ProduceRecord(destination="s", message=Message(id=f"m{n}", payload=one), **QUEUE) for n, one in enumerate(HELD)))
@@ -79,6 +79,7 @@ async def test_a_message_with_its_own_time_to_live_is_released_at_once(hub, time
 
 async def test_events_for_targets_that_are_all_paused_are_held_from_a_small_backlog_on(hub, time, monkeypatch):
     monkeypatch.setattr(releasing, "READY_MAX", 2)
+    monkeypatch.setattr(releasing, "READY_ALONE", 2)
     for name in "ab":
         await hub.ask("PauseDelivery", pb.PauseDeliveryRequest(destination=name))
     for key in "vwxyz":
@@ -124,7 +125,7 @@ async def test_a_list_is_the_same_whether_they_are_held_or_not(hub, time, monkey
             if not page.next_page_token:
                 return queues
 
-    for name, value in (("READY_MAX", 2), ("CHORE_SECONDS", 1e6)):
+    for name, value in (("READY_MAX", 2), ("READY_ALONE", 2), ("CHORE_SECONDS", 1e6)):
         monkeypatch.setattr(releasing, name, value)
     for name in "ab":
         await hub.ask("PauseDelivery", pb.PauseDeliveryRequest(destination=name))
@@ -190,4 +191,4 @@ async def test_an_import_is_confirmed_before_it_is_copied_and_live_events_pass_i
     await time.run(0.5)
     held = hub.totals("a").held
     await hub.put("s", b"live", key="1999")
-    assert not call.errors and 1500 < held == hub.totals("a").held
+    assert not call.errors and 2000 - 1.5 * releasing.READY_ALONE < held == hub.totals("a").held
