@@ -14,6 +14,7 @@ from spillway.archive.objects import Archive
 from spillway.client import Client, Consumer, LeasedRun, PermissionDenied, Settlement, SpillwayError, StaleLease
 from spillway.contract.limits import CREDIT_MESSAGES_MAX, RUN_MESSAGES_MAX
 from spillway.contract.stores import StoreError
+from spillway.contract.text import arguments
 
 log = logging.getLogger("spillway.archive")
 
@@ -113,7 +114,7 @@ class Archiver:
             if run.count > 1 and not self._warned:
                 self._warned = True
                 log.warning("%r is ordered, so a busy key makes objects small. A replay restores the order anyway, so run: "
-                            "spillway destination apply %s --unordered", self.destination, self.destination)
+                            "spillway destination apply %s", self.destination, arguments(self.destination, unordered=True))
             while batch is self._batch and batch.size >= CREDIT_BYTES:  # noqa: ASYNC110  # rare: escaping can make lines six times as long
                 await asyncio.sleep(0.05)
 

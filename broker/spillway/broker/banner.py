@@ -7,6 +7,7 @@ import sys
 from spillway.broker.companions import HELLO, Plan
 from spillway.broker.config import NodeConfig, local_address
 from spillway.contract.program import program
+from spillway.contract.text import arguments
 
 
 def greet(config: NodeConfig, processes: int, beside: Plan | None) -> None:
@@ -21,7 +22,7 @@ def greet(config: NodeConfig, processes: int, beside: Plan | None) -> None:
 
 def _hints(config: NodeConfig, beside: Plan | None) -> list[tuple[str, str]]:
     name, address = program(), local_address(config.listen)
-    flag = "" if address == "127.0.0.1:7070" else f" --address {address}"
+    flag = "" if address == "127.0.0.1:7070" else f" {arguments(address=address)}"
     web = local_address(beside.web) if beside is not None and beside.web else ""
     hints = [("console", f"http://{web}")] if web else []
     send = (("send", f"curl 'http://{web}/v1/send/{HELLO}?tenant=acme&key=user-1' -d 'first event'") if web else

@@ -25,6 +25,7 @@ from spillway.contract.backup import BackupInvalid, read_manifest
 from spillway.contract.program import program
 from spillway.contract.stores import locate
 from spillway.contract.telemetry import logs
+from spillway.contract.text import arguments
 
 log = logging.getLogger(__name__)
 DEV_SHARDS = 4  # enough to see that there are several
@@ -158,11 +159,11 @@ def restore(argv: list[str]) -> int:
         print(f"spillway restore: {error}", file=sys.stderr)
         return EXIT_DATA
 
-    same = f"--cluster {config.cluster} --shards {config.shards} --replicas {config.replicas}"
+    same = arguments(cluster=config.cluster, shards=str(config.shards), replicas=str(config.replicas))
     print(f"""restored: node {config.node_id} of cluster {config.cluster!r} in {path}
   from:   cluster {manifest.cluster!r} as of {manifest.begun.isoformat(" ", "seconds")} or later, {manifest.rows:,} rows
-  start:  {program()} serve --data-dir {path} --node-id {config.node_id} {same}
-  others: {program()} serve --join {config.peer_listen} {same}     (each with an id and an empty directory of its own)
+  start:  {program()} serve {arguments(data_dir=str(path), node_id=config.node_id)} {same}
+  others: {program()} serve {arguments(join=config.peer_listen)} {same}     (each with an id and an empty directory of its own)
   The cluster that was backed up must not run under this name any more.""")
     return 0
 

@@ -5,6 +5,7 @@ from spillway.client.admin.admin import Admin
 from spillway.client.errors import AlreadyExists, DestinationNotFound, InvalidArgument, NotFound, PermissionDenied
 from spillway.client.model import Destination
 from spillway.client.policy import DeliveryPolicy, NackPolicy
+from spillway.contract.text import arguments
 
 DEDUP_SECONDS = 600.0  # the default of `dedup_window`
 # A repeat that entered the overflow would reach the target only after its tenant's wait, so ids are kept for long here.
@@ -32,7 +33,8 @@ async def prepare(admin: Admin, target: str, overflow: str) -> None:
         except AlreadyExists:
             found = await admin.get_destination(overflow)
         except PermissionDenied:
-            raise PermissionDenied(f"this token may not create the overflow; run `spillway destination apply {overflow}`") from None
+            raise PermissionDenied("this token may not create the overflow; "
+                                   f"run `spillway destination apply {arguments(overflow)}`") from None
     policy = found.policy
     harmful = {"ordered = false": policy.ordered is False, "dead_letters_kept = false": policy.dead_letters_kept is False,
                "nack_policy": policy.nack_policy not in (None, NackPolicy.BLOCK), "ttl": policy.ttl,

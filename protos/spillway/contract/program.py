@@ -4,14 +4,16 @@ from __future__ import annotations
 import json
 import os
 import re
-import shlex
 import shutil
 import sys
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
+from spillway.contract.text import quoted
+
 NAME, PACKAGE, MODULE = "spillway", "spillway-queue", "spillway.cli.main"
-_IN_HINT = re.compile(rf"(?:^|(?<=[:;] )|(?<=see )){NAME}(?= [a-z])")
+# A command with its arguments, so that nothing is replaced inside a quoted name.
+_IN_HINT = re.compile(rf"""(?:^|(?<=[:;] )|(?<=see )){NAME}( [a-z](?:'[^']*'|\\.|[^;'\\])*)""")
 
 
 def program() -> str:
@@ -24,13 +26,13 @@ def program() -> str:
 
 def as_called(hint: str) -> str:
     """Replaces `spillway` by `program` in the commands of a hint. Nodes write hints, too, and do not know how their reader calls it."""
-    return _IN_HINT.sub(lambda _: program(), hint)
+    return _IN_HINT.sub(lambda found: program() + found[1], hint)
 
 
 def _typed(path: str) -> str:
     name = Path(path).name
     found = shutil.which(name)
-    return shlex.quote(name if found and os.path.abspath(found) == os.path.abspath(path) else path)  # noqa: PTH100  # keeps links
+    return quoted(name if found and os.path.abspath(found) == os.path.abspath(path) else path)  # noqa: PTH100  # keeps links
 
 
 def how_to_install(extra: str) -> str:
@@ -45,7 +47,7 @@ def how_to_install(extra: str) -> str:
         return f"install {PACKAGE}[{extra}] from where you got Spillway"
     pip = f"{_typed(sys.executable)} -m pip" if importlib.util.find_spec("pip") else "uv pip" if shutil.which("uv") else "pip"
     if origin.get("dir_info", {}).get("editable"):
-        return f"{pip} install -e {shlex.quote(f'{unquote(urlsplit(url).path)}[{extra}]')}"
+        return f"{pip} install -e {quoted(f'{unquote(urlsplit(url).path)}[{extra}]')}"
     if vcs := origin.get("vcs_info"):
         url = f"{vcs['vcs']}+{url.replace('file:///', 'file://localhost/')}@{vcs['commit_id']}"  # older pips need a host
-    return f"{pip} install {shlex.quote(f'{PACKAGE}[{extra}] @ {url}')}"
+    return f"{pip} install {quoted(f'{PACKAGE}[{extra}] @ {url}')}"

@@ -1,6 +1,9 @@
 """Makes text of users fit to be shown. Names, reasons, headers and payloads end up on terminals, where control characters move the cursor,
-and marks of direction turn a line around."""
+and marks of direction turn a line around. Names also end up in commands that people paste into a shell."""
 from __future__ import annotations
+
+import re
+from itertools import groupby
 
 _JOINERS = "\u200c\u200d"  # invisible, but words of some languages need them
 
@@ -36,3 +39,40 @@ def _beginning(word: str) -> str:
 def cut(text: str, size: int) -> str:
     """Returns as much of the beginning of a text as fits into `size` bytes of UTF-8."""
     return text if len(text) * 4 <= size else text.encode(errors="replace")[:size].decode(errors="ignore")
+
+
+_PLAIN = re.compile(r"[\w@%+:,./-][\w@%+=:,./-]*", re.ASCII)  # zsh expands a word that begins with "="
+
+
+def arguments(*names: str, **options: str | bool) -> str:
+    """Returns what follows a command's name: `arguments("crm", "-y", dry_run=True)` is `--dry-run -- crm -y`.
+
+    End users choose their ids, so a name must neither run in a POSIX shell nor become an option. The console's `changes/command.js` writes
+    the same words."""
+    flags = [_option(f"--{name.replace('_', '-')}", value) for name, value in options.items() if value is not False]
+    words = [*map(quoted, names)]
+    return " ".join([*flags, "--", *words] if any(name.startswith("-") for name in names) else [*words, *flags])
+
+
+def _option(flag: str, value: str | bool) -> str:
+    return flag if isinstance(value, bool) else f"{flag}{'=' if value.startswith('-') else ' '}{quoted(value)}"
+
+
+def quoted(text: str) -> str:
+    """Returns a text as one word for a shell. Where it could be taken for an option, use `arguments`."""
+    if _PLAIN.fullmatch(text):
+        return text
+    return "".join((_literal if shown else _printed)("".join(part)) for shown, part in groupby(text, _is_shown)) or "''"
+
+
+def _is_shown(char: str) -> bool:
+    return char.isprintable() or char == "\n"  # $(…) would drop a line end
+
+
+def _literal(text: str) -> str:
+    return "'" + text.replace("'", "'\\''") + "'"
+
+
+def _printed(text: str) -> str:
+    """Writes characters that do not survive being shown and copied. dash does not know $'…'."""
+    return "\"$(printf '" + "".join(f"\\{byte:03o}" for byte in text.encode(errors="surrogateescape")) + "')\""

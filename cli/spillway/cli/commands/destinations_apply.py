@@ -14,6 +14,7 @@ from spillway.cli.options.shared import Connection, Output
 from spillway.cli.output.printing import print_json, remark, say
 from spillway.cli.output.progress import Bar
 from spillway.contract.program import program
+from spillway.contract.text import quoted
 
 if TYPE_CHECKING:
     import asyncio
@@ -61,7 +62,7 @@ def apply_file(path: Path, blanks: Mapping[str, str], dry_run: bool, output: Out
                 print_json(done)
 
         if not wanted or other_tables(path, "destination", tables):
-            remark(f"{path} {'also' if wanted else 'only'} has routes; apply them: {program()} route apply -f {path}")
+            remark(f"{path} {'also' if wanted else 'only'} has routes; apply them: {program()} route apply -f {quoted(str(path))}")
         return 0
 
     run_admin(connection, apply_all)

@@ -8,6 +8,7 @@ from ipaddress import ip_address
 from urllib.parse import unquote_to_bytes
 
 from aiohttp import web
+from spillway.contract.text import arguments
 from spillway.web.errors import Refusal, invalid
 
 CONSOLE_HEADER = "Spillway-Authorization"  # the console leaves Authorization to a proxy that asks for a password
@@ -56,7 +57,7 @@ def check_origin(request: web.Request, hosts: Sequence[str], origin_allowed: boo
     origin = request.headers.get("Origin")
     # Programs call it by the short name of a container. A browser, which always sends Origin, can be misled by such a name, too.
     if ("." in name or origin is not None) and name not in ("localhost", "127.0.0.1") and name not in hosts and not _is_address(name):
-        raise Refusal("PERMISSION_DENIED", f"is not a known name of this server; start it with --host {name}", "Host")
+        raise Refusal("PERMISSION_DENIED", f"is not a known name of this server; start it with {arguments(host=name)}", "Host")
     if origin is not None and not origin_allowed and origin.partition("://")[2].lower() != host:
         raise Refusal("PERMISSION_DENIED", "cross-origin requests are not allowed. If this is the console behind a proxy, start "
                       "spillway web with --behind-proxy. For a cluster without tokens, use --host NAME instead, and let the proxy pass "

@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 
 from spillway.broker.core import features
+from spillway.contract.text import arguments
 from spillway.v1 import cluster_service_pb2 as pb
 
 LAG_MANY = 10_000  # entries; a replica that lacks more is reported as behind
@@ -93,7 +94,7 @@ def _problems(out: pb.GetClusterStatusResponse) -> None:
     for n in out.nodes:
         if not n.reachable:
             say(f"node {n.node.id} does not answer", "start it again; if it is gone for good: " + (
-                f"spillway cluster remove {n.node.id}" if out.feature_level >= features.MEMBERS else "use an empty data_dir"))
+                f"spillway cluster remove {arguments(n.node.id)}" if out.feature_level >= features.MEMBERS else "use an empty data_dir"))
         for process in n.processes:
             if not process.reachable:
                 say(f"process {process.id} does not answer", f"its node starts it again; if this lasts, look at the log of {n.node.id}")

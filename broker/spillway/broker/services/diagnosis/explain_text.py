@@ -4,7 +4,6 @@ Operators read these texts. docs/operate/runbook.md lists every one of them, and
 """
 from __future__ import annotations
 
-import shlex
 from datetime import UTC, datetime
 from typing import NamedTuple
 
@@ -30,7 +29,7 @@ from spillway.broker.services.rpc.failures import told
 from spillway.contract.hashing import PART, shard_of_tenant
 from spillway.contract.policy import DEAD_LETTER, DISCARD
 from spillway.contract.reasons import is_throttling
-from spillway.contract.text import printable
+from spillway.contract.text import arguments, printable, quoted
 from spillway.v1 import admin_service_pb2 as pb
 
 ASK = "ask the destination's administrator"
@@ -86,7 +85,7 @@ class Causes:
         return Cause(pb.STALL_CAUSE_PAUSED, f"the tenant was disabled at {moment(settings.disabled_ms)}"
                      f"{_only_for(subject, f', as {printable(settings.disabled_reason)}')}; its messages "
                      f"{fate.get(policy.disabled_messages, 'wait')}",
-                     f"fix its receiver, then deliver again: spillway tenant apply {command_words(subject)} --enable")
+                     f"fix its receiver, then deliver again: spillway tenant apply {command_words(subject, enable=True)}")
 
     def _of_settings(self, subject: bytes) -> Cause | None:
         """Returns what in its settings stops a tenant, or None."""
@@ -98,10 +97,11 @@ class Causes:
         if self._scheduler.settings.of(subject) is None:
             return Cause(pb.STALL_CAUSE_NO_QUORUM, "the shard with the tenant's settings has not answered yet",
                          "see which nodes to start: spillway cluster status")
-        command = f"spillway tenant apply {command_words(subject)}"
         if tenant.settings.disabled:
-            return Cause(pb.STALL_CAUSE_PAUSED, "the tenant is disabled", f"deliver again: {command} --enable")
-        return Cause(pb.STALL_CAUSE_PAUSED, "the tenant has no URL", f"give it one: {command} --url URL")
+            return Cause(pb.STALL_CAUSE_PAUSED, "the tenant is disabled",
+                         f"deliver again: spillway tenant apply {command_words(subject, enable=True)}")
+        return Cause(pb.STALL_CAUSE_PAUSED, "the tenant has no URL",
+                     f"give it one: spillway tenant apply {command_words(subject, url='URL')}")
 
     def _of_gate(self, subject: bytes, closed: Closed, called: str = "") -> Cause:
         what = called or ("the tenant" if b"\0" in subject else "the destination")
@@ -131,7 +131,6 @@ class Causes:
         """Returns why no consumer takes the messages that are ready. `head_failed`: they are of one queue, whose head has failed."""
         name = subject.split(b"\0")[0]
         waiting = self._scheduler.waiting(name)
-        words = command_words(name)
         http = self._http(name)
 
         if not waiting.consumers:
@@ -139,7 +138,8 @@ class Causes:
                 return Cause(pb.STALL_CAUSE_NO_CONSUMER, "no dispatcher delivers to its URL",
                              "start one: spillway dispatch; if one runs, its log says why it skips this destination")
             return Cause(pb.STALL_CAUSE_NO_CONSUMER, "no consumer subscribes to the destination",
-                         f"start the program that consumes it, or deliver to a URL: spillway destination apply {words} --url URL")
+                         "start the program that consumes it, or deliver to a URL: "
+                         f"spillway destination apply {command_words(name, url='URL')}")
 
         cause = (self._limited(name, "the destination")
                  or (self._limited(subject, "the tenant") if subject != name else self._of_tenants(name)))
@@ -233,7 +233,7 @@ class Causes:
             closed = self._gates.why_closed(subject)
             if (closed is not None and stopped is not None) or not self._shards.has_messages(subject):  # the scheduler keeps purged queues
                 continue
-            called = _only_for(subject, f"its tenant {command_words(tenant.name)}", "a tenant")
+            called = _only_for(subject, f"its tenant {quoted(tenant.name.decode())}", "a tenant")
             if closed is None:
                 return self._of_settings(subject) or self._limited(subject, called)
             stopped = self._of_gate(subject, closed, called)
@@ -277,9 +277,9 @@ class Causes:
         return None
 
 
-def command_words(subject: bytes) -> str:
+def command_words(subject: bytes, **options: str | bool) -> str:
     """Returns a destination, tenant or queue as the arguments of a command."""
-    return " ".join(shlex.quote(printable(part)) for part in subject.partition(PART)[0].decode().split("\0"))
+    return arguments(*subject.partition(PART)[0].decode().split("\0"), **options)
 
 
 def counted(count: int, what: str) -> str:
@@ -299,7 +299,7 @@ def _only_for(subject: bytes, text: str, instead: str = "") -> str:
 
 
 def _try_auto(name: bytes) -> str:
-    return f'set concurrency_max = "auto": spillway destination apply {command_words(name)} --concurrency-max auto'
+    return f'set concurrency_max = "auto": spillway destination apply {command_words(name, concurrency_max="auto")}'
 
 
 def _how_it_failed(subject: bytes, failure: Failure | None) -> str:

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from spillway.broker.services.diagnosis.explain_text import command_words, counted, moment
-from spillway.contract.text import printable
+from spillway.broker.services.diagnosis.explain_text import counted, moment
+from spillway.contract.text import arguments, printable
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK
 
@@ -64,7 +64,7 @@ def words(request: pb.FindMessageRequest, answer: pb.FindMessageResponse, asked:
         case _:
             sentence = (f"Message {receipt} was not found in time: {printable(request.destination)} has too many queues in that shard to "
                         "look through them all.")
-            remedy = f"give its tenant and key: spillway find {_queue_of(request, request.destination)} --receipt {receipt}"
+            remedy = f"give its tenant and key: spillway find {arguments(*_queue_of(request, request.destination), receipt=receipt)}"
 
     if asked.colocated and answer.fate in (pb.MESSAGE_FATE_GONE, pb.MESSAGE_FATE_NEVER_STORED):
         sentence += " But if it was sent over a day ago, or a shard has no leader, it may wait in another shard."
@@ -93,7 +93,7 @@ def words_of_copy(copy: pb.FoundMessage) -> Words:
     success = next((one for one in copy.attempts if one.outcome == OUTCOME_ACK), None)
     how = (": a consumer has acknowledged it" if success is None else
            f" at {moment(success.start_unix_ms)}{_because(f'HTTP {success.status}' if success.status else '')}")
-    again = f"to send it again: spillway replay {_typed(copy.destination, copy.tenant)} --id {copy.shard}-{copy.sequence}"
+    again = f"to send it again: spillway replay {arguments(copy.destination, copy.tenant, id=f'{copy.shard}-{copy.sequence}')}"
     return f"Message {receipt} was delivered{how}.", again if copy.kept else ""
 
 
@@ -127,7 +127,7 @@ def _dead_letter(receipt: str, request: pb.FindMessageRequest, answer: pb.FindMe
     return (f"Message {receipt} could not be delivered{_because(answer.reason)}. It has been a dead letter since "
             f"{moment(answer.dead_time.ToMilliseconds())}{attempts}.",
             "correct what made it fail, then put back the dead letters of its queue: spillway dead-letter redrive "
-            f"{_typed(request.destination, answer.tenant, answer.key)}")
+            f"{arguments(request.destination, answer.tenant, answer.key)}")
 
 
 def _behind(answer: pb.FindMessageResponse) -> str:
@@ -153,7 +153,7 @@ def _routed(receipt: str, request: pb.FindMessageRequest, answer: pb.FindMessage
     remedies = [f"look for the copy: {looks}"] if looks else []
     if asked.by_subscription:
         to = f", among those that its tenant subscribed to at the time{f' and {_names(targets)}' if targets else ''}"
-        tenant = _typed(request.destination, request.tenant) if request.HasField("tenant") else f"{_typed(request.destination)} TENANT"
+        tenant = arguments(request.destination, request.tenant if request.HasField("tenant") else "TENANT")
         remedies.insert(0, f"see the present subscriptions: spillway tenant show {tenant}")
     return (f"The route of '{source}' has copied message {receipt} to each target whose filter took it{to}.{without} Copies have the same "
             "tenant, key and id, and sequences of their own.", "; ".join(remedies))
@@ -194,9 +194,9 @@ def _elsewhere(receipt: str, request: pb.FindMessageRequest, asked: AskedNode) -
     found = []
     if request.HasField("key"):
         what, subject = ("tenant or key", (request.destination,)) if asked.whole else ("the key", (request.destination, request.tenant))
-        found.append(f"if {what} may be wrong, leave that out: spillway find {_typed(*subject)} --receipt {receipt}")
+        found.append(f"if {what} may be wrong, leave that out: spillway find {arguments(*subject, receipt=receipt)}")
     if asked.source:
-        found.append(f"if it came by a route, the receipt is from there: spillway find {_typed(asked.source)} --receipt {receipt}")
+        found.append(f"if it came by a route, the receipt is from there: spillway find {arguments(asked.source, receipt=receipt)}")
     return found
 
 
@@ -211,17 +211,11 @@ def _names(names: Sequence[str]) -> str:
 def _looks(request: pb.FindMessageRequest, destination: str) -> str:
     """Returns commands that show the queue and the dead letters where a message without a known sequence may be."""
     subject = (destination, request.tenant) if request.HasField("tenant") else (destination,)
-    return f"spillway peek {_queue_of(request, destination)}; spillway dead-letter list {_typed(*subject)}"
+    return f"spillway peek {arguments(*_queue_of(request, destination))}; spillway dead-letter list {arguments(*subject)}"
 
 
-def _queue_of(request: pb.FindMessageRequest, destination: str) -> str:
-    """Returns the message's queue as arguments of a command, with placeholders for what the caller did not say."""
+def _queue_of(request: pb.FindMessageRequest, destination: str) -> tuple[str, str, str]:
+    """Returns the names of the message's queue, with placeholders for what the caller did not say."""
     if not request.HasField("tenant"):
-        return f"{_typed(destination)} TENANT KEY"
-    if not request.HasField("key"):
-        return f"{_typed(destination, request.tenant)} KEY"
-    return _typed(destination, request.tenant, request.key)
-
-
-def _typed(*names: str) -> str:
-    return command_words("\0".join(names).encode())
+        return destination, "TENANT", "KEY"
+    return destination, request.tenant, request.key if request.HasField("key") else "KEY"

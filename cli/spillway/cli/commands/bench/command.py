@@ -17,6 +17,7 @@ from spillway.cli.output.progress import Bar
 from spillway.cli.output.tables import print_table
 from spillway.client.programs.exit_codes import EXIT_FAILED
 from spillway.contract.program import program
+from spillway.contract.text import arguments
 
 if TYPE_CHECKING:
     from spillway.cli.commands.bench.loads import Progress
@@ -163,7 +164,7 @@ def _run(mode: str, destination: str, settings: dict[str, Any], load: Callable[[
             remark(f"spillway: {plural(found['lost'], 'message')} did not come back in time")
         if mode == "produce" and found["messages"] and output is Output.TABLE:
             remark(f"they stay in {destination!r}; receive them with {program()} bench consume, or remove them: "
-                   f"{program()} purge {destination}")
+                   f"{program()} purge {arguments(destination)}")
         return EXIT_FAILED if found.get("failed") or found.get("lost") else 0
 
     run_async(work)

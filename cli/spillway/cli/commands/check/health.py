@@ -2,7 +2,6 @@
 from __future__ import annotations
 
 import enum
-import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -10,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from spillway.cli.output.formatting import plural, silent_shards, span, told_failure
 from spillway.contract.program import as_called, program
+from spillway.contract.text import arguments
 
 if TYPE_CHECKING:
     from spillway.client import ClusterStatus, DestinationReport, DestinationStats, Explanation
@@ -86,7 +86,7 @@ def worst(findings: Sequence[Finding]) -> Level:
 
 def troubles(report: DestinationReport, today: datetime) -> list[str]:
     """Says why messages of a destination are not delivered, and which command tells more. Skips what an operator paused."""
-    stats, name = report.stats, shlex.quote(report.name)
+    stats, name = report.stats, arguments(report.name)
     found: list[str] = []
     if stats.last_overflow_time is not None and (ago := (today - stats.last_overflow_time).total_seconds()) < SKIPPED_SECONDS:
         found.append(f"routes have skipped {stats.overflowed_total:,} of its copies, the last {span(max(ago, 0.0))} ago, for a full budget "

@@ -18,6 +18,7 @@ from spillway.cli.output.printing import print_done, print_json, remark, say
 from spillway.cli.output.tables import print_table
 from spillway.contract.policy import duration_text
 from spillway.contract.program import program
+from spillway.contract.text import quoted
 
 if TYPE_CHECKING:
     from spillway.client import Admin, Destination, Route, RouteTarget
@@ -104,7 +105,7 @@ def apply(
         try:
             tables = read_tables(file)
             if only_other_tables("route", tables):
-                remark(f"{file} has no routes; apply its destinations: {program()} destination apply -f {file}")
+                remark(f"{file} has no routes; apply its destinations: {program()} destination apply -f {quoted(str(file))}")
                 return 0
             async for old, wanted in _apply(admin, file, tables, load_routes(file, tables), dry_run):
                 result = "created" if old is None else "unchanged" if _same(old, wanted) else "changed"

@@ -1,11 +1,15 @@
-// Writes the command that does the same as a change, for a POSIX shell.
-import { visible } from "../words.js";
+// Writes the command that does the same as a change, for a POSIX shell. `contract/text.py` writes the same words.
+
+// Characters that do not survive being shown and copied. $(…) would drop a line end.
+const UNSEEN = /((?:(?![ \n])[\p{C}\p{Z}])+)/u;
+
+const literal = (text) => text && `'${text.replaceAll("'", "'\\''")}'`;
+const octal = (byte) => `\\${byte.toString(8).padStart(3, "0")}`;
+const printed = (text) => `"$(printf '${[...new TextEncoder().encode(text)].map(octal).join("")}')"`; // dash does not know $'…'
 
 function quoted(text) {
-  if (/^[\w@%+=:,./-]+$/.test(text)) return text;
-  if (visible(text) === text) return `'${text.replaceAll("'", "'\\''")}'`;
-  const bytes = (c) => [...new TextEncoder().encode(c)].map((byte) => `\\x${byte.toString(16).padStart(2, "0")}`).join("");
-  return `$'${[...text].map((c) => (visible(c) !== c ? bytes(c) : c.replace(/['\\]/, "\\$&"))).join("")}'`;
+  if (/^(?!=)[\w@%+=:,./-]+$/.test(text)) return text; // zsh expands a word that begins with "="
+  return text.split(UNSEEN).map((part, at) => (at % 2 ? printed : literal)(part)).join("") || "''";
 }
 
 function option([flag, value]) {

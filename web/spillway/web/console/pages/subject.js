@@ -47,7 +47,7 @@ function State({ subject, access, letters, more, children }) {
         "Empty at about": toneOf(told) !== "good" && time(told.drain_time),
         "Dead letters": letters > 0 && lettersLink(owner, letters, plural(letters, "dead letter")),
         "Last failure": told.last_failure && lastFailure(told),
-        "What to do": access.someDestination && visible(told.remedy),
+        "What to do": access.someDestination && told.remedy && html`<span class="remedy">${visible(told.remedy)}</span>`,
         Also: told.problems.map((one) => one.what).join("; "),
         ...more,
       })}
